@@ -1,15 +1,15 @@
-# Everything that a newcomer needs:  make run  and  make test.
+# To get started, use `make run` and `make test`.
 #
-# Both make a virtual environment in .venv on their first run; stamp files in it make later
-# runs start at once.  Another interpreter: make run PYTHON=/path/to/python3.12
+# Both create a virtual environment in .venv on first use. Stamp files in it let later runs skip
+# the installation. To use another interpreter: make run PYTHON=/path/to/python3.12
 
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DELETE_ON_ERROR:
 
-# The first interpreter that is new enough, with the header files that `quorate compile` needs if there is such a one; the
-# plain name where there is none, for the message.  A distribution's own comes first: those are built with profiles, which
-# pyenv leaves out, and run a tenth to a third faster.
+# Pick the first supported interpreter, preferring one with the header files that `quorate compile` needs. Fall back to
+# `python3` for the error message. The system Python comes first: distributions use profile-guided optimization, which
+# pyenv omits, so their builds run 10% to 33% faster.
 PYTHON ?= $(shell for headers in True False; do \
 	for python in /usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11; do \
 	"$$python" -c "import ensurepip, os, sys, sysconfig; header = os.path.join(sysconfig.get_path('include'), 'Python.h'); \
@@ -25,25 +25,25 @@ SOAK_SEEDS ?= 1000
 SOAK_PROTOCOLS ?= raft paxos zab
 SOAK_MINUTES ?= 30
 
-# Images and CI often set this.  Every process of every cluster would compile all of the source anew: a third of its start.
+# Container images and CI often set this. Every node process would then recompile the source: a third of its startup time.
 export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: help
 help:
-	@echo "make run     start a cluster of three nodes on this machine  (ARGS='--nodes 5' passes options to quorate up)"
-	@echo "             COMPILE=no saves half a minute at the first start, and costs a third of the speed"
-	@echo "make test    lint, types and all tests                       (ARGS='-k lock' passes options to pytest)"
-	@echo "make thorough the tests that make test leaves out, because others show much the same"
+	@echo "make run     start a local three-node cluster                (ARGS='--nodes 5' passes options to quorate up)"
+	@echo "             COMPILE=no saves about 30 s on the first start, but runs a third slower"
+	@echo "make test    run linters, type checks and tests              (ARGS='-k lock' passes options to pytest)"
+	@echo "make thorough run the expensive, largely redundant tests that make test skips"
 	@echo "make crash   kill -9 nodes under load for two minutes           (QUORATE_CRASH_SECONDS=600 for longer)"
-	@echo "make mutants put deliberate bugs into the code, one at a time: the simulator must find each (ARGS='--only NAME')"
+	@echo "make mutants inject bugs one at a time and check that the simulator finds each (ARGS='--only NAME')"
 	@echo "make campaigns simulate every protocol and service under all faults; run it after changing a node or the simulator"
-	@echo "make soak    many seeds of the simulator, each service and protocol, three nodes and five (SOAK_SEEDS=5000 SOAK_SEED=100000 for others)"
-	@echo "             then full load on three nodes: no election may happen        (SOAK_MINUTES=5 instead of 30)"
-	@echo "make lint    ruff, import-linter and mypy only"
-	@echo "make format  let ruff rewrite the code"
-	@echo "make bench   compare with ZooKeeper and etcd, speed and failover, and measure memory; needs scripts/install-peers.sh"
-	@echo "make dist    an sdist and wheels in dist/, for each Python on this machine one with compiled modules"
-	@echo "make clean   remove the virtual environment and caches; data of clusters stays"
+	@echo "make soak    simulate many seeds for each service and protocol, on 3 and 5 nodes (SOAK_SEEDS=5000 SOAK_SEED=100000 for others)"
+	@echo "             then check that full load on 3 nodes causes no election        (SOAK_MINUTES=5 instead of 30)"
+	@echo "make lint    run only ruff, import-linter and mypy"
+	@echo "make format  format the code and apply ruff's fixes"
+	@echo "make bench   compare speed and failover with ZooKeeper and etcd, and measure memory; needs scripts/install-peers.sh"
+	@echo "make dist    build an sdist and wheels in dist/, including a compiled wheel for each installed Python"
+	@echo "make clean   remove the virtual environment and caches; cluster data is kept"
 
 .PHONY: run
 run: $(VENV)/.stamp-run
@@ -53,9 +53,9 @@ run: $(VENV)/.stamp-run
 .PHONY: test
 test: $(VENV)/.stamp-dev
 	@$(MAKE) --no-print-directory --jobs=3 lint $(VENV)/.stamp-imported $(if $(filter no,$(COMPILE)),,compile)
-	@# Tests wait for real time, too: so there are four at a time, also where there are two processors.  Those with real
-	@# processes come by themselves.
-	@# Where there is a C compiler, the tests run what nodes run: compiled code.  5: no test fits ARGS.
+	@# Tests spend time sleeping, so use four workers even on two CPUs. Tests that start real processes
+	@# run in a separate pass.
+	@# With a C compiler, test the compiled modules that nodes use. Exit code 5 means that no test matches ARGS.
 	@trap 'exit 130' INT; failed=0; \
 	if [ "$(COMPILE)" != no ] && $(BIN)/quorate compile --check; then export QUORATE_COMPILED=yes; fi; \
 	pytest() { $(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder "$$@" $(ARGS) || [ $$? -eq 5 ] || failed=1; }; \
@@ -70,7 +70,7 @@ thorough: $(VENV)/.stamp-dev
 
 .PHONY: compile
 compile: $(VENV)/.stamp-dev
-	@$(BIN)/quorate compile || [ $$? -eq 69 ]  # there is no C compiler
+	@$(BIN)/quorate compile || [ $$? -eq 69 ]  # 69: no C compiler
 
 .PHONY: crash
 crash: $(VENV)/.stamp-dev
@@ -80,7 +80,7 @@ crash: $(VENV)/.stamp-dev
 mutants: $(VENV)/.stamp-dev
 	$(BIN)/python -m tests.mutation $(ARGS)
 
-# A change to the code changes what every seed does, so a campaign vouches only for the commit that it ran on.
+# Any code change alters the behavior of every seed, so a campaign's result is valid only for the commit it ran on.
 .PHONY: campaigns
 campaigns: $(VENV)/.stamp-dev
 	$(BIN)/quorate simulate --seeds 60 --keep-going $(ARGS)
@@ -97,7 +97,7 @@ soak: $(VENV)/.stamp-dev
 	$(BIN)/quorate simulate --service etcd --seed $(SOAK_SEED) --seeds $(SOAK_SEEDS) --keep-going $(ARGS)
 	$(BIN)/quorate simulate --service etcd --nodes 5 --seed $(SOAK_SEED) --seeds $$(( $(SOAK_SEEDS) * 3 / 10 )) \
 		--keep-going $(ARGS)
-	@# What the defaults do not meet: each protocol under the other service, and under the cluster's own group.
+	@# Cover non-default combinations: each protocol with each service, and with the cluster's membership group.
 	for protocol in $(SOAK_PROTOCOLS); do for service in zookeeper etcd; do \
 		$(BIN)/quorate simulate --protocol $$protocol --service $$service --seed $(SOAK_SEED) \
 			--seeds $$(( $(SOAK_SEEDS) * 3 / 10 )) --keep-going $(ARGS) || exit; \
@@ -141,27 +141,27 @@ clean:
 $(VENV)/.stamp-venv:
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
 		echo "Quorate needs Python 3.11 or newer; '$(PYTHON)' is $$("$(PYTHON)" --version 2>&1 || true)." >&2; \
-		echo "Name another one:  make $(MAKECMDGOALS) PYTHON=/path/to/python3.11" >&2; \
+		echo "Choose another interpreter:  make $(MAKECMDGOALS) PYTHON=/path/to/python3.11" >&2; \
 		exit 1; }
 	@"$(PYTHON)" -m venv $(VENV) || { \
 		rm -rf $(VENV); \
-		echo "'$(PYTHON)' cannot make a virtual environment. On Debian and Ubuntu: apt-get install python3-venv" >&2; \
+		echo "'$(PYTHON)' cannot create a virtual environment. On Debian and Ubuntu: apt-get install python3-venv" >&2; \
 		exit 1; }
 	@touch $@
 
-# The package is installed in place, so only a change of its metadata asks for a new install.
+# This is an editable install, so only a metadata change requires reinstalling.
 $(VENV)/.stamp-run: $(VENV)/.stamp-venv pyproject.toml
-	@echo "Installing Quorate and what it needs into $(VENV) ..."
+	@echo "Installing Quorate and its dependencies into $(VENV) ..."
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[compile]'
 	@touch $@
 
-# Most of what comes with the tools is never imported: Python compiles the rest when it is.
+# --no-compile: most modules of the tools are never imported, and Python compiles the rest on first import.
 $(VENV)/.stamp-dev: $(VENV)/.stamp-venv pyproject.toml
 	@echo "Installing Quorate and its development tools into $(VENV) ..."
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[dev]'
 	@touch $(VENV)/.stamp-run $@
 
-# pytest rewrites the assertions of what it imports.  Once here: each of its processes would do all of it at first.
+# Cache pytest's assertion rewriting once, so that the workers do not each repeat it.
 $(VENV)/.stamp-imported: $(VENV)/.stamp-dev
-	@$(BIN)/pytest --collect-only -q >/dev/null || true  # `make test` says what is wrong
+	@$(BIN)/pytest --collect-only -q >/dev/null || true  # `make test` reports any errors
 	@touch $@

@@ -1,4 +1,4 @@
-# Prometheus, watching the cluster of a `quorate up` that was started in the folder above this one:
+# Prometheus configuration for a cluster started with `quorate up` in the parent directory:
 #   prometheus --config.file=deploy/prometheus-up.yml --storage.tsdb.path=/tmp/prometheus
 
 global:

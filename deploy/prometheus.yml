@@ -1,5 +1,5 @@
-# Prometheus, watching the three nodes of docs/deployment.md.  Change the addresses and the cluster's name.
-# A Prometheus that runs already needs the scrape config and the rule file only.
+# Prometheus configuration for the three nodes in docs/deployment.md. Adjust the addresses and the cluster name.
+# For an existing Prometheus server, copy only the scrape config and the rule file.
 
 global:
   scrape_interval: 5s
@@ -15,7 +15,7 @@ scrape_configs:
       ca_file: ca.pem
       cert_file: observer-prometheus.pem
       key_file: observer-prometheus.key
-    # With a token, leave cert_file and key_file out.  The file holds the token alone, without a name:
+    # To use a token, omit cert_file and key_file. The file must contain only the token, without a name:
     # authorization: {credentials_file: token}
     static_configs:
       - targets: ["10.0.0.1:4181", "10.0.0.2:4181", "10.0.0.3:4181"]

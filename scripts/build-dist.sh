@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Build what `make dist` leaves in dist/: an sdist, a wheel for every platform, and for each CPython on this machine a
-# wheel whose busiest modules are compiled.  Each wheel is first installed into an empty environment, where a node must
+# Implements `make dist`. Builds an sdist, a pure Python wheel and, for each installed CPython, a wheel with the
+# performance-critical modules compiled. Each wheel is tested in an empty virtual environment, where a node must
 # serve a write.
 #
-# With these interpreters only: PYTHONS="/usr/bin/python3.11 /opt/python3.13/bin/python3" scripts/build-dist.sh
+# To select interpreters: PYTHONS="/usr/bin/python3.11 /opt/python3.13/bin/python3" scripts/build-dist.sh
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 work=$PWD/build/dist
 export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_QUIET=2 SOURCE_DATE_EPOCH
 SOURCE_DATE_EPOCH=$(git log -1 --format=%ct 2>/dev/null || echo 1577836800)
 
-# One for each version that has header files; a distribution's own comes first, as in the Makefile.
+# Print one interpreter per version that has header files. The system Python comes first, as in the Makefile.
 interpreters() {
   local known=' ' python version
   for python in ${PYTHONS:-/usr/bin/python3.?? /usr/local/bin/python3.?? "${PYENV_ROOT:-$HOME/.pyenv}"/versions/*/bin/python3.??}; do
@@ -26,13 +26,13 @@ interpreters() {
   done
 }
 
-# Say nothing, unless it fails.
+# Run a command and show its output only if it fails.
 quietly() { "$@" >"$work/log" 2>&1 || { cat "$work/log" >&2; return 1; }; }
 
-# build PYTHON TARGET FOLDER: leaves an sdist or a wheel in $work/new.
+# build PYTHON TARGET DIRECTORY: write an sdist or a wheel to $work/new.
 build() { (cd "$3" && quietly "$1" -m hatchling build -t "$2" -d "$work/new"); }
 
-# try PYTHON WHEEL STATE: install the wheel as a user does, and see that nodes run, on compiled modules or not.
+# try PYTHON WHEEL STATE: install the wheel, check that its compiled modules are in STATE, and run a smoke test.
 try() {
   local venv=$work/try state
   rm -rf "$venv"
@@ -49,13 +49,13 @@ try() {
 rm -rf dist "$work"
 mkdir -p dist "$work/source"
 pythons=$(interpreters)
-[[ -n $pythons ]] || { echo "there is no CPython 3.11 or newer with its header files" >&2; exit 1; }
+[[ -n $pythons ]] || { echo "no CPython 3.11 or newer with header files was found" >&2; exit 1; }
 first=$(head -n 1 <<<"$pythons")
 tools=$work/tools/bin
 "$first" -m venv "$work/tools"
 "$tools/pip" install 'hatchling>=1.27' auditwheel patchelf
 
-# All wheels are made of the sdist, so that they hold the same source even if somebody edits it meanwhile.
+# Build all wheels from the sdist, so that they contain the same source even if the checkout changes meanwhile.
 build "$tools/python" sdist .
 mv "$work"/new/*.tar.gz dist/
 tar -xzf dist/*.tar.gz -C "$work/source" --strip-components=1
@@ -73,7 +73,7 @@ for python in $pythons; do
     build "$venv/bin/python" wheel "$work/source"
   wheel=$(ls "$work"/new/*.whl)
   if [[ $wheel == *-linux_* ]]; then
-    # Finds out which C libraries are new enough for it, and says so in the wheel's tag.
+    # Detect the required C library versions and record them in the wheel's platform tag.
     PATH=$tools:$PATH quietly auditwheel repair --wheel-dir "$work/new" "$wheel"
     rm "$wheel"
   fi

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Write the Python module of the etcd API's messages from src/quorate/wire/etcd/etcd.proto.
+# Generate the Python module for the etcd API messages from src/quorate/wire/etcd/etcd.proto.
 #
-# What it writes is committed, so that nobody needs a protobuf compiler to install Quorate; a test sees that it is
-# current.  Another folder for the output: scripts/generate-protobuf.sh FOLDER
+# The output is committed, so installing Quorate needs no protobuf compiler. A test checks that it is up to date.
+# To write to another directory: scripts/generate-protobuf.sh DIRECTORY
 #
-# protoc's own Python code runs only with a protobuf library at least as new as protoc, and registers the messages where
-# an application registers its own.  So the module builds its classes itself, from the descriptor.
+# The code that protoc generates needs a protobuf library at least as new as protoc, and registers its messages in the
+# default pool, which the application shares. This module therefore builds its classes from the descriptor instead.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../src/quorate/wire/etcd"
 python=${PYTHON:-../../../../.venv/bin/python}
@@ -22,7 +22,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorSet
 (file,) = FileDescriptorSet.FromString(Path(sys.argv[1]).read_bytes()).file
 for message in file.message_type:
     for field in message.field:
-        field.ClearField("json_name")  # the default, which every library works out by itself
+        field.ClearField("json_name")  # every protobuf library derives the default
 descriptor = file.SerializeToString(deterministic=True)
 
 print('''"""The messages of etcd.proto.  Written by scripts/generate-protobuf.sh: do not edit.

@@ -1,24 +1,24 @@
 #!/usr/bin/env bash
-# Install what tests and benchmarks compare Quorate with or watch it by, on Debian and Ubuntu.
-# Nothing needs it to run Quorate; tests that miss one of these skip themselves and say so.
+# Install the external programs that tests and benchmarks use, on Debian and Ubuntu.
+# Quorate itself needs none of them. Tests are skipped with a message if a program is missing.
 #
 #   zookeeper, default-jdk-headless   the server that bench/zookeeper.py measures against
 #   libcurator-recipes-java           the library that most Java programs use with ZooKeeper, tested on our nodes
-#   etcd-server, etcd-client          the server that tests and benchmarks hold the etcd door against, and etcdctl
-#   nghttp2-client, curl              clients of HTTP/2; h2load is the load generator of bench/etcd.py
+#   etcd-server, etcd-client          the reference server for tests and benchmarks of the etcd frontend, and etcdctl
+#   nghttp2-client, curl              HTTP/2 clients; h2load is the load generator of bench/etcd.py
 #   gcc, libc6-dev                    for the benchmark's load generator
 #   postgresql                        the server that bench/objects.py measures against
 #   redis-server                      the server that bench/client.py measures redis-py on
-#   chromium                          the browser in which tests look at the console
-#   strace                            for the test that watches the order of a node's system calls
+#   chromium                          the browser for the console tests
+#   strace                            for the test that checks the order of a node's system calls
 #   prometheus                        with promtool, which tests the alerts and the configurations of deploy/
-#   mmdebstrap                        makes the clean root in which the steps of deploy/Containerfile are tried
+#   mmdebstrap                        builds the clean root file system for testing deploy/Containerfile
 #   fish, zsh                         shells for which the command line's completion is tested
 #
 # Kubernetes is not a Debian package: see scripts/install-kubernetes.sh.
 #
-# Safe to run again: what is installed already is left alone. Debian may start its etcd as a system service, on ports
-# 2379 and 2380, where `quorate up` wants to listen: `systemctl disable --now etcd` frees them. So it may Prometheus, on 9090.
+# This script is idempotent. Debian may start etcd as a system service on ports 2379 and 2380, which `quorate up`
+# needs. Free them with `systemctl disable --now etcd`. Debian may also start Prometheus on port 9090.
 set -euo pipefail
 
 packages=(
@@ -27,7 +27,7 @@ packages=(
 )
 
 if ! command -v apt-get >/dev/null; then
-  echo "This script knows apt-get only. Install by hand: ${packages[*]}" >&2
+  echo "This script requires apt-get. Install these packages manually: ${packages[*]}" >&2
   exit 1
 fi
 
@@ -38,7 +38,7 @@ for package in "${packages[@]}"; do
   fi
 done
 if ((${#missing[@]} == 0)); then
-  echo "All installed already: ${packages[*]}"
+  echo "Already installed: ${packages[*]}"
   exit 0
 fi
 

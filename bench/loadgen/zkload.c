@@ -3,16 +3,16 @@
  *   cc -O2 -o zkload zkload.c
  *   zkload [options] HOST:PORT...
  *
- * Each connection is a session that keeps `window` requests outstanding.  Connections are dealt to the
- * addresses in turn.  Run in order: connect all; create the nodes that the operation needs; run the
- * operation for warm-up + seconds, or until `count` requests are answered, or until SIGTERM; close the
- * sessions.  Prints one line of JSON.  Latencies run from the building of a request to the reading of its reply.
+ * Each connection is a session that keeps `window` requests outstanding.  Connections are assigned to the
+ * addresses round-robin.  Phases: connect all; create the nodes that the operation needs; run the
+ * operation for warm-up + seconds, or until `count` requests complete, or until SIGTERM; close the
+ * sessions.  Prints one line of JSON.  Latency is measured from building a request to reading its reply.
  *
- * Operations: setData, getData (each connection on a node of its own, or one of `nodes` by chance), mixed
+ * Operations: setData, getData (each connection uses its own znode, or a random one of `nodes`), mixed
  * (80 % getData), create (new persistent nodes, one parent per connection), tree (`parents` parents with
  * `children` children each; needs no count).
  *
- * Exit code: 0 when the run took place, whatever errors it counted; 1 when it could not; 2 for bad usage.
+ * Exit code: 0 if the run completed, even with request errors; 1 if it could not run; 2 for bad usage.
  * The protocol is that of ZooKeeper 3.8: zookeeper.jute, frames of a 4-byte length and big-endian fields.
  */
 #define _GNU_SOURCE
@@ -42,7 +42,7 @@ enum { SESSION_TIMEOUT_MS = 30000, PING_AFTER_MS = 5000, SETUP_WINDOW = 64, STAL
 typedef enum { SET_DATA, GET_DATA, MIXED, CREATE, TREE } operation;
 static const char *operation_names[] = {"setData", "getData", "mixed", "create", "tree"};
 
-/* --- what was asked for --- */
+/* --- command-line options --- */
 
 static operation op = SET_DATA;
 static int connections = 1, window = 1, value_size = 100, nodes = 0, parents = 1000, children = 1000;
@@ -65,12 +65,12 @@ static int64_t now_ns(void) {
     return (int64_t)t.tv_sec * 1000000000 + t.tv_nsec;
 }
 
-static void *checked(void *memory) {
+static void *check_alloc(void *memory) {
     if (!memory) die("out of memory");
     return memory;
 }
 
-/* --- histogram: 64 steps to each doubling, so a quantile is at most 1.6 % too high --- */
+/* --- histogram: 64 buckets per power of two, so a quantile is at most 1.6 % too high --- */
 
 enum { STEP_BITS = 6, STEPS = 1 << STEP_BITS };
 static uint64_t histogram[64 * STEPS];
@@ -87,10 +87,10 @@ static void record(int64_t value_ns) {
 }
 
 static double quantile_us(double q) {
-    uint64_t wanted = (uint64_t)(q * (double)histogram_count), seen = 0;
+    uint64_t rank = (uint64_t)(q * (double)histogram_count), seen = 0;
     for (int i = 0; i < 64 * STEPS; i++) {
         seen += histogram[i];
-        if (seen > wanted) {
+        if (seen > rank) {
             int shift = i < 2 * STEPS ? 0 : i / STEPS - 1;
             double upper = (double)((uint64_t)(i - shift * STEPS + 1) << shift);
             return (upper < (double)histogram_max ? upper : (double)histogram_max) / 1000.0;
@@ -128,14 +128,14 @@ typedef struct {
     uint32_t events;
     int32_t next_xid;
     int64_t last_sent_ns;
-    int outstanding, oldest; /* of the ring `sent` */
+    int outstanding, oldest; /* length and head index of the ring buffer `sent` */
     struct { int64_t at_ns; int32_t xid; } *sent;
     long created;
     buffer in, out;
 } connection;
 
-static connection *all;
-static int poller, open_connections, established_connections, ring_size;
+static connection *conns;
+static int epoll_fd, open_connections, established_connections, ring_size;
 
 static void reserve(buffer *b, size_t more) {
     if (b->start == b->end) b->start = b->end = 0;
@@ -145,7 +145,7 @@ static void reserve(buffer *b, size_t more) {
     b->start = 0;
     if (b->end + more <= b->size) return;
     while (b->size < b->end + more) b->size = b->size ? b->size * 2 : 4096;
-    b->data = checked(realloc(b->data, b->size));
+    b->data = check_alloc(realloc(b->data, b->size));
 }
 
 static void put(buffer *b, const void *bytes, size_t size) {
@@ -155,8 +155,8 @@ static void put(buffer *b, const void *bytes, size_t size) {
 }
 
 static void put_int(buffer *b, int32_t value) {
-    uint32_t big = htonl((uint32_t)value);
-    put(b, &big, 4);
+    uint32_t big_endian = htonl((uint32_t)value);
+    put(b, &big_endian, 4);
 }
 
 static void put_long(buffer *b, int64_t value) {
@@ -171,15 +171,15 @@ static void put_string(buffer *b, const char *text) {
 }
 
 static int32_t get_int(const char *bytes) {
-    uint32_t big;
-    memcpy(&big, bytes, 4);
-    return (int32_t)ntohl(big);
+    uint32_t big_endian;
+    memcpy(&big_endian, bytes, 4);
+    return (int32_t)ntohl(big_endian);
 }
 
-static void disconnect(connection *c, const char *why) {
+static void disconnect(connection *c, const char *reason) {
     if (c->closed) return;
     if (!c->closing) {
-        fprintf(stderr, "zkload: connection %d: %s, %d requests unanswered\n", c->index, why, c->outstanding);
+        fprintf(stderr, "zkload: connection %d: %s, %d requests unanswered\n", c->index, reason, c->outstanding);
         disconnects++;
         unanswered += c->outstanding;
     }
@@ -188,10 +188,10 @@ static void disconnect(connection *c, const char *why) {
     open_connections--;
 }
 
-static void watch_for(connection *c, uint32_t events) {
+static void set_epoll_events(connection *c, uint32_t events) {
     if (c->events == events) return;
     struct epoll_event event = {.events = events, .data.ptr = c};
-    if (epoll_ctl(poller, c->events ? EPOLL_CTL_MOD : EPOLL_CTL_ADD, c->fd, &event)) die("epoll_ctl: %s", strerror(errno));
+    if (epoll_ctl(epoll_fd, c->events ? EPOLL_CTL_MOD : EPOLL_CTL_ADD, c->fd, &event)) die("epoll_ctl: %s", strerror(errno));
     c->events = events;
 }
 
@@ -206,7 +206,7 @@ static void flush_out(connection *c) {
         }
         c->out.start += (size_t)n;
     }
-    if (!c->closed) watch_for(c, c->out.start < c->out.end ? EPOLLIN | EPOLLOUT : EPOLLIN);
+    if (!c->closed) set_epoll_events(c, c->out.start < c->out.end ? EPOLLIN | EPOLLOUT : EPOLLIN);
 }
 
 static void open_connection(connection *c, const char *address) {
@@ -215,13 +215,13 @@ static void open_connection(connection *c, const char *address) {
     if (!colon || (size_t)(colon - address) >= sizeof host) die("%s: expected HOST:PORT", address);
     memcpy(host, address, (size_t)(colon - address));
     host[colon - address] = 0;
-    struct addrinfo hints = {.ai_family = AF_INET, .ai_socktype = SOCK_STREAM}, *found;
-    int failure = getaddrinfo(host, colon + 1, &hints, &found);
+    struct addrinfo hints = {.ai_family = AF_INET, .ai_socktype = SOCK_STREAM}, *resolved;
+    int failure = getaddrinfo(host, colon + 1, &hints, &resolved);
     if (failure) die("%s: %s", address, gai_strerror(failure));
     c->fd = socket(AF_INET, SOCK_STREAM, 0);
     if (c->fd < 0) die("socket: %s", strerror(errno));
-    if (connect(c->fd, found->ai_addr, found->ai_addrlen)) die("connect to %s: %s", address, strerror(errno));
-    freeaddrinfo(found);
+    if (connect(c->fd, resolved->ai_addr, resolved->ai_addrlen)) die("connect to %s: %s", address, strerror(errno));
+    freeaddrinfo(resolved);
     int one = 1;
     setsockopt(c->fd, IPPROTO_TCP, TCP_NODELAY, &one, sizeof one);
     fcntl(c->fd, F_SETFL, O_NONBLOCK);
@@ -230,10 +230,10 @@ static void open_connection(connection *c, const char *address) {
     put_int(&c->out, 0);  /* protocol version */
     put_long(&c->out, 0); /* last zxid seen */
     put_int(&c->out, SESSION_TIMEOUT_MS);
-    put_long(&c->out, 0); /* session id: a new one */
+    put_long(&c->out, 0); /* session ID: 0 creates a new session */
     put_int(&c->out, 16);
     put(&c->out, "\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0", 16); /* password */
-    put(&c->out, "", 1);                                /* read-only sessions not wanted */
+    put(&c->out, "", 1);                                /* readOnly = false */
     c->last_sent_ns = now_ns();
     flush_out(c);
 }
@@ -251,7 +251,7 @@ static uint64_t next_random(void) {
 
 static size_t begin_request(connection *c, int type, int64_t now) {
     reserve(&c->out, 1024 + (size_t)value_size + strlen(prefix));
-    size_t at = c->out.end - c->out.start;
+    size_t offset = c->out.end - c->out.start;
     put_int(&c->out, 0);
     put_int(&c->out, c->next_xid);
     put_int(&c->out, type);
@@ -259,12 +259,12 @@ static size_t begin_request(connection *c, int type, int64_t now) {
     c->sent[slot].at_ns = c->last_sent_ns = now;
     c->sent[slot].xid = c->next_xid;
     c->next_xid = c->next_xid == INT32_MAX ? 1 : c->next_xid + 1;
-    return at;
+    return offset;
 }
 
-static void end_request(connection *c, size_t at) {
-    uint32_t size = htonl((uint32_t)(c->out.end - c->out.start - at - 4));
-    memcpy(c->out.data + c->out.start + at, &size, 4);
+static void end_request(connection *c, size_t offset) {
+    uint32_t size = htonl((uint32_t)(c->out.end - c->out.start - offset - 4));
+    memcpy(c->out.data + c->out.start + offset, &size, 4);
 }
 
 static void put_value(connection *c) {
@@ -273,7 +273,7 @@ static void put_value(connection *c) {
 }
 
 static void request_create(connection *c, const char *path, int64_t now) {
-    size_t at = begin_request(c, OP_CREATE, now);
+    size_t offset = begin_request(c, OP_CREATE, now);
     put_string(&c->out, path);
     put_value(c);
     put_int(&c->out, 1);  /* one ACL entry: */
@@ -281,14 +281,14 @@ static void request_create(connection *c, const char *path, int64_t now) {
     put_string(&c->out, "world");
     put_string(&c->out, "anyone");
     put_int(&c->out, 0); /* persistent */
-    end_request(c, at);
+    end_request(c, offset);
 }
 
 static void request_get_or_set(connection *c, int type, int64_t now) {
     char path[512];
     long node = nodes == connections ? c->index : (long)(next_random() % (uint64_t)nodes);
     snprintf(path, sizeof path, "%s/%ld", prefix, node);
-    size_t at = begin_request(c, type, now);
+    size_t offset = begin_request(c, type, now);
     put_string(&c->out, path);
     if (type == OP_SET_DATA) {
         put_value(c);
@@ -296,7 +296,7 @@ static void request_get_or_set(connection *c, int type, int64_t now) {
     } else {
         put(&c->out, "", 1); /* no watch */
     }
-    end_request(c, at);
+    end_request(c, offset);
 }
 
 static void request_ping(connection *c, int64_t now) {
@@ -307,21 +307,21 @@ static void request_ping(connection *c, int64_t now) {
     flush_out(c);
 }
 
-/* --- phases: each hands out requests until it is exhausted, and ends when all are answered --- */
+/* --- phases: each issues its requests and ends when all replies have arrived --- */
 
 typedef enum { CONNECTING, PREFIX, LEVEL_ONE, RUNNING, CLOSING } phase;
-static phase current;
-static long issued, wanted, answered; /* of the current phase; `wanted` < 0: until `stop_ns` */
-static int64_t measure_from_ns, stop_ns, measured_until_ns, last_answer_ns;
+static phase current_phase;
+static long issued, target, completed; /* in the current phase; `target` < 0 means run until `stop_ns` */
+static int64_t measure_from_ns, stop_ns, measured_until_ns, last_reply_ns;
 static struct rusage usage_from, usage_until;
-static volatile sig_atomic_t stop_asked;
+static volatile sig_atomic_t stop_requested;
 
-static void ask_to_stop(int number) {
+static void on_sigterm(int number) {
     (void)number;
-    stop_asked = 1;
+    stop_requested = 1;
 }
 
-/* The part of `prefix` before its n-th slash after the first; NULL when it has fewer. */
+/* Returns the first n + 1 path components of `prefix`, or NULL if it has fewer. */
 static const char *prefix_part(long n, char *path, size_t size) {
     const char *end = prefix;
     for (long i = 0; i <= n; i++) {
@@ -332,11 +332,11 @@ static const char *prefix_part(long n, char *path, size_t size) {
     return path;
 }
 
-/* Appends the next request of the phase to the connection's output; 0 when there is none. */
+/* Appends the next request of the phase to the connection's output. Returns 0 if there is none. */
 static int next_request(connection *c, int64_t now) {
     char path[512];
-    if (wanted >= 0 ? issued >= wanted : now >= stop_ns) return 0;
-    switch (current) {
+    if (target >= 0 ? issued >= target : now >= stop_ns) return 0;
+    switch (current_phase) {
     case PREFIX:
         request_create(c, prefix_part(issued, path, sizeof path), now);
         break;
@@ -363,41 +363,41 @@ static int next_request(connection *c, int64_t now) {
     return 1;
 }
 
-static void fill(connection *c, int64_t now) {
-    int limit = current == RUNNING ? window : current == PREFIX ? 1 : SETUP_WINDOW;
-    if (current == PREFIX && c->index != 0) return;
+static void fill_window(connection *c, int64_t now) {
+    int limit = current_phase == RUNNING ? window : current_phase == PREFIX ? 1 : SETUP_WINDOW;
+    if (current_phase == PREFIX && c->index != 0) return;
     while (!c->closed && c->outstanding < limit && next_request(c, now)) {}
 }
 
 static void begin_phase(phase next) {
     char path[512];
-    current = next;
-    issued = answered = wanted = 0;
-    int64_t now = last_answer_ns = now_ns();
-    if (next == PREFIX) while (prefix_part(wanted, path, sizeof path)) wanted++;
-    if (next == LEVEL_ONE) wanted = op == TREE ? parents : op == CREATE ? connections : nodes;
+    current_phase = next;
+    issued = completed = target = 0;
+    int64_t now = last_reply_ns = now_ns();
+    if (next == PREFIX) while (prefix_part(target, path, sizeof path)) target++;
+    if (next == LEVEL_ONE) target = op == TREE ? parents : op == CREATE ? connections : nodes;
     if (next == RUNNING) {
-        wanted = op == TREE ? (long)parents * children : count > 0 ? count : -1;
+        target = op == TREE ? (long)parents * children : count > 0 ? count : -1;
         measure_from_ns = now + (int64_t)(warmup_seconds * 1e9);
         stop_ns = measure_from_ns + (int64_t)(seconds * 1e9);
         getrusage(RUSAGE_SELF, &usage_from);
     }
     for (int i = 0; i < connections; i++) {
-        if (all[i].closed) continue;
+        if (conns[i].closed) continue;
         if (next == CLOSING) {
-            all[i].closing = 1;
-            size_t at = begin_request(&all[i], OP_CLOSE, now);
-            end_request(&all[i], at);
+            conns[i].closing = 1;
+            size_t offset = begin_request(&conns[i], OP_CLOSE, now);
+            end_request(&conns[i], offset);
         } else {
-            fill(&all[i], now);
+            fill_window(&conns[i], now);
         }
-        flush_out(&all[i]);
+        flush_out(&conns[i]);
     }
 }
 
 /* --- replies --- */
 
-static void took_reply(connection *c, const char *frame, int32_t size, int64_t now) {
+static void on_reply(connection *c, const char *frame, int32_t size, int64_t now) {
     if (!c->established) {
         if (size < 36) die("connection %d: short connect response", c->index);
         if (get_int(frame + 4) <= 0) die("connection %d: the session was refused", c->index);
@@ -407,23 +407,23 @@ static void took_reply(connection *c, const char *frame, int32_t size, int64_t n
     }
     if (size < 16) die("connection %d: reply of %d bytes", c->index, size);
     int32_t xid = get_int(frame), error = get_int(frame + 12);
-    last_answer_ns = now;
+    last_reply_ns = now;
     if (xid == XID_PING || xid == XID_WATCH) return;
     if (c->outstanding == 0 || c->sent[c->oldest].xid != xid) die("connection %d: unexpected reply xid %d", c->index, xid);
-    int64_t took_ns = now - c->sent[c->oldest].at_ns;
+    int64_t latency_ns = now - c->sent[c->oldest].at_ns;
     c->oldest = (c->oldest + 1) % ring_size;
     c->outstanding--;
-    answered++;
-    if (current == PREFIX || current == LEVEL_ONE) {
+    completed++;
+    if (current_phase == PREFIX || current_phase == LEVEL_ONE) {
         if (error && error != ERROR_NODE_EXISTS) die("create of a node failed: error %d", error);
-    } else if (current == RUNNING && now >= measure_from_ns && (wanted >= 0 || now < stop_ns)) {
+    } else if (current_phase == RUNNING && now >= measure_from_ns && (target >= 0 || now < stop_ns)) {
         measured_until_ns = now;
         if (error) count_error(error);
-        else record(took_ns);
+        else record(latency_ns);
     }
 }
 
-static void took_input(connection *c) {
+static void on_readable(connection *c) {
     while (!c->closed) {
         reserve(&c->in, 65536);
         ssize_t n = recv(c->fd, c->in.data + c->in.end, c->in.size - c->in.end, 0);
@@ -440,61 +440,61 @@ static void took_input(connection *c) {
             int32_t size = get_int(c->in.data + c->in.start);
             if (size < 0 || size > 16 << 20) die("connection %d: frame of %d bytes", c->index, size);
             if (c->in.end - c->in.start < 4 + (size_t)size) break;
-            took_reply(c, c->in.data + c->in.start + 4, size, now);
+            on_reply(c, c->in.data + c->in.start + 4, size, now);
             c->in.start += 4 + (size_t)size;
         }
-        fill(c, now);
+        fill_window(c, now);
         flush_out(c);
         if (!full) return;
     }
 }
 
-/* --- the run --- */
+/* --- main loop --- */
 
 static long total_outstanding(void) {
     long total = 0;
     for (int i = 0; i < connections; i++)
-        if (!all[i].closed) total += all[i].outstanding;
+        if (!conns[i].closed) total += conns[i].outstanding;
     return total;
 }
 
 static int phase_is_over(int64_t now) {
     if (open_connections == 0) return 1;
-    if (current == CONNECTING) return established_connections == connections;
-    if (current == CLOSING) return total_outstanding() == 0;
-    if (wanted < 0) return now >= stop_ns && total_outstanding() == 0;
-    return issued >= wanted && total_outstanding() == 0;
+    if (current_phase == CONNECTING) return established_connections == connections;
+    if (current_phase == CLOSING) return total_outstanding() == 0;
+    if (target < 0) return now >= stop_ns && total_outstanding() == 0;
+    return issued >= target && total_outstanding() == 0;
 }
 
 static void run_phase(void) {
     struct epoll_event ready[256];
     int64_t pinged_ns = now_ns();
-    int counting = 0; /* whether measurement has begun and not ended: for the CPU time */
+    int cpu_state = 0; /* CPU time measurement: 0 not started, 1 running, 2 finished */
     for (int64_t now = now_ns(); !phase_is_over(now); now = now_ns()) {
-        if (current == RUNNING && stop_asked && (wanted >= 0 || now < stop_ns)) {
-            wanted = -1;
+        if (current_phase == RUNNING && stop_requested && (target >= 0 || now < stop_ns)) {
+            target = -1;
             stop_ns = now;
             seconds = now > measure_from_ns ? (double)(now - measure_from_ns) / 1e9 : 0;
         }
-        if (current == RUNNING && counting == 0 && now >= measure_from_ns) {
+        if (current_phase == RUNNING && cpu_state == 0 && now >= measure_from_ns) {
             getrusage(RUSAGE_SELF, &usage_from);
-            counting = 1;
+            cpu_state = 1;
         }
-        if (counting == 1 && wanted < 0 && now >= stop_ns) {
+        if (cpu_state == 1 && target < 0 && now >= stop_ns) {
             getrusage(RUSAGE_SELF, &usage_until);
-            counting = 2;
+            cpu_state = 2;
         }
-        int n = epoll_wait(poller, ready, 256, 100);
+        int n = epoll_wait(epoll_fd, ready, 256, 100);
         if (n < 0 && errno != EINTR) die("epoll_wait: %s", strerror(errno));
         for (int i = 0; i < n; i++) {
             connection *c = ready[i].data.ptr;
             if (c->closed) continue;
             if (ready[i].events & EPOLLOUT) flush_out(c);
-            if (ready[i].events & ~(uint32_t)EPOLLOUT) took_input(c);
+            if (ready[i].events & ~(uint32_t)EPOLLOUT) on_readable(c);
         }
         now = now_ns();
-        if (now - last_answer_ns > STALL_SECONDS * 1000000000LL) {
-            if (current != RUNNING) die("no reply for %d s", STALL_SECONDS);
+        if (now - last_reply_ns > STALL_SECONDS * 1000000000LL) {
+            if (current_phase != RUNNING) die("no reply for %d s", STALL_SECONDS);
             fprintf(stderr, "zkload: no reply for %d s, giving up\n", STALL_SECONDS);
             unanswered += total_outstanding();
             break;
@@ -502,10 +502,10 @@ static void run_phase(void) {
         if (now - pinged_ns < 1000000000) continue;
         pinged_ns = now;
         for (int i = 0; i < connections; i++)
-            if (!all[i].closed && all[i].established && now - all[i].last_sent_ns > PING_AFTER_MS * 1000000LL)
-                request_ping(&all[i], now);
+            if (!conns[i].closed && conns[i].established && now - conns[i].last_sent_ns > PING_AFTER_MS * 1000000LL)
+                request_ping(&conns[i], now);
     }
-    if (counting != 2) getrusage(RUSAGE_SELF, &usage_until);
+    if (cpu_state != 2) getrusage(RUSAGE_SELF, &usage_until);
 }
 
 static double cpu_seconds(const struct rusage *u) {
@@ -513,7 +513,7 @@ static double cpu_seconds(const struct rusage *u) {
 }
 
 static void print_result(void) {
-    double measured = wanted < 0 ? seconds : (double)(measured_until_ns - measure_from_ns) / 1e9;
+    double measured = target < 0 ? seconds : (double)(measured_until_ns - measure_from_ns) / 1e9;
     double cpu = cpu_seconds(&usage_until) - cpu_seconds(&usage_from);
     printf("{\"operation\": \"%s\", \"connections\": %d, \"window\": %d, \"value_bytes\": %d, ", operation_names[op],
            connections, window, value_size);
@@ -569,20 +569,20 @@ static void parse_arguments(int argc, char **argv) {
 
 int main(int argc, char **argv) {
     parse_arguments(argc, argv);
-    struct sigaction action = {.sa_handler = ask_to_stop};
+    struct sigaction action = {.sa_handler = on_sigterm};
     sigaction(SIGTERM, &action, NULL);
-    value = checked(malloc((size_t)value_size + 1));
+    value = check_alloc(malloc((size_t)value_size + 1));
     memset(value, 'x', (size_t)value_size);
-    all = checked(calloc((size_t)connections, sizeof *all));
+    conns = check_alloc(calloc((size_t)connections, sizeof *conns));
     ring_size = (window > SETUP_WINDOW ? window : SETUP_WINDOW) + 1;
-    poller = epoll_create1(0);
-    if (poller < 0) die("epoll_create1: %s", strerror(errno));
-    last_answer_ns = now_ns();
+    epoll_fd = epoll_create1(0);
+    if (epoll_fd < 0) die("epoll_create1: %s", strerror(errno));
+    last_reply_ns = now_ns();
     for (int i = 0; i < connections; i++) {
-        all[i].index = i;
-        all[i].next_xid = 1;
-        all[i].sent = checked(calloc((size_t)ring_size, sizeof *all[i].sent));
-        open_connection(&all[i], argv[optind + i % (argc - optind)]);
+        conns[i].index = i;
+        conns[i].next_xid = 1;
+        conns[i].sent = check_alloc(calloc((size_t)ring_size, sizeof *conns[i].sent));
+        open_connection(&conns[i], argv[optind + i % (argc - optind)]);
     }
     for (phase next = CONNECTING; next <= RUNNING; next++) {
         if (next != CONNECTING) begin_phase(next);

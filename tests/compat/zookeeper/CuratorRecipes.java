@@ -15,12 +15,12 @@ import org.apache.curator.framework.recipes.locks.InterProcessMutex;
 import org.apache.curator.framework.recipes.shared.SharedCount;
 import org.apache.curator.retry.RetryNTimes;
 
-/** Recipes of Apache Curator, each used by several clients, one for each server given. Prints what has worked. */
+/** Runs Apache Curator recipes with one client per server argument, and prints the result of each recipe. */
 public class CuratorRecipes {
     static final List<CuratorFramework> clients = new ArrayList<>();
     static final ExecutorService threads = Executors.newCachedThreadPool();
 
-    interface Work {
+    interface ClientTask {
         Object run(CuratorFramework client) throws Exception;
     }
 
@@ -38,16 +38,16 @@ public class CuratorRecipes {
             report("caches", CuratorRecipes::caches);
             clients.forEach(CuratorFramework::close);
             System.exit(0);
-        } catch (Throwable problem) {
-            problem.printStackTrace();
-            System.exit(1); // The clients' threads would go on.
+        } catch (Throwable error) {
+            error.printStackTrace();
+            System.exit(1); // Otherwise the client threads would keep the JVM alive.
         }
     }
 
-    /** Under the lock each adds to a number that nothing else guards. */
+    /** Each client increments a counter that is protected only by the lock. */
     static Integer lock() throws Exception {
         clients.get(0).create().creatingParentContainersIfNeeded().forPath("/plain/number", "0".getBytes());
-        together(client -> {
+        runOnAllClients(client -> {
             InterProcessMutex lock = new InterProcessMutex(client, "/locks/number");
             for (int round = 0; round < 5; round++) {
                 lock.acquire();
@@ -61,28 +61,28 @@ public class CuratorRecipes {
         return Integer.parseInt(new String(clients.get(0).getData().forPath("/plain/number")));
     }
 
-    /** One leads; when it leaves, another does. */
+    /** Exactly one client is leader at a time. When it leaves, another takes over. */
     static Integer leaderLatch() throws Exception {
         List<LeaderLatch> latches = new ArrayList<>();
         for (CuratorFramework client : clients) {
             latches.add(new LeaderLatch(client, "/leaders/service"));
             latches.get(latches.size() - 1).start();
         }
-        int reigns = 0;
+        int leaderCount = 0;
         while (!latches.isEmpty()) {
-            until(() -> latches.stream().anyMatch(LeaderLatch::hasLeadership));
+            waitUntil(() -> latches.stream().anyMatch(LeaderLatch::hasLeadership));
             List<LeaderLatch> leading = latches.stream().filter(LeaderLatch::hasLeadership).toList();
             if (leading.size() != 1) {
-                throw new AssertionError(leading.size() + " lead at once");
+                throw new AssertionError(leading.size() + " simultaneous leaders");
             }
             leading.get(0).close();
             latches.remove(leading.get(0));
-            reigns++;
+            leaderCount++;
         }
-        return reigns;
+        return leaderCount;
     }
 
-    /** What one client sets, the others are told. */
+    /** A value set by one client becomes visible to all others. */
     static Integer sharedCount() throws Exception {
         List<SharedCount> counts = new ArrayList<>();
         for (CuratorFramework client : clients) {
@@ -91,24 +91,24 @@ public class CuratorRecipes {
         }
         counts.get(0).setCount(7);
         for (SharedCount count : counts) {
-            until(() -> count.getCount() == 7);
+            waitUntil(() -> count.getCount() == 7);
             count.close();
         }
         return 7;
     }
 
     static Long atomicLong() throws Exception {
-        together(client -> {
+        runOnAllClients(client -> {
             DistributedAtomicLong number = new DistributedAtomicLong(client, "/counts/atomic", new RetryNTimes(1000, 2));
             for (int round = 0; round < 5; round++) {
-                until(() -> number.increment().succeeded());
+                waitUntil(() -> number.increment().succeeded());
             }
             return null;
         });
         return new DistributedAtomicLong(clients.get(0), "/counts/atomic", new RetryNTimes(10, 10)).get().postValue();
     }
 
-    /** Each kind follows what another client creates, changes and deletes. */
+    /** Each cache type tracks another client's creates, updates and deletes. */
     static Integer caches() throws Exception {
         CuratorFramework writer = clients.get(0);
         CuratorFramework reader = clients.get(clients.size() - 1);
@@ -116,53 +116,53 @@ public class CuratorRecipes {
         reader.sync().forPath("/cached");
         try (PathChildrenCache children = new PathChildrenCache(reader, "/cached", true);
                 TreeCache tree = new TreeCache(reader, "/cached");
-                CuratorCache all = CuratorCache.build(reader, "/cached")) {
+                CuratorCache curatorCache = CuratorCache.build(reader, "/cached")) {
             children.start();
             tree.start();
-            all.start();
-            List<Callable<byte[]>> seen = List.of(
+            curatorCache.start();
+            List<Callable<byte[]>> readers = List.of(
                     () -> children.getCurrentData("/cached/new").getData(),
                     () -> tree.getCurrentData("/cached/new").getData(),
-                    () -> all.get("/cached/new").get().getData());
+                    () -> curatorCache.get("/cached/new").get().getData());
             writer.create().forPath("/cached/new", "first".getBytes());
-            for (Callable<byte[]> look : seen) {
-                until(() -> new String(look.call()).equals("first"));
+            for (Callable<byte[]> read : readers) {
+                waitUntil(() -> new String(read.call()).equals("first"));
             }
             writer.setData().forPath("/cached/new", "second".getBytes());
-            for (Callable<byte[]> look : seen) {
-                until(() -> new String(look.call()).equals("second"));
+            for (Callable<byte[]> read : readers) {
+                waitUntil(() -> new String(read.call()).equals("second"));
             }
             writer.delete().forPath("/cached/new");
-            until(() -> children.getCurrentData("/cached/new") == null);
-            until(() -> tree.getCurrentData("/cached/new") == null);
-            until(() -> all.get("/cached/new").isEmpty());
+            waitUntil(() -> children.getCurrentData("/cached/new") == null);
+            waitUntil(() -> tree.getCurrentData("/cached/new") == null);
+            waitUntil(() -> curatorCache.get("/cached/new").isEmpty());
             return children.getCurrentData().size();
         }
     }
 
-    static void together(Work work) throws Exception {
+    static void runOnAllClients(ClientTask task) throws Exception {
         List<Future<?>> running = new ArrayList<>();
         for (CuratorFramework client : clients) {
-            running.add(threads.submit(() -> work.run(client)));
+            running.add(threads.submit(() -> task.run(client)));
         }
         for (Future<?> future : running) {
             future.get();
         }
     }
 
-    /** Wait until the condition holds; while it cannot be asked yet (a cache is empty), it does not. */
-    static void until(Callable<Boolean> condition) throws Exception {
+    /** Waits until the condition holds. A missing cache entry counts as false. */
+    static void waitUntil(Callable<Boolean> condition) throws Exception {
         long deadline = System.nanoTime() + 30_000_000_000L;
         while (true) {
             try {
                 if (condition.call()) {
                     return;
                 }
-            } catch (NullPointerException | java.util.NoSuchElementException notThere) {
-                // Asked again below.
+            } catch (NullPointerException | java.util.NoSuchElementException notCached) {
+                // Retry after the sleep below.
             }
             if (System.nanoTime() > deadline) {
-                throw new AssertionError("after 30 s still not so");
+                throw new AssertionError("condition not met within 30 s");
             }
             Thread.sleep(5);
         }

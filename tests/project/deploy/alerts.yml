@@ -43,7 +43,7 @@ tests:
           - {labels: '{alertname="QuorateNodeDown", cluster="shop"}', value: 3}
           - {labels: '{alertname="QuorateDown", cluster="shop"}', value: 1}
 
-  - name: All nodes answer, and whatever else can be wrong is wrong
+  - name: All nodes are up, and every other alert condition holds
     interval: 1m
     input_series:
       - {series: 'up{job="quorate", cluster="shop", instance="db0"}', values: "1x30"}
@@ -63,7 +63,7 @@ tests:
       - {series: 'quorate_leader_changes_total{cluster="shop", instance="db0", service="etcd"}', values: "1+1x30"}
       - {series: 'quorate_membership_pending_groups{cluster="shop", instance="db0"}', values: "1x30"}
       - series: quorate_certificate_expiry_timestamp_seconds{cluster="shop", instance="db0", listener="peer"}
-        values: "1209600x30" # the clock of these tests begins at 0
+        values: "1209600x30" # the test clock starts at 0
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 20m

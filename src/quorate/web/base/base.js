@@ -1,10 +1,10 @@
-// What all pages stand on.  Elements are made from data, and never from HTML: so no name can be a script.
+// DOM helpers shared by all pages. Elements are built from data, never from HTML strings, which prevents script injection.
 
 export const $ = (id) => document.getElementById(id);
 
 const HANDLERS = ["onclick", "oninput", "onchange", "onsubmit", "onkeydown", "onpointermove", "onpointerleave", "oncancel"];
 
-function fill(element, properties, children) {
+function populate(element, properties, children) {
   for (const [name, value] of Object.entries(properties)) {
     if (name === "style") element.style.cssText = value;
     else if (name in element && element.namespaceURI.endsWith("xhtml")) element[name] = value;
@@ -14,58 +14,58 @@ function fill(element, properties, children) {
   return element;
 }
 
-/** An element with these properties or attributes, and these children. */
+/** Create an HTML element with the given properties or attributes and children. */
 export function make(tag, properties = {}, ...children) {
-  return fill(document.createElement(tag), properties, children);
+  return populate(document.createElement(tag), properties, children);
 }
 
 export function draw(tag, attributes = {}, ...children) {
-  return fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
+  return populate(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 }
 
-/** Make these the children of an element.  Nodes that are alike stay, with focus, selection and what was typed. */
+/** Replace an element's children. Matching nodes are patched in place, which preserves focus, selection and typed input. */
 export function update(element, ...children) {
-  const wanted = children.flat(9).filter((child) => child !== null && child !== undefined && child !== false);
-  let at = element.firstChild;
-  for (const child of wanted) {
+  const newChildren = children.flat(9).filter((child) => child !== null && child !== undefined && child !== false);
+  let cursor = element.firstChild;
+  for (const child of newChildren) {
     const node = child instanceof Node ? child : document.createTextNode(child);
-    let found = at;
-    while (found && !areAlike(found, node)) found = found.nextSibling;
-    if (!found) {
-      element.insertBefore(node, at);
+    let match = cursor;
+    while (match && !isSameNode(match, node)) match = match.nextSibling;
+    if (!match) {
+      element.insertBefore(node, cursor);
       continue;
     }
-    while (at !== found) at = removeOne(at);
-    adopt(at, node);
-    at = at.nextSibling;
+    while (cursor !== match) cursor = removeAndGetNext(cursor);
+    patchNode(cursor, node);
+    cursor = cursor.nextSibling;
   }
-  while (at) at = removeOne(at);
+  while (cursor) cursor = removeAndGetNext(cursor);
 }
 
-function removeOne(node) {
+function removeAndGetNext(node) {
   const next = node.nextSibling;
   node.remove();
   return next;
 }
 
-const areAlike = (one, other) => one.nodeName === other.nodeName && one.id === other.id && one.dataset?.key === other.dataset?.key;
+const isSameNode = (a, b) => a.nodeName === b.nodeName && a.id === b.id && a.dataset?.key === b.dataset?.key;
 
-function adopt(old, fresh) {
-  if (old === fresh) return;
-  if (old.nodeType !== Node.ELEMENT_NODE) {
-    if (old.data !== fresh.data) old.data = fresh.data;
+function patchNode(target, source) {
+  if (target === source) return;
+  if (target.nodeType !== Node.ELEMENT_NODE) {
+    if (target.data !== source.data) target.data = source.data;
     return;
   }
-  for (const { name } of [...old.attributes]) {
-    if (!fresh.hasAttribute(name) && name !== "open" && name !== "style") old.removeAttribute(name);
+  for (const { name } of [...target.attributes]) {
+    if (!source.hasAttribute(name) && name !== "open" && name !== "style") target.removeAttribute(name);
   }
-  for (const { name, value } of fresh.attributes) {
-    if (name !== "style" && old.getAttribute(name) !== value) old.setAttribute(name, value);
+  for (const { name, value } of source.attributes) {
+    if (name !== "style" && target.getAttribute(name) !== value) target.setAttribute(name, value);
   }
-  if (old.style.cssText !== fresh.style.cssText) old.style.cssText = fresh.style.cssText;
-  for (const name of HANDLERS) if (old[name] !== fresh[name]) old[name] = fresh[name];
-  if (old.nodeName === "SELECT" && old !== document.activeElement) {
-    update(old, ...fresh.childNodes);
-    old.value = fresh.value;
-  } else update(old, ...fresh.childNodes);
+  if (target.style.cssText !== source.style.cssText) target.style.cssText = source.style.cssText;
+  for (const name of HANDLERS) if (target[name] !== source[name]) target[name] = source[name];
+  if (target.nodeName === "SELECT" && target !== document.activeElement) {
+    update(target, ...source.childNodes);
+    target.value = source.value;
+  } else update(target, ...source.childNodes);
 }

@@ -1,25 +1,25 @@
-// The console: a header, what is wrong, and one of four views.  Everything is drawn anew from `state` when it changes.
+// Console entry point: renders the header, the connection alert and one of four views whenever `state` changes.
 
 import { $, make, update } from "./base.js";
 import { showCluster } from "./cluster.js";
 import { showData } from "./data.js";
 import { showLocks } from "./locks.js";
-import { addressOf, follow, logIn, logOut } from "./node.js";
+import { addressOf, followStream, logIn, logOut } from "./node.js";
 import { showSessions } from "./sessions.js";
-import { changed, mayChange, own, renderWith, state } from "./state.js";
-import { LANGUAGES, language, preferred, speak, t } from "./words.js";
+import { scheduleRender, canModify, localReport, setRenderer, state } from "./state.js";
+import { LANGUAGES, language, preferredLanguage, loadLanguage, t } from "./words.js";
 
 const VIEWS = { cluster: showCluster, data: showData, locks: showLocks, sessions: showSessions };
-const LINK = /^#[\w-]{40}$/;
+const LOGIN_LINK = /^#[\w-]{40}$/;
 const SCHEMES = ["auto", "light", "dark"];
 
-let problem = "";
+let loginError = "";
 
 function setScheme(scheme) {
   localStorage.setItem("quorate-scheme", scheme);
   if (scheme === "auto") delete document.documentElement.dataset.scheme;
   else document.documentElement.dataset.scheme = scheme;
-  changed();
+  scheduleRender();
 }
 
 function header() {
@@ -35,10 +35,10 @@ function header() {
     make(
       "div",
       { className: "tools" },
-      state.hello && make("span", { className: "who", title: t(mayChange() ? "operator.title" : "observer.title") }, t(mayChange() ? "operator" : "observer"), state.hello.user && make("span", {}, ` · ${state.hello.user}`)),
+      state.hello && make("span", { className: "who", title: t(canModify() ? "operator.title" : "observer.title") }, t(canModify() ? "operator" : "observer"), state.hello.user && make("span", {}, ` · ${state.hello.user}`)),
       make(
         "select",
-        { "aria-label": t("language"), onchange: async (event) => (localStorage.setItem("quorate-language", event.target.value), await speak(event.target.value), changed()) },
+        { "aria-label": t("language"), onchange: async (event) => (localStorage.setItem("quorate-language", event.target.value), await loadLanguage(event.target.value), scheduleRender()) },
         Object.entries(LANGUAGES).map(([key, name]) => make("option", { value: key, selected: key === language }, name)),
       ),
       make("button", { type: "button", className: "icon", title: t("scheme", { scheme: t(`scheme.${scheme}`) }), "aria-label": t("scheme", { scheme: t(`scheme.${scheme}`) }), onclick: () => setScheme(next) }, { auto: "◐", light: "☀", dark: "☾" }[scheme]),
@@ -47,9 +47,9 @@ function header() {
   ];
 }
 
-function alert() {
-  if (!state.isGone || state.isUnknown) return [];
-  const others = (own()?.members ?? []).filter((member) => member.node !== state.hello.node && addressOf(member));
+function connectionAlert() {
+  if (!state.isDisconnected || state.needsLogin) return [];
+  const others = (localReport()?.members ?? []).filter((member) => member.node !== state.hello.node && addressOf(member));
   return make(
     "p",
     {},
@@ -60,27 +60,27 @@ function alert() {
   );
 }
 
-async function enter(event) {
+async function onLoginSubmit(event) {
   event.preventDefault();
   try {
-    problem = "";
+    loginError = "";
     await logIn({ token: new FormData(event.target).get("token") });
-    follow();
+    followStream();
   } catch (error) {
-    problem = t("login.wrong");
+    loginError = t("login.wrong");
   }
-  changed();
+  scheduleRender();
 }
 
-function login() {
+function loginForm() {
   return make(
     "form",
-    { className: "card login", onsubmit: enter },
+    { className: "card login", onsubmit: onLoginSubmit },
     make("h1", {}, t("login")),
     make("p", {}, t("login.link")),
     make("pre", { className: "command" }, "quorate console"),
     make("label", {}, t("login.token"), make("input", { name: "token", type: "password", required: true, autocomplete: "off" })),
-    problem && make("p", { className: "bad", role: "alert" }, problem),
+    loginError && make("p", { className: "bad", role: "alert" }, loginError),
     make("button", { className: "main" }, t("login.enter")),
   );
 }
@@ -88,30 +88,30 @@ function login() {
 function render() {
   document.title = state.hello ? `${t(`view.${state.view}`)} · ${state.hello.cluster}` : "Quorate";
   update($("top"), header());
-  update($("alert"), alert());
-  document.body.classList.toggle("gone", state.isGone);
-  if (state.isUnknown) update($("main"), login());
-  else if (state.hello && own()) update($("main"), VIEWS[state.view]());
+  update($("alert"), connectionAlert());
+  document.body.classList.toggle("gone", state.isDisconnected);
+  if (state.needsLogin) update($("main"), loginForm());
+  else if (state.hello && localReport()) update($("main"), VIEWS[state.view]());
   else update($("main"), make("p", { className: "quiet waiting" }, t("waiting")));
 }
 
 function route() {
-  const [view, rest] = /^#\/(\w+)\/?(.*)$/.exec(location.hash)?.slice(1) ?? [];
-  const before = state.view;
+  const [view, subpath] = /^#\/(\w+)\/?(.*)$/.exec(location.hash)?.slice(1) ?? [];
+  const previousView = state.view;
   state.view = view in VIEWS ? view : "cluster";
-  state.rest = rest ?? "";
-  if (before !== state.view) scrollTo(0, 0);
-  changed();
+  state.subpath = subpath ?? "";
+  if (previousView !== state.view) scrollTo(0, 0);
+  scheduleRender();
 }
 
 setScheme(localStorage.getItem("quorate-scheme") ?? "auto");
-await speak(preferred());
-renderWith(render);
-if (LINK.test(location.hash)) {
+await loadLanguage(preferredLanguage());
+setRenderer(render);
+if (LOGIN_LINK.test(location.hash)) {
   const link = location.hash.slice(1);
-  history.replaceState(null, "", location.pathname); // it is of no use any more, and nobody should find it
-  await logIn({ link }).catch(() => (problem = t("login.old")));
+  history.replaceState(null, "", location.pathname); // remove the single-use login link from the browser history
+  await logIn({ link }).catch(() => (loginError = t("login.old")));
 }
 addEventListener("hashchange", route);
 route();
-follow();
+followStream();

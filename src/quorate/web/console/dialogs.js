@@ -1,19 +1,19 @@
-// Questions before what cannot be undone, and what a node refused.
+// Modal dialogs: confirmation of irreversible actions, action menus and error messages.
 
 import { $, make } from "./base.js";
 import { t } from "./words.js";
 
-function open(...content) {
+function openDialog(...content) {
   const dialog = $("dialog");
   dialog.replaceChildren(...content.flat());
   dialog.showModal();
   return dialog;
 }
 
-/** Whether somebody has said yes. */
+/** Show a confirmation dialog. Resolves to true if the user confirms. */
 export function confirm(title, text, action) {
-  return new Promise((decide) => {
-    const dialog = open(
+  return new Promise((resolve) => {
+    const dialog = openDialog(
       make("h2", {}, title),
       make("p", {}, text),
       make(
@@ -24,13 +24,13 @@ export function confirm(title, text, action) {
       ),
     );
     dialog.returnValue = "";
-    dialog.onclose = () => decide(dialog.returnValue === "yes");
+    dialog.onclose = () => resolve(dialog.returnValue === "yes");
   });
 }
 
-/** One of several things to do: [{ label, text, run }]. */
+/** Show a menu of actions. `choices` is [{ label, text, run }]. */
 export function choose(title, choices) {
-  const dialog = open(
+  const dialog = openDialog(
     make("h2", {}, title),
     choices.map(({ label, text, run }) =>
       make("button", { type: "button", className: "choice", onclick: () => (dialog.close(), run()) }, make("b", {}, label), make("span", { className: "quiet" }, text)),
@@ -40,8 +40,8 @@ export function choose(title, choices) {
   dialog.onclose = null;
 }
 
-export function tell(title, text) {
-  const dialog = open(
+export function showMessage(title, text) {
+  const dialog = openDialog(
     make("h2", {}, title),
     make("p", {}, text),
     make("div", { className: "buttons" }, make("button", { type: "button", className: "main", onclick: () => dialog.close() }, t("close"))),
@@ -49,14 +49,14 @@ export function tell(title, text) {
   dialog.onclose = null;
 }
 
-/** Run a change, and say why not if it was refused. */
-export async function attempt(change) {
+/** Run an action and show the reason in a dialog if it fails. Resolves to whether it succeeded. */
+export async function runAction(change) {
   try {
     const { problem, danger, done } = await change();
-    if (!done) tell(t("not-done"), problem ?? danger ?? t("not-done.why"));
+    if (!done) showMessage(t("not-done"), problem ?? danger ?? t("not-done.why"));
     return done;
   } catch (error) {
-    tell(t("not-done"), error.message);
+    showMessage(t("not-done"), error.message);
     return false;
   }
 }

@@ -1,29 +1,29 @@
-// What is asked of services while somebody looks at it: again, whenever their data has changed.
+// Caches the data of a view for each service, and fetches it again when the service's applied index changes.
 
 import { ask } from "./node.js";
-import { changed, own, services } from "./state.js";
+import { scheduleRender, localReport, services } from "./state.js";
 
-const known = new Map(); // view and service -> { position, data, isAsked }
+const cache = new Map(); // view and service -> { appliedIndex, data, isLoading }
 
-/** { service: what it says }, as far as it is there. */
-export function fresh(view) {
-  const all = {};
+/** Return { service: data } from the cache, and refresh stale entries in the background. */
+export function fetchView(view) {
+  const results = {};
   for (const service of services()) {
-    const position = own().groups.find((group) => group.service === service).applied_index;
+    const appliedIndex = localReport().groups.find((group) => group.service === service).applied_index;
     const key = `${view} ${service}`;
-    const entry = known.get(key) ?? { position: -1, data: null, isAsked: false };
-    known.set(key, entry);
-    if (position !== entry.position && !entry.isAsked) {
-      entry.isAsked = true;
+    const entry = cache.get(key) ?? { appliedIndex: -1, data: null, isLoading: false };
+    cache.set(key, entry);
+    if (appliedIndex !== entry.appliedIndex && !entry.isLoading) {
+      entry.isLoading = true;
       ask(`/-/data?${new URLSearchParams({ service, view })}`)
-        .then((data) => Object.assign(entry, { data, position }))
+        .then((data) => Object.assign(entry, { data, appliedIndex }))
         .catch(() => {})
         .finally(() => {
-          entry.isAsked = false;
-          changed();
+          entry.isLoading = false;
+          scheduleRender();
         });
     }
-    if (entry.data) all[service] = entry.data;
+    if (entry.data) results[service] = entry.data;
   }
-  return all;
+  return results;
 }

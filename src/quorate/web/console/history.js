@@ -1,66 +1,66 @@
-// What happened, out of what each node saw: every event once, with the best explanation.
+// Merges the events reported by all nodes, removing duplicates and keeping the most specific reason.
 
 import { services, state } from "./state.js";
 import { duration, t } from "./words.js";
 
-const SAME_MS = 5_000;
-const KNOWS = ["handed", "stops", "lost", "yields", "silent", "again", "first"]; // whose word counts most
-const KINDS = { lost: "bad", slow: "warn", led: "", removed: "warn" };
+const DUPLICATE_WINDOW_MS = 5_000;
+const REASON_PRIORITY = ["handed", "stops", "lost", "yields", "silent", "again", "first"]; // most specific first
+const SEVERITIES = { lost: "bad", slow: "warn", led: "", removed: "warn" };
 
-/** The oldest first. */
-export function happenings() {
+/** Return the deduplicated events of all nodes, oldest first. */
+export function mergedEvents() {
   const all = Object.entries(state.events).flatMap(([by, events]) => events.map((event) => ({ ...event, by: Number(by) })));
-  all.sort((one, other) => one.at_ms - other.at_ms);
-  const told = [];
-  const reigns = new Map();
-  const handed = new Map();
-  for (const event of all) if (event.what === "handed") handed.set(`${event.service} ${event.generation}`, event.why);
-  const formed = all.find((event) => event.what === "led")?.at_ms ?? 0; // before that, nodes come and go to find one another
-  const gone = new Set();
+  all.sort((a, other) => a.at_ms - other.at_ms);
+  const merged = [];
+  const electionsByTerm = new Map();
+  const transferReasons = new Map();
+  for (const event of all) if (event.what === "handed") transferReasons.set(`${event.service} ${event.generation}`, event.why);
+  const firstElectionMs = all.find((event) => event.what === "led")?.at_ms ?? 0; // ignore connection events during cluster startup
+  const disconnected = new Set();
   for (const event of all) {
-    if (event.at_ms < formed) continue;
+    if (event.at_ms < firstElectionMs) continue;
     if (event.what === "handed" || (event.service && !services().includes(event.service))) continue;
     if (event.what === "led") {
       const key = `${event.service} ${event.generation ?? 0}`;
-      const known = reigns.get(key);
-      if (handed.has(key)) Object.assign(event, { why: "handed", reason: handed.get(key) });
-      if (!known) {
-        reigns.set(key, event);
-        told.push(event);
-      } else if (KNOWS.indexOf(event.why) < KNOWS.indexOf(known.why)) {
-        Object.assign(known, { why: event.why, former: event.former, took_ms: Math.max(known.took_ms ?? 0, event.took_ms ?? 0) });
+      const existing = electionsByTerm.get(key);
+      if (transferReasons.has(key)) Object.assign(event, { why: "handed", reason: transferReasons.get(key) });
+      if (!existing) {
+        electionsByTerm.set(key, event);
+        merged.push(event);
+      } else if (REASON_PRIORITY.indexOf(event.why) < REASON_PRIORITY.indexOf(existing.why)) {
+        Object.assign(existing, { why: event.why, former: event.former, took_ms: Math.max(existing.took_ms ?? 0, event.took_ms ?? 0) });
       }
       continue;
     }
-    const isOfAnother = event.what !== "slow" && event.what !== "started";
-    if (isOfAnother && told.some((other) => other.what === event.what && other.node === event.node && event.at_ms - other.at_ms < SAME_MS)) continue;
-    if (event.what === "found" && !gone.delete(event.node)) continue;
-    if (event.what === "lost" || event.what === "stops") gone.add(event.node);
-    told.push(event);
+    const isAboutPeer = event.what !== "slow" && event.what !== "started";
+    if (isAboutPeer && merged.some((other) => other.what === event.what && other.node === event.node && event.at_ms - other.at_ms < DUPLICATE_WINDOW_MS)) continue;
+    if (event.what === "found" && !disconnected.delete(event.node)) continue;
+    if (event.what === "lost" || event.what === "stops") disconnected.add(event.node);
+    merged.push(event);
   }
-  for (const event of told) event.kind = KINDS[event.what] ?? "";
-  return told;
+  for (const event of merged) event.kind = SEVERITIES[event.what] ?? "";
+  return merged;
 }
 
-/** Who led a service when: [{ node, from, until }], with node -1 where nobody did. */
-export function reigns(service, all) {
-  const led = all.filter((event) => event.what === "led" && event.service === service);
-  const found = [];
-  for (const [at, event] of led.entries()) {
-    const before = found.at(-1);
-    if (before) {
-      before.until = event.at_ms - (event.took_ms ?? 0);
-      if (event.took_ms) found.push({ node: -1, from: before.until, until: event.at_ms });
+/** Return a service's leadership periods as [{ node, from, until }]. `node` is -1 for a period without a leader. */
+export function leaderPeriods(service, all) {
+  const elections = all.filter((event) => event.what === "led" && event.service === service);
+  const periods = [];
+  for (const [index, event] of elections.entries()) {
+    const previous = periods.at(-1);
+    if (previous) {
+      previous.until = event.at_ms - (event.took_ms ?? 0);
+      if (event.took_ms) periods.push({ node: -1, from: previous.until, until: event.at_ms });
     }
-    found.push({ node: event.node ?? -1, from: event.at_ms, until: at === led.length - 1 ? state.at : event.at_ms });
+    periods.push({ node: event.node ?? -1, from: event.at_ms, until: index === elections.length - 1 ? state.at : event.at_ms });
   }
-  return found;
+  return periods;
 }
 
-export function tellHappening({ what, service, node = -1, former = -1, why, reason, took_ms, by }) {
+export function describeEvent({ what, service, node = -1, former = -1, why, reason, took_ms, by }) {
   if (what === "slow") return t(`event.slow.${why}`, { by, time: duration(took_ms) });
   if (what !== "led") return t(`event.${what}`, { node });
-  const because = t(`why.${why}`, { former, reason: reason && t(`reason.${reason}`) });
+  const cause = t(`why.${why}`, { former, reason: reason && t(`reason.${reason}`) });
   const gap = took_ms ? t("event.gap", { time: duration(took_ms) }) : "";
-  return `${t("event.led", { node, service })}${because}${gap}`;
+  return `${t("event.led", { node, service })}${cause}${gap}`;
 }

@@ -1,91 +1,91 @@
-// Talks to the node that the page comes from, and to no other.
+// HTTP client for the node that served this page. The console contacts no other node.
 //
-// The cookie alone is worth nothing: each request has a key beside it, which only this page knows.  The stream has the
-// one with which somebody may only look, since it is asked for again and again while the node is down.
+// The cookie alone grants no access: each request also carries a key that only this page knows. The event stream uses
+// the read-only key, because it is retried continuously while the node is down.
 
-import { hear, state, changed } from "./state.js";
+import { onStreamEvent, state, scheduleRender } from "./state.js";
 
-const SILENCE_MS = 4_000; // a node that says nothing for so long has gone
-const AGAIN_MS = 400;
+const STREAM_TIMEOUT_MS = 4_000; // the node is considered unreachable after this long without data
+const RECONNECT_DELAY_MS = 400;
 
-const keyFor = (right) => (localStorage.getItem(`quorate-${right}`) ? { "quorate-key": localStorage.getItem(`quorate-${right}`) } : {});
+const authHeaders = (permission) => (localStorage.getItem(`quorate-${permission}`) ? { "quorate-key": localStorage.getItem(`quorate-${permission}`) } : {});
 
-/** GET, or POST with a body.  The answer's JSON; raises Error with what the node says is wrong. */
-export async function ask(path, { body, right = "look" } = {}) {
-  const headers = keyFor(right);
+/** Send a GET, or a POST if `body` is given, and return the JSON response. Throws the node's error message on failure. */
+export async function ask(path, { body, right: permission = "look" } = {}) {
+  const headers = authHeaders(permission);
   const options = { headers, cache: "no-store" };
   if (body !== undefined) {
     headers["content-type"] = "application/json";
     Object.assign(options, { method: "POST", body: JSON.stringify(body) });
   }
-  const answer = await fetch(path, options);
-  const told = await answer.json();
-  if (!answer.ok) throw new Error(told.problem ?? answer.statusText);
-  return told;
+  const response = await fetch(path, options);
+  const result = await response.json();
+  if (!response.ok) throw new Error(result.problem ?? response.statusText);
+  return result;
 }
 
 export async function logIn(credentials) {
   const keys = await ask("/-/login", { body: credentials });
-  for (const right of ["look", "change"]) localStorage.setItem(`quorate-${right}`, keys[right]);
-  state.isUnknown = false;
+  for (const permission of ["look", "change"]) localStorage.setItem(`quorate-${permission}`, keys[permission]);
+  state.needsLogin = false;
 }
 
 export async function logOut() {
   await ask("/-/logout", { body: {} });
-  for (const right of ["look", "change"]) localStorage.removeItem(`quorate-${right}`);
+  for (const permission of ["look", "change"]) localStorage.removeItem(`quorate-${permission}`);
   location.reload();
 }
 
-const pause = (ms) => new Promise((done) => setTimeout(done, ms));
+const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
 
-/** The stream of changes, again and again, until the node does not know who asks. */
-export async function follow() {
+/** Consume the event stream and reconnect after failures. Returns when the node responds with 401. */
+export async function followStream() {
   for (;;) {
     const abort = new AbortController();
-    let silence = setTimeout(() => abort.abort(), SILENCE_MS);
+    let idleTimer = setTimeout(() => abort.abort(), STREAM_TIMEOUT_MS);
     try {
-      const answer = await fetch("/-/stream", { headers: keyFor("look"), cache: "no-store", signal: abort.signal });
-      if (answer.status === 401) {
-        state.isUnknown = true;
-        state.isGone = false;
-        changed();
+      const response = await fetch("/-/stream", { headers: authHeaders("look"), cache: "no-store", signal: abort.signal });
+      if (response.status === 401) {
+        state.needsLogin = true;
+        state.isDisconnected = false;
+        scheduleRender();
         return;
       }
-      if (!answer.ok) throw new Error(answer.statusText);
-      const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+      if (!response.ok) throw new Error(response.statusText);
+      const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
       let text = "";
       for (;;) {
         const { value, done } = await reader.read();
         if (done) break;
-        clearTimeout(silence);
-        silence = setTimeout(() => abort.abort(), SILENCE_MS);
+        clearTimeout(idleTimer);
+        idleTimer = setTimeout(() => abort.abort(), STREAM_TIMEOUT_MS);
         const events = (text + value).split("\n\n");
         text = events.pop();
         for (const event of events) {
           const [name, data] = event.split("\n");
-          hear(name.slice("event: ".length), JSON.parse(data.slice("data: ".length)));
+          onStreamEvent(name.slice("event: ".length), JSON.parse(data.slice("data: ".length)));
         }
-        state.isGone = false;
+        state.isDisconnected = false;
       }
     } catch (error) {
       if (!(error instanceof TypeError) && error.name !== "AbortError") console.warn(error);
     }
-    clearTimeout(silence);
-    state.isGone = true;
-    changed();
-    await pause(AGAIN_MS);
+    clearTimeout(idleTimer);
+    state.isDisconnected = true;
+    scheduleRender();
+    await sleep(RECONNECT_DELAY_MS);
   }
 }
 
-/** Where a browser finds the console of another node. */
+/** Return the URL of a member's console, or null if it has no admin address. */
 export function addressOf(member) {
   const [, host, port] = /^(.*):(\d+)$/.exec(member.admin || "") ?? [];
   if (!port) return null;
-  const isHere = ["0.0.0.0", "[::]", "127.0.0.1", "localhost"].includes(host);
-  return `${location.protocol}//${isHere ? location.hostname : host}:${port}/`;
+  const isLocal = ["0.0.0.0", "[::]", "127.0.0.1", "localhost"].includes(host);
+  return `${location.protocol}//${isLocal ? location.hostname : host}:${port}/`;
 }
 
-/** Opens it, and logs in there. */
+/** Open another node's console in a new tab, with a login link if one is available. */
 export async function openConsole(address) {
   const page = window.open("about:blank");
   const { link } = await ask("/-/link", { right: "change" }).catch(() => ({ link: "" }));

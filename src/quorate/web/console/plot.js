@@ -1,18 +1,18 @@
-// Lines over time.
+// Time series charts.
 
 import { draw, make } from "./base.js";
-import { changed } from "./state.js";
+import { scheduleRender } from "./state.js";
 import { time } from "./words.js";
 
 const [WIDTH, HEIGHT] = [600, 120];
-const hovered = { plot: "", share: 0 };
+const hovered = { plot: "", fraction: 0 };
 
 function roundUp(value) {
   const step = 10 ** Math.floor(Math.log10(value || 1));
   return [1, 2, 3, 5, 8, 10].find((factor) => factor * step >= value) * step;
 }
 
-/** The path of a line.  Where nothing is known for longer than `gap` ms, it is broken. */
+/** Return the SVG path of a series. The line is interrupted where samples are more than `gap` ms apart. */
 function pathOf(points, x, y, gap) {
   let path = "";
   let last = -Infinity;
@@ -23,26 +23,26 @@ function pathOf(points, x, y, gap) {
   return path;
 }
 
-/** `lines`: [{ name, className, points: [[ms, value], ...] }].  `show` makes text of a value. */
+/** Render a line chart. `lines` is [{ name, className, points: [[ms, value], ...] }], and `show` formats a value. */
 export function plot(id, title, lines, { from, to, show, least = 1 }) {
-  const most = roundUp(Math.max(least, ...lines.flatMap((line) => line.points.map(([, value]) => value))));
+  const yMax = roundUp(Math.max(least, ...lines.flatMap((line) => line.points.map(([, value]) => value))));
   const x = (at) => ((at - from) / (to - from)) * WIDTH;
-  const y = (value) => HEIGHT - (value / most) * (HEIGHT - 4) - 1;
+  const y = (value) => HEIGHT - (value / yMax) * (HEIGHT - 4) - 1;
   const isHovered = hovered.plot === id;
-  const at = isHovered ? from + hovered.share * (to - from) : to;
+  const at = isHovered ? from + hovered.fraction * (to - from) : to;
   const nearest = (points) => points.reduce((best, point) => (Math.abs(point[0] - at) < Math.abs((best?.[0] ?? Infinity) - at) ? point : best), null);
   const svg = draw(
     "svg",
     { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" },
-    [0.5, 1].map((share) => draw("line", { class: "grid", x1: 0, x2: WIDTH, y1: y(most * share), y2: y(most * share) })),
+    [0.5, 1].map((fraction) => draw("line", { class: "grid", x1: 0, x2: WIDTH, y1: y(yMax * fraction), y2: y(yMax * fraction) })),
     draw("line", { class: "axis", x1: 0, x2: WIDTH, y1: HEIGHT - 0.5, y2: HEIGHT - 0.5 }),
     lines.map((line) => draw("path", { class: line.className, d: pathOf(line.points, x, y, 16_000) })),
     isHovered && draw("line", { class: "cursor", x1: x(at), x2: x(at), y1: 0, y2: HEIGHT }),
   );
-  const move = (event) => {
+  const onPointerMove = (event) => {
     const box = event.currentTarget.getBoundingClientRect();
-    Object.assign(hovered, { plot: id, share: Math.min(Math.max((event.clientX - box.left) / box.width, 0), 1) });
-    changed();
+    Object.assign(hovered, { plot: id, fraction: Math.min(Math.max((event.clientX - box.left) / box.width, 0), 1) });
+    scheduleRender();
   };
   return make(
     "figure",
@@ -59,16 +59,16 @@ export function plot(id, title, lines, { from, to, show, least = 1 }) {
     ),
     make(
       "div",
-      { className: "area", onpointermove: move, onpointerleave: () => ((hovered.plot = ""), changed()) },
+      { className: "area", onpointermove: onPointerMove, onpointerleave: () => ((hovered.plot = ""), scheduleRender()) },
       svg,
-      make("span", { className: "most quiet" }, show(most)),
+      make("span", { className: "most quiet" }, show(yMax)),
     ),
   );
 }
 
-/** A small line without words. */
-export function spark(points, from, to) {
-  const most = Math.max(1, ...points.map(([, value]) => value));
-  const path = pathOf(points, (at) => ((at - from) / (to - from)) * 100, (value) => 23 - (value / most) * 21, 16_000);
+/** Render a small chart without axes or labels. */
+export function sparkline(points, from, to) {
+  const yMax = Math.max(1, ...points.map(([, value]) => value));
+  const path = pathOf(points, (at) => ((at - from) / (to - from)) * 100, (value) => 23 - (value / yMax) * 21, 16_000);
   return draw("svg", { class: "spark", viewBox: "0 0 100 24", preserveAspectRatio: "none", "aria-hidden": "true" }, draw("path", { d: path }));
 }

@@ -1,8 +1,8 @@
-// Leases and sessions with what hangs on them, and what clients watch.
+// The sessions view: leases and sessions with their attached keys, and active watches.
 
 import { make } from "./base.js";
 import { nodeName } from "./cluster.js";
-import { fresh } from "./fresh.js";
+import { fetchView } from "./fresh.js";
 import { duration, number, t } from "./words.js";
 import { readable } from "./values.js";
 
@@ -13,28 +13,28 @@ function table(columns, rows) {
 }
 
 export function showSessions() {
-  const found = Object.entries(fresh("sessions")).filter(([, { count, watches }]) => count || watches.length);
+  const activeServices = Object.entries(fetchView("sessions")).filter(([, { count, watches }]) => count || watches.length);
   return make(
     "section",
     { className: "sessions" },
     make("h1", {}, t("view.sessions")),
-    found.length === 0 && make("p", { className: "card hint" }, t("sessions.none")),
-    found.map(([service, { sessions, count, watches }]) =>
+    activeServices.length === 0 && make("p", { className: "card hint" }, t("sessions.none")),
+    activeServices.map(([service, { sessions, count, watches }]) =>
       make(
         "section",
         { className: "card", "data-key": service },
         make("h2", {}, t("sessions.of", { service, count })),
         sessions.length > 0 &&
           table(
-            ["session", "timeout", ...(sessions.some((each) => each.node !== null) ? ["node"] : []), "hangs"],
-            sessions.map((each) =>
+            ["session", "timeout", ...(sessions.some((session) => session.node !== null) ? ["node"] : []), "hangs"],
+            sessions.map((session) =>
               make(
                 "tr",
-                { "data-key": each.session },
-                make("td", { className: "mono" }, each.session),
-                make("td", {}, duration(each.timeout_ms)),
-                each.node !== null && make("td", {}, nodeName(each.node)),
-                make("td", {}, make("div", { className: "paths" }, each.keys.map((path) => link(service, path)), each.count > each.keys.length && make("span", { className: "quiet" }, t("others", { count: each.count - each.keys.length })), !each.count && make("span", { className: "quiet" }, t("nothing")))),
+                { "data-key": session.session },
+                make("td", { className: "mono" }, session.session),
+                make("td", {}, duration(session.timeout_ms)),
+                session.node !== null && make("td", {}, nodeName(session.node)),
+                make("td", {}, make("div", { className: "paths" }, session.keys.map((path) => link(service, path)), session.count > session.keys.length && make("span", { className: "quiet" }, t("others", { count: session.count - session.keys.length })), !session.count && make("span", { className: "quiet" }, t("nothing")))),
               ),
             ),
           ),

@@ -1,33 +1,33 @@
-// What the page knows of the cluster: it comes with the node's stream of changes.
+// Client-side cluster state, updated from the node's event stream.
 
-const WINDOW_MS = 10 * 60_000; // of plots
+const WINDOW_MS = 10 * 60_000; // how long plot points are retained
 const SAMPLES_MS = 5_000;
 
 export const state = {
-  hello: null, // who looks, and at which node
-  reports: {}, // by node: what it says of itself, see GET /status
-  events: {}, // by node: what it saw happen
-  points: [], // of the plots: { at, services: {name: requests a second}, nodes: {node: the same}, sync, write }
-  at: 0, // when `reports` came, by the node's clock
-  isGone: false, // the node does not answer
-  isUnknown: false, // it does not know who asks
+  hello: null, // the logged-in user and the node that serves this page
+  reports: {}, // node -> its status report; see GET /status
+  events: {}, // node -> the events it observed
+  points: [], // plot points: { at, services: {name: requests/s}, nodes: {node: requests/s}, sync, write }
+  at: 0, // timestamp of `reports`, by the node's clock
+  isDisconnected: false, // the node is unreachable
+  needsLogin: false, // the node responded with 401
   view: "cluster",
-  rest: "", // of the address, behind the view
+  subpath: "", // the part of the URL fragment after the view name
 };
 
 let render = () => {};
-let isDue = false;
+let isRenderScheduled = false;
 
-export function renderWith(draw) {
+export function setRenderer(draw) {
   render = draw;
 }
 
-/** Something has changed: draw the page anew, soon. */
-export function changed() {
-  if (isDue) return;
-  isDue = true;
+/** Render the page on the next animation frame. Call this after changing any state. */
+export function scheduleRender() {
+  if (isRenderScheduled) return;
+  isRenderScheduled = true;
   requestAnimationFrame(() => {
-    isDue = false;
+    isRenderScheduled = false;
     render();
   });
 }
@@ -35,15 +35,15 @@ export function changed() {
 const perSecond = (now, before, ms) => (ms > 0 ? Math.max(now - before, 0) / (ms / 1000) : 0);
 const requestsOf = (report) => Object.fromEntries(report.groups.map((group) => [group.service, group.frontend.requests ?? 0]));
 
-export function hear(event, data) {
+export function onStreamEvent(event, data) {
   if (event === "hello") state.hello = data;
   else if (event === "events") state.events = data;
   else if (event === "history") state.points = pointsOf(data);
-  else if (event === "now") take(data.reports);
-  changed();
+  else if (event === "now") applyReports(data.reports);
+  scheduleRender();
 }
 
-function take(reports) {
+function applyReports(reports) {
   const point = { at: 0, services: {}, nodes: {}, sync: null, write: null, slow: null };
   let syncs = 0;
   let syncTime = 0;
@@ -52,9 +52,9 @@ function take(reports) {
     const before = state.reports[node];
     point.at = Math.max(point.at, report.at_ms);
     if (!before || before.pid !== report.pid || before.at_ms >= report.at_ms) continue;
-    const past = requestsOf(before);
+    const previousCounts = requestsOf(before);
     for (const [service, count] of Object.entries(requestsOf(report))) {
-      const rate = perSecond(count, past[service] ?? count, report.at_ms - before.at_ms);
+      const rate = perSecond(count, previousCounts[service] ?? count, report.at_ms - before.at_ms);
       point.services[service] = (point.services[service] ?? 0) + rate;
       point.nodes[node] = (point.nodes[node] ?? 0) + rate;
     }
@@ -64,19 +64,19 @@ function take(reports) {
     if (report.writes_ms) writes.push(report.writes_ms);
   }
   if (syncs > 0) point.sync = (syncTime / syncs) * 1000;
-  if (writes.length) [point.write, point.slow] = [0, 1].map((at) => Math.max(...writes.map((each) => each[at])));
+  if (writes.length) [point.write, point.slow] = [0, 1].map((at) => Math.max(...writes.map((sample) => sample[at])));
   state.reports = reports;
   state.at = point.at;
   if (Object.keys(point.services).length) state.points.push(point);
-  state.points = state.points.filter((each) => each.at > state.at - WINDOW_MS);
+  state.points = state.points.filter((sample) => sample.at > state.at - WINDOW_MS);
 }
 
-/** What nodes have noted every five seconds while nobody looked. */
+/** Convert the samples that nodes record every five seconds into plot points. */
 function pointsOf(samples) {
   const points = new Map();
-  for (const [node, all] of Object.entries(samples)) {
-    for (let at = 1; at < all.length; at += 1) {
-      const [before, now] = [all[at - 1], all[at]];
+  for (const [node, nodeSamples] of Object.entries(samples)) {
+    for (let at = 1; at < nodeSamples.length; at += 1) {
+      const [before, now] = [nodeSamples[at - 1], nodeSamples[at]];
       const slot = Math.round(now.at_ms / SAMPLES_MS);
       if (!points.has(slot)) points.set(slot, { at: slot * SAMPLES_MS, services: {}, nodes: {}, sync: null, write: null, slow: null });
       const point = points.get(slot);
@@ -88,13 +88,13 @@ function pointsOf(samples) {
       if (now.syncs > before.syncs) point.sync = Math.max(point.sync ?? 0, ((now.sync_s - before.sync_s) / (now.syncs - before.syncs)) * 1000);
     }
   }
-  return [...points.values()].sort((one, other) => one.at - other.at);
+  return [...points.values()].sort((a, b) => a.at - b.at);
 }
 
-/** What the node says that the page comes from. */
-export const own = () => state.reports[state.hello?.node];
+/** Return the status report of the node that serves this page. */
+export const localReport = () => state.reports[state.hello?.node];
 
-export const mayChange = () => Boolean(state.hello?.may_change);
+export const canModify = () => Boolean(state.hello?.may_change);
 
-/** Services with clients, in the order of the settings. */
-export const services = () => (own()?.groups ?? []).filter((group) => group.service !== "cluster").map((group) => group.service);
+/** Return the names of the client-facing services, in configuration order. */
+export const services = () => (localReport()?.groups ?? []).filter((group) => group.service !== "cluster").map((group) => group.service);

@@ -1,4 +1,4 @@
-// Bytes for people.  The node sends them as text with one character for each byte.
+// Formats byte strings for display. The node sends them as strings with one character per byte.
 
 import { make } from "./base.js";
 
@@ -12,7 +12,7 @@ function decode(text) {
   }
 }
 
-/** A name or short value: as text, or in hexadecimal digits if it is none. */
+/** Format a name or short value as text, or as hexadecimal if it is not printable UTF-8. */
 export function readable(text) {
   const decoded = decode(text);
   if (decoded !== null && !/[\u0000-\u0008\u000e-\u001f]/.test(decoded)) return decoded;
@@ -24,11 +24,11 @@ export const encode = (text) => String.fromCharCode(...new TextEncoder().encode(
 function hex(text) {
   const bytes = toBytes(text);
   const lines = [];
-  for (let at = 0; at < bytes.length; at += 16) {
-    const part = [...bytes.slice(at, at + 16)];
+  for (let offset = 0; offset < bytes.length; offset += 16) {
+    const part = [...bytes.slice(offset, offset + 16)];
     const digits = part.map((byte) => byte.toString(16).padStart(2, "0")).join(" ");
-    const shown = part.map((byte) => (byte >= 32 && byte < 127 ? String.fromCharCode(byte) : "·")).join("");
-    lines.push(`${at.toString(16).padStart(6, "0")}  ${digits.padEnd(47)}  ${shown}`);
+    const ascii = part.map((byte) => (byte >= 32 && byte < 127 ? String.fromCharCode(byte) : "·")).join("");
+    lines.push(`${offset.toString(16).padStart(6, "0")}  ${digits.padEnd(47)}  ${ascii}`);
   }
   return lines.join("\n");
 }
@@ -44,19 +44,19 @@ function json(text) {
   }
   const parts = [];
   let last = 0;
-  for (const found of parsed.matchAll(TOKENS)) {
-    parts.push(parsed.slice(last, found.index), make("span", { className: found[1] ? "key" : found[2] ? "string" : "literal" }, found[0]));
-    last = found.index + found[0].length;
+  for (const match of parsed.matchAll(TOKENS)) {
+    parts.push(parsed.slice(last, match.index), make("span", { className: match[1] ? "key" : match[2] ? "string" : "literal" }, match[0]));
+    last = match.index + match[0].length;
   }
   return [...parts, parsed.slice(last)];
 }
 
-/** The forms in which a value can be shown: { name: () => content }, the best one first. */
-export function formsOf(text) {
-  const forms = {};
+/** Return the available display formats of a value as { name: () => content }, preferred format first. */
+export function formatsOf(text) {
+  const formats = {};
   const structured = /^\s*[[{]/.test(text) ? json(text) : null;
-  if (structured) forms.json = () => structured;
-  if (decode(text) !== null) forms.text = () => decode(text);
-  forms.hex = () => hex(text);
-  return forms;
+  if (structured) formats.json = () => structured;
+  if (decode(text) !== null) formats.text = () => decode(text);
+  formats.hex = () => hex(text);
+  return formats;
 }

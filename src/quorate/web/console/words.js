@@ -1,25 +1,25 @@
-// The page in the reader's language.  Each has one table of words: words.en.json, words.zh.json.
+// Translation and locale-aware formatting. Each language has a message catalog: words.en.json, words.zh.json.
 
 export const LANGUAGES = { en: "English", zh: "中文" };
 
-let words = {};
+let messages = {};
 export let language = "en";
 
-export async function speak(wanted) {
-  language = wanted in LANGUAGES ? wanted : "en";
-  words = await (await fetch(`/-/words.${language}.json`)).json();
+export async function loadLanguage(requested) {
+  language = requested in LANGUAGES ? requested : "en";
+  messages = await (await fetch(`/-/words.${language}.json`)).json();
   document.documentElement.lang = language;
 }
 
-export const preferred = () => localStorage.getItem("quorate-language") ?? navigator.language.slice(0, 2);
+export const preferredLanguage = () => localStorage.getItem("quorate-language") ?? navigator.language.slice(0, 2);
 
-/** The words for a key, with values in the place of {names}. */
+/** Return the translated message for a key, with {placeholders} replaced from `values`. */
 export function t(key, values = {}) {
-  const text = words[values.count === 1 && `${key}.one` in words ? `${key}.one` : key] ?? key;
+  const text = messages[values.count === 1 && `${key}.one` in messages ? `${key}.one` : key] ?? key;
   return text.replace(/\{(\w+)\}/g, (_, name) => (typeof values[name] === "number" ? number(values[name]) : (values[name] ?? "")));
 }
 
-/** "a, b and c" */
+/** Format a list as "a, b and c". */
 export const list = (items) => new Intl.ListFormat(language).format(items);
 
 export function number(value) {

@@ -1,48 +1,48 @@
-// Lists classes, their objects and methods, and lets people call them: all from /openapi.json.
+// Lists object classes, their instances and methods, and lets the user call the methods. Built from /openapi.json.
 
 import { $, make } from "./base.js";
 
-let token = 0; // the highest of all answers
-const who = () => (sessionStorage.token ? { authorization: `Bearer ${sessionStorage.token}` } : {});
+let sessionToken = 0; // the highest session token of all responses
+const authHeaders = () => (sessionStorage.token ? { authorization: `Bearer ${sessionStorage.token}` } : {});
 
-async function describe() {
-  const answer = await fetch("/openapi.json", { headers: who() });
-  if (answer.status !== 401) return answer.json();
+async function fetchSchema() {
+  const response = await fetch("/openapi.json", { headers: authHeaders() });
+  if (response.status !== 401) return response.json();
   sessionStorage.token = prompt("Enter an access token:") ?? "";
-  return sessionStorage.token ? describe() : Promise.reject(new Error("no token"));
+  return sessionStorage.token ? fetchSchema() : Promise.reject(new Error("no token"));
 }
 
-const api = await describe();
+const api = await fetchSchema();
 
 const resolve = (schema) => (schema?.$ref ? api.components.schemas[schema.$ref.split("/").pop()] : (schema ?? {}));
 
 function typeOf(schema) {
-  const found = resolve(schema);
-  return found.type ?? (found.anyOf ? found.anyOf.map(typeOf).join(" or ") : "JSON");
+  const resolved = resolve(schema);
+  return resolved.type ?? (resolved.anyOf ? resolved.anyOf.map(typeOf).join(" or ") : "JSON");
 }
 
-async function ask(method, path, body) {
-  const headers = { "quorate-consistency": $("consistency").value, "quorate-token": token, ...who() };
-  let shown = `curl localhost:${location.port}${path}`;
-  if (method === "DELETE") shown += " -X DELETE";
+async function request(method, path, body) {
+  const headers = { "quorate-consistency": $("consistency").value, "quorate-token": sessionToken, ...authHeaders() };
+  let curlCommand = `curl localhost:${location.port}${path}`;
+  if (method === "DELETE") curlCommand += " -X DELETE";
   if (body !== undefined) {
     headers["content-type"] = "application/json";
-    shown += ` -H 'content-type: application/json' -d '${body.replaceAll("'", "'\\''")}'`;
+    curlCommand += ` -H 'content-type: application/json' -d '${body.replaceAll("'", "'\\''")}'`;
   }
   try {
-    const answer = await fetch(path, { method, headers, body });
-    token = Math.max(token, answer.headers.get("quorate-token"));
-    return { shown, good: answer.ok, level: answer.headers.get("quorate-consistency"), text: (await answer.text()).trim() };
+    const response = await fetch(path, { method, headers, body });
+    sessionToken = Math.max(sessionToken, response.headers.get("quorate-token"));
+    return { curlCommand, ok: response.ok, level: response.headers.get("quorate-consistency"), text: (await response.text()).trim() };
   } catch (error) {
-    return { shown, good: false, text: `Request failed: ${error.message}. Is the node running?` };
+    return { curlCommand, ok: false, text: `Request failed: ${error.message}. Is the node running?` };
   }
 }
 
-function tell({ shown, good, level, text }) {
+function showResponse({ curlCommand, ok, level, text }) {
   $("last").hidden = false;
-  $("request").textContent = shown;
-  $("answer").textContent = good ? `${text}   (${level})` : text;
-  $("answer").className = good ? "" : "bad";
+  $("request").textContent = curlCommand;
+  $("answer").textContent = ok ? `${text}   (${level})` : text;
+  $("answer").className = ok ? "" : "bad";
 }
 
 function isJson(text) {
@@ -55,45 +55,45 @@ function isJson(text) {
 }
 
 function field(name, schema, isRequired) {
-  const found = resolve(schema);
+  const resolved = resolve(schema);
   const input = make("input", { name, required: isRequired, placeholder: typeOf(schema) });
-  if (found.default !== undefined) input.value = typeof found.default === "string" ? found.default : JSON.stringify(found.default);
-  input.dataset.text = found.type === "string" ? "yes" : "";
+  if (resolved.default !== undefined) input.value = typeof resolved.default === "string" ? resolved.default : JSON.stringify(resolved.default);
+  input.dataset.text = resolved.type === "string" ? "yes" : "";
   return make("label", {}, name, input);
 }
 
-function callForm(title, operation, path, done) {
+function callForm(title, operation, path, onDone) {
   const schema = resolve(operation.requestBody?.content["application/json"].schema);
   const form = make("form");
   if (operation.description) form.append(make("p", { textContent: operation.description }));
   if (path.includes("{key}")) form.append(make("label", {}, "key", make("input", { name: "{key}", required: true })));
-  for (const [name, its] of Object.entries(schema.properties ?? {})) form.append(field(name, its, schema.required?.includes(name)));
+  for (const [name, propertySchema] of Object.entries(schema.properties ?? {})) form.append(field(name, propertySchema, schema.required?.includes(name)));
   form.append(make("button", { textContent: title }));
   form.addEventListener("submit", async (event) => {
     event.preventDefault();
-    const values = []; // as text: a number may have more digits than JavaScript's
-    let where = path;
+    const values = []; // JSON text, because a JavaScript number would lose the precision of large integers
+    let url = path;
     for (const input of form.querySelectorAll("input")) {
-      if (input.name === "{key}") where = path.replace("{key}", encodeURIComponent(input.value));
+      if (input.name === "{key}") url = path.replace("{key}", encodeURIComponent(input.value));
       else if (input.value !== "" || input.required) {
-        const isText = input.dataset.text || !isJson(input.value); // the server says what it expected
+        const isText = input.dataset.text || !isJson(input.value); // the server validates the type
         values.push(`${JSON.stringify(input.name)}:${isText ? JSON.stringify(input.value) : input.value}`);
       }
     }
-    tell(await ask("POST", where, `{${values.join(",")}}`));
-    await done();
+    showResponse(await request("POST", url, `{${values.join(",")}}`));
+    await onDone();
   });
   return form;
 }
 
-function objectTable(section, kind) {
+function objectTable(section, typeName) {
   const table = make("table");
   let after = "";
   async function load() {
-    const answer = await ask("GET", `/${kind}?limit=20${after}`);
-    if (!answer.good) return tell(answer);
-    const page = JSON.parse(answer.text);
-    const fields = Object.keys(resolve({ $ref: api.paths[`/${kind}/{key}`].get.responses["200"].content["application/json"].schema.$ref }).properties ?? {});
+    const response = await request("GET", `/${typeName}?limit=20${after}`);
+    if (!response.ok) return showResponse(response);
+    const page = JSON.parse(response.text);
+    const fields = Object.keys(resolve({ $ref: api.paths[`/${typeName}/{key}`].get.responses["200"].content["application/json"].schema.$ref }).properties ?? {});
     const rows = page.objects.map(({ key, state }) => {
       const name = make("button", { textContent: key, title: "Use this key in the forms below" });
       name.addEventListener("click", () => section.querySelectorAll('input[name="{key}"]').forEach((input) => (input.value = key)));
@@ -120,14 +120,14 @@ const sections = new Map();
 const refresh = () => Promise.all(loads.map((load) => load()));
 
 // A class that disables listing has no list operation, so its first method creates the section.
-function sectionOf(kind, operation) {
-  if (sections.has(kind)) return sections.get(kind);
+function sectionOf(typeName, operation) {
+  if (sections.has(typeName)) return sections.get(typeName);
   const tag = operation.tags[0];
-  const section = make("section", { id: kind }, make("h2", { textContent: tag }));
+  const section = make("section", { id: typeName }, make("h2", { textContent: tag }));
   const doc = api.components.schemas[tag]?.description;
   if (doc) section.append(make("p", { textContent: doc }));
   $("classes").append(section);
-  sections.set(kind, section);
+  sections.set(typeName, section);
   return section;
 }
 
