@@ -134,7 +134,7 @@ MUTANTS: Final = (
             _CANDIDATE,
             "promised = {node: promise.incarnation for node, promise in self.promises.items() if promise.complete}\n",
             """promised = {
-            node: promise.incarnation if node in state.incarnations else latest.incarnation(node)
+            node: promise.incarnation if node in state.incarnations else latest.voter_incarnation(node)
             for node, promise in self.promises.items()
             if promise.complete
         }
@@ -152,7 +152,7 @@ MUTANTS: Final = (
         Change(
             _CANDIDATE,
             "promised = {node: promise.incarnation for node, promise in self.promises.items() if promise.complete}",
-            "promised = {node: latest.incarnation(node) for node in self._voters_with(granted=True)}",
+            "promised = {node: latest.voter_incarnation(node) for node in self._voters_with(granted=True)}",
         ),
     ),
     _paxos(

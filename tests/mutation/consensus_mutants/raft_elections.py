@@ -76,7 +76,7 @@ MUTANTS: Final = (
             Change(
                 _STATE,
                 "from quorate.consensus.raft.messages import AppendEntriesResponse",
-                "from quorate.consensus.raft.messages import AppendEntriesResponse, Vote",
+                "from quorate.consensus.raft.messages import AppendEntriesResponse, RequestVoteResponse",
             ),
             Change(
                 _STATE,
@@ -84,7 +84,7 @@ MUTANTS: Final = (
             isinstance(message, AppendEntriesResponse) and message.match_index > self.durable_index
 """,
                 """if (
-            isinstance(message, Vote)
+            isinstance(message, RequestVoteResponse)
             or self.promise_is_durable()
             and not (isinstance(message, AppendEntriesResponse) and message.match_index > self.durable_index)
 """,

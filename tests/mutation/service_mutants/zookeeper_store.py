@@ -22,7 +22,7 @@ MUTANTS: Final = (
                 """if not flags & EPHEMERAL or _unpack_stat(siblings[name].stat)[7] != session_id:
                 return error_result(ErrorCode.NODE_EXISTS, zxid)
             self.delete(path, -1, zxid)
-            return self.factory(path, data_buffer, acl, flags, session_id, zxid, time_ms, with_stat)
+            return self.create(path, data_buffer, acl, flags, session_id, zxid, time_ms, with_stat)
 """,
             ),
         ),
@@ -34,10 +34,12 @@ MUTANTS: Final = (
             Change(
                 _STORE,
                 "yield from delete_ephemerals(self.tree, session_id, paths, zxid)",
-                "finish(delete_ephemerals(self.tree, session_id, paths, zxid))",
+                "run_to_completion(delete_ephemerals(self.tree, session_id, paths, zxid))",
             ),
             Change(
-                _STORE, "from quorate.runtime.steps import Steps", "from quorate.runtime.steps import Steps, finish"
+                _STORE,
+                "from quorate.runtime.steps import Steps",
+                "from quorate.runtime.steps import Steps, run_to_completion",
             ),
         ),
     ),

@@ -94,7 +94,7 @@ def test_proposals_are_refused_without_a_ready_leader_and_above_the_limit(protoc
 
 
 def test_bytes_in_flight_are_bounded_and_messages_are_cut(protocol: str) -> None:
-    lab = led(protocol, 3, max_bytes_in_flight=10, max_message_bytes=4)
+    lab = led(protocol, 3, max_in_flight_bytes=10, max_message_bytes=4)
     for _ in range(20):
         lab.step(3, Propose(b"ab"))
     assert sum(flight.message.payload_bytes() for flight in lab.network if flight.to == 2) == 10
@@ -106,7 +106,7 @@ def test_bytes_in_flight_are_bounded_and_messages_are_cut(protocol: str) -> None
 
 
 def test_a_peer_that_drops_entries_is_sent_one_entry_a_heartbeat(protocol: str) -> None:
-    lab = led(protocol, 3, max_bytes_in_flight=64, max_message_bytes=16)
+    lab = led(protocol, 3, max_in_flight_bytes=64, max_message_bytes=16)
     sizes: list[int] = []
 
     def accepts(flight: InFlight) -> bool:
@@ -137,7 +137,7 @@ def test_a_peer_that_drops_entries_is_sent_one_entry_a_heartbeat(protocol: str) 
 
 
 def test_a_peer_that_takes_a_little_loses_no_more_than_it_takes(protocol: str) -> None:
-    lab = led(protocol, 3, max_bytes_in_flight=1024, max_message_bytes=64)
+    lab = led(protocol, 3, max_in_flight_bytes=1024, max_message_bytes=64)
     taken = lost = 0
 
     def accepts(flight: InFlight) -> bool:

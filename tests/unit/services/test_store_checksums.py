@@ -67,7 +67,7 @@ def copy_via_snapshot(store: Any) -> Any:
 
 def differing_parts(store: Any, other: Any) -> list[bytes]:
     """Return the parts of `store` for which the two stores have different checksums."""
-    return [part for part in store.parts() if store.checksum(part) != other.checksum(part)]
+    return [part for part in store.checksum_parts() if store.checksum(part) != other.checksum(part)]
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def differing_parts(store: Any, other: Any) -> list[bytes]:
 def test_equal_stores_have_equal_checksums(make_store: Any, min_parts: int) -> None:
     store = make_store()
     replica = copy_via_snapshot(store)
-    assert len([*store.parts()]) >= min_parts
+    assert len([*store.checksum_parts()]) >= min_parts
     assert differing_parts(store, replica) == differing_parts(replica, store) == []
 
 

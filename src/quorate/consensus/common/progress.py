@@ -17,7 +17,7 @@ REPLICATE -------------------------> PROBE ---------------------------------> RE
 ```
 
 A response alone is not enough to leave `PROBE`. A node with a full disk drops messages that carry entries but still
-responds to heartbeats, so the leader would waste `max_bytes_in_flight` on it after every heartbeat. One accepted entry
+responds to heartbeats, so the leader would waste `max_in_flight_bytes` on it after every heartbeat. One accepted entry
 does not prove that the peer will accept the next megabytes either. A detected loss therefore shrinks the window to a
 single entry, and each acknowledgement grows it by the acknowledged bytes, as in TCP slow start. The amount of data at
 risk stays proportional to the amount accepted since the last loss.
@@ -50,7 +50,7 @@ class Progress:
         "bytes_in_flight",
         "match_index",
         "match_round",
-        "max_bytes_in_flight",
+        "max_in_flight_bytes",
         "next_index",
         "peer",
         "probe_due",
@@ -60,7 +60,7 @@ class Progress:
         "window_bytes",
     )
 
-    def __init__(self, peer: NodeId, next_index: int, max_bytes_in_flight: int) -> None:
+    def __init__(self, peer: NodeId, next_index: int, max_in_flight_bytes: int) -> None:
         self.peer = peer
         self.state = ProgressState.PROBE
         self.match_index = 0
@@ -74,8 +74,8 @@ class Progress:
         self.sent_commit_index = 0
         """The commit index that the peer can reach with the last message sent to it."""
         self.bytes_in_flight = 0
-        self.max_bytes_in_flight = max_bytes_in_flight
-        self.window_bytes = max_bytes_in_flight
+        self.max_in_flight_bytes = max_bytes_in_flight
+        self.window_bytes = max_in_flight_bytes
         """The current limit on bytes in flight and bytes per message. A single entry is always allowed."""
         self.snapshot_retry_ms: int | None = None
         """In `SNAPSHOT` after a failed transfer, the earliest time to retry once the peer responds."""
@@ -94,7 +94,7 @@ class Progress:
             while in_flight and self.has_entry(in_flight[0][1]) and self.has_entry(in_flight[0][0]):
                 size = in_flight.popleft()[2]
                 self.bytes_in_flight -= size
-                self.window_bytes = min(self.window_bytes + size, self.max_bytes_in_flight)
+                self.window_bytes = min(self.window_bytes + size, self.max_in_flight_bytes)
         if self.state is ProgressState.PROBE and self.next_index <= self.match_index + 1:
             accepted_probe = self.has_entry(self.next_index)
             if accepted_probe or self.next_index > leader_last_index:

@@ -11,8 +11,8 @@ class SlotProgress(Progress):
 
     __slots__ = ("out_of_order", "sent_index")
 
-    def __init__(self, peer: NodeId, next_index: int, max_bytes_in_flight: int) -> None:
-        super().__init__(peer, next_index, max_bytes_in_flight)
+    def __init__(self, peer: NodeId, next_index: int, max_in_flight_bytes: int) -> None:
+        super().__init__(peer, next_index, max_in_flight_bytes)
         self.out_of_order: set[int] = set()
         """The slots that the peer has accepted beyond a gap after `match_index`."""
         self.sent_index = next_index - 1

@@ -76,7 +76,7 @@ def test_a_gap_and_a_falling_term_are_bugs() -> None:
 
 
 def test_old_acknowledgements_move_nothing_back() -> None:
-    progress = Progress(peer=2, next_index=1, max_bytes_in_flight=100)
+    progress = Progress(peer=2, next_index=1, max_in_flight_bytes=100)
     assert progress.on_ack(1, 0, acked_round=1, leader_last_index=0) is False
     assert progress.state is ProgressState.REPLICATE
     progress.on_send(1, 3, 30)
@@ -88,7 +88,7 @@ def test_old_acknowledgements_move_nothing_back() -> None:
 
 
 def test_a_probe_forgets_what_was_in_flight() -> None:
-    progress = Progress(peer=2, next_index=1, max_bytes_in_flight=100)
+    progress = Progress(peer=2, next_index=1, max_in_flight_bytes=100)
     progress.on_ack(1, 0, acked_round=1, leader_last_index=0)
     progress.on_send(1, 3, 30)
     progress.become_probe(2)
@@ -98,7 +98,7 @@ def test_a_probe_forgets_what_was_in_flight() -> None:
 
 
 def test_a_probe_ends_when_an_entry_was_taken_or_none_is_lacking() -> None:
-    progress = Progress(peer=2, next_index=3, max_bytes_in_flight=100)
+    progress = Progress(peer=2, next_index=3, max_in_flight_bytes=100)
     progress.on_ack(1, 2, acked_round=1, leader_last_index=5)
     assert (progress.state, progress.match_index) == (ProgressState.PROBE, 2)
     progress.on_ack(1, 2, acked_round=1, leader_last_index=2)
@@ -117,7 +117,7 @@ def test_a_probe_ends_when_an_entry_was_taken_or_none_is_lacking() -> None:
 
 
 def test_a_window_that_a_loss_closed_is_opened_by_what_the_peer_takes() -> None:
-    progress = Progress(peer=2, next_index=1, max_bytes_in_flight=100)
+    progress = Progress(peer=2, next_index=1, max_in_flight_bytes=100)
     progress.on_ack(1, 0, acked_round=1, leader_last_index=0)
     progress.on_send(1, 1, 60)
     assert progress.can_send()

@@ -36,7 +36,7 @@ def shared_cluster() -> Iterator[ClusterHarness]:
 
 @pytest.fixture
 def frontends() -> Iterator[ClusterHarness]:
-    with running_frontends(options=EtcdOptions(request_timeout_ms=300), margin_ms=100) as frontends:
+    with running_frontends(options=EtcdOptions(request_timeout_ms=300), lease_margin_ms=100) as frontends:
         yield frontends
 
 

@@ -142,7 +142,7 @@ def test_large_calls_are_not_forwarded_out_of_order_or_after_their_deadline(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lost: set[int] = set()
-    monkeypatch.setattr(PeerMessenger, "send", lambda messenger, node, message: lost.add(message.number))
+    monkeypatch.setattr(PeerMessenger, "send", lambda messenger, node, message: lost.add(message.call_id))
     machine, frontend = cluster.nodes.machine(cluster.follower), cluster.door(cluster.follower)
     calls = [
         cluster.simulation.start(machine, frontend.call(APPLES, "add", bytes(size), timeout_s=1.0))

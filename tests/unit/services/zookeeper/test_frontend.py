@@ -369,7 +369,7 @@ def test_disk_full_rejection_is_returned_in_request_order() -> None:
 
 def test_oversized_frame_closes_connection_and_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
-        async with Cluster(max_frame_bytes=10_000) as cluster:
+        async with Cluster(max_request_bytes=10_000) as cluster:
             other = await RawClient.open(cluster.endpoints[0])
             raw = await RawClient.open(cluster.endpoints[0])
             assert (await raw.call(1, Op.CREATE, _create(b"/a", bytes(9_000))))[0] == 0
@@ -559,7 +559,7 @@ def test_client_that_does_not_read_is_paused_and_uses_bounded_memory() -> None:
     """
 
     async def work() -> None:
-        async with Cluster(max_unread_bytes=4 << 20) as cluster:
+        async with Cluster(max_output_buffer_bytes=4 << 20) as cluster:
             other = await RawClient.open(cluster.endpoints[0])
             await other.call(1, Op.CREATE, _create(b"/big", bytes(1_000_000)))
             raw = await RawClient.open(cluster.endpoints[0])
@@ -581,7 +581,7 @@ def test_reading_client_receives_reply_larger_than_unread_limit(
     run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None],
 ) -> None:
     async def work() -> None:
-        async with Cluster(max_unread_bytes=100_000) as cluster:
+        async with Cluster(max_output_buffer_bytes=100_000) as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             await raw.call(1, Op.CREATE, _create(b"/p"))
             raw.send(2, Op.GET_CHILDREN, PathAndWatch(b"/", True).encode())
@@ -604,7 +604,7 @@ def test_client_is_closed_when_unread_events_exceed_the_limit(
     run: Callable[[Callable[[], Coroutine[Any, Any, None]]], None], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work() -> None:
-        async with Cluster(max_unread_bytes=100_000) as cluster:
+        async with Cluster(max_output_buffer_bytes=100_000) as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             other = await RawClient.open(cluster.endpoints[0])
             await other.call(1, Op.CREATE, _create(b"/p"))
@@ -629,7 +629,7 @@ def test_client_is_closed_when_unread_events_exceed_the_limit(
 
 def test_a_client_that_reads_its_events_slowly_is_not_closed() -> None:
     async def work() -> None:
-        async with Cluster(max_unread_bytes=400_000) as cluster:
+        async with Cluster(max_output_buffer_bytes=400_000) as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             other = await RawClient.open(cluster.endpoints[0])
             (connection,) = (c for c in cluster.nodes[1].frontend.connections if c.session == raw.session)

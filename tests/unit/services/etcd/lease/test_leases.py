@@ -336,7 +336,7 @@ def test_expiry_pending_during_leadership_transfer_has_no_effect(frontends: Clus
 
 
 def test_keep_alive_without_leader_eventually_fails() -> None:
-    with running_frontends(1, margin_ms=100) as frontends:
+    with running_frontends(1, lease_margin_ms=100) as frontends:
         frontends.run_on_loop(frontends.cluster.set_leader, None)
         stream = KeepAliveStream(frontends)
         stream.send(5)

@@ -154,7 +154,7 @@ class StoreMachine(RuleBasedStateMachine):
 
     granted = Bundle("granted")
 
-    @initialize(in_pieces=st.booleans())
+    @initialize(is_incremental=st.booleans())
     def inject(self, is_incremental: bool) -> None:
         self.model = StoreModel()
         self.first = self.make_incremental_store() if is_incremental else Store()

@@ -19,7 +19,7 @@ class FakeGroup:
         self.submitted: list[tuple[bytes, Waiter]] = []
         self.followers_lag = False
 
-    def is_followed(self) -> bool:
+    def followers_caught_up(self) -> bool:
         return not self.followers_lag
 
     def submit(self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None = None) -> None:

@@ -230,7 +230,7 @@ def test_pings_and_other_requests_keep_session_alive(node: int) -> None:
 @pytest.mark.parametrize("margin_ms", [MARGIN_MS, LONG_MARGIN_MS])
 def test_ping_gets_no_reply_while_leader_has_no_quorum(node: int, margin_ms: int) -> None:
     async def work() -> None:
-        async with Cluster(2, margin_ms=margin_ms) as cluster:
+        async with Cluster(2, lease_margin_ms=margin_ms) as cluster:
             raw = await RawClient.open(cluster.endpoints[node], 10_000)
             cluster.contact_age_ms = margin_ms + 1
             raw.send(PING_XID, Op.PING)
@@ -378,7 +378,7 @@ def test_expiry_with_unknown_outcome_is_proposed_again() -> None:
 @pytest.mark.parametrize("margin_ms", [MARGIN_MS, LONG_MARGIN_MS])
 def test_new_leader_grants_sessions_full_timeout_plus_margin(margin_ms: int) -> None:
     async def work() -> None:
-        async with Cluster(2, margin_ms=margin_ms) as cluster:
+        async with Cluster(2, lease_margin_ms=margin_ms) as cluster:
             raw = await RawClient.open(cluster.endpoints[1], 2_000)
             await asyncio.sleep(1.9)
             cluster.set_leader(2)
@@ -427,7 +427,7 @@ def test_pending_expiry_is_dropped_on_leadership_transfer() -> None:
 
 def test_leader_tracks_timeouts_of_sessions_restored_from_snapshot() -> None:
     async def work() -> None:
-        async with Cluster(2, margin_ms=MARGIN_MS) as cluster:
+        async with Cluster(2, lease_margin_ms=MARGIN_MS) as cluster:
             raw = await RawClient.open(cluster.endpoints[1], 2_000)
             await asyncio.sleep(1.9)
             # Simulate a snapshot that contains a session that no frontend has seen.
