@@ -74,7 +74,7 @@ class Progress:
         self.sent_commit_index = 0
         """The commit index that the peer can reach with the last message sent to it."""
         self.bytes_in_flight = 0
-        self.max_in_flight_bytes = max_bytes_in_flight
+        self.max_in_flight_bytes = max_in_flight_bytes
         self.window_bytes = max_in_flight_bytes
         """The current limit on bytes in flight and bytes per message. A single entry is always allowed."""
         self.snapshot_retry_ms: int | None = None

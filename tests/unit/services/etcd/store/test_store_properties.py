@@ -210,7 +210,7 @@ class StoreMachine(RuleBasedStateMachine):
     def txn(self, request: pb.TxnRequest) -> None:
         self.perform(request, lambda: self.model.txn(request))
 
-    @rule(back=st.integers(-1, 20))
+    @rule(revisions_back=st.integers(-1, 20))
     def compact(self, revisions_back: int) -> None:
         request = pb.CompactionRequest(revision=self.model.revision - revisions_back)
         self.perform(request, lambda: self.model.compact(request))
@@ -242,7 +242,7 @@ class StoreMachine(RuleBasedStateMachine):
         pinned_read.step(1)
         self.pending_reads.append((pinned_read, pb.RangeResponse, expected))
 
-    @rule(place=st.integers(0, 20), steps=st.integers(1, 10))
+    @rule(index=st.integers(0, 20), steps=st.integers(1, 10))
     def continue_read(self, index: int, steps: int) -> None:
         """Advance a pending read, whose result must be unaffected by later writes and compactions."""
         if index < len(self.pending_reads):
@@ -259,7 +259,7 @@ class StoreMachine(RuleBasedStateMachine):
         expected = self.model.range(pb.RangeRequest(key=key))
         assert decode_result(self.first.get(key), pb.RangeResponse) == expected
 
-    @rule(back=st.integers(0, 20))
+    @rule(revisions_back=st.integers(0, 20))
     def read_changes(self, revisions_back: int) -> None:
         start = self.model.revision - revisions_back
         if start < self.model.compacted:
@@ -282,7 +282,7 @@ class StoreMachine(RuleBasedStateMachine):
     def compact_step(self, store: str, versions: int) -> None:
         getattr(self, store).compact_step(versions)
 
-    @rule(versions_per_slice=st.integers(1, 5))
+    @rule(versions_per_chunk=st.integers(1, 5))
     def begin_snapshot(self, versions_per_chunk: int) -> None:
         if self.snapshot is None:
             writer = self.first.snapshot()
