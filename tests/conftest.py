@@ -1,4 +1,4 @@
-"""What holds for all tests."""
+"""Configures pytest and Hypothesis for the whole test suite."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ from hypothesis import settings
 
 from quorate.compilation.finder import BuildState, use_compiled
 
-# Half of hypothesis' own number, where a test names none: each run tries others.
+# Tests that do not set `max_examples` use half of the Hypothesis default. Each run tries different examples.
 settings.register_profile("quorate", max_examples=50)
 settings.load_profile("quorate")
 
-if "QUORATE_COMPILED" in os.environ and (found := use_compiled()) is not BuildState.CURRENT:
-    # `make test` sets it, so that tests run what nodes run.  Without it they run the source.
-    pytest.exit(f"QUORATE_COMPILED is set, but nodes run {found.value}: quorate compile", returncode=1)
+if "QUORATE_COMPILED" in os.environ and (build_state := use_compiled()) is not BuildState.CURRENT:
+    # `make test` sets this variable so that tests run the same compiled modules as nodes. Without it, tests run the
+    # Python source.
+    pytest.exit(f"QUORATE_COMPILED is set, but nodes run {build_state.value}: run `quorate compile`", returncode=1)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -25,12 +26,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Where real processes are asked for, import only files that have any: all take each worker some seconds."""
+    """Skip files without the `processes` marker when that marker is selected.
+
+    Importing every test file would cost each worker several seconds.
+    """
     if collection_path.suffix != ".py" or not config.getoption("markexpr").startswith("processes"):
         return None
     return "mark.processes" not in collection_path.read_text(encoding="utf-8") or None
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """The simulator's files first: they take longest, and with several workers the last one is waited for."""
+    """Run the simulator tests first. They are the slowest, so starting them last would leave the other workers idle."""
     items.sort(key=lambda item: "simulation" not in item.path.parts)

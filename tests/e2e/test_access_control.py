@@ -1,4 +1,4 @@
-"""Access control on the client ports, checked against real nodes."""
+"""Tests for access control on the client ports of real nodes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from quorate.security.ca import CertificateAuthority
 from quorate.security.principal import OBSERVER_DENIED_MESSAGE
 from quorate.services.etcd.gateway.routes import make_routes
 from quorate.statemachine.embedded import loopback_ports
-from tests.support.e2e.cluster import READY_S, eventually
+from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually
 from tests.support.e2e.up_command import UpCommand
 
 pytestmark = pytest.mark.processes
@@ -68,17 +68,17 @@ def audit_entries(data: Path) -> list[Any]:
 class SecuredNode:
     """A node that serves every API and requires client certificates."""
 
-    def __init__(self, folder: Path, ports: list[int]) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, ports: list[int]) -> None:
+        self.directory = directory
         self.ports = dict(zip(LISTENERS, ports, strict=True))
-        self.authority = CertificateAuthority.create(folder, "prod", 1)
+        self.authority = CertificateAuthority.create(directory, "prod", 1)
         self.authority.issue("node", "0", ["127.0.0.1"], 1)
         self.authority.issue("operator", "ann", [], 1)
         self.authority.issue("observer", "prometheus", [], 1)
         self.authority.issue("client", "shop", [], 1)
-        (folder / "shop.py").write_text(SHOP)
+        (directory / "shop.py").write_text(SHOP)
         listen = "\n".join(f'{name} = "127.0.0.1:{port}"' for name, port in self.ports.items())
-        self.config = folder / "node.toml"
+        self.config = directory / "node.toml"
         self.config.write_text(
             f"""
             cluster = "prod"
@@ -94,14 +94,16 @@ class SecuredNode:
             """
         )
 
-    def tls(self, holder: str) -> ssl.SSLContext:
-        context = ssl.create_default_context(cafile=self.folder / "ca.pem")
-        context.load_cert_chain(self.folder / f"{holder}.pem", self.folder / f"{holder}.key")
+    def tls(self, principal: str) -> ssl.SSLContext:
+        context = ssl.create_default_context(cafile=self.directory / "ca.pem")
+        context.load_cert_chain(self.directory / f"{principal}.pem", self.directory / f"{principal}.key")
         return context
 
-    def command(self, holder: str, *arguments: str) -> Result:
-        files = {"QUORATE_CA": "ca.pem", "QUORATE_CERT": f"{holder}.pem", "QUORATE_KEY": f"{holder}.key"}
-        return CliRunner().invoke(main, arguments, env={name: str(self.folder / file) for name, file in files.items()})
+    def command(self, principal: str, *arguments: str) -> Result:
+        files = {"QUORATE_CA": "ca.pem", "QUORATE_CERT": f"{principal}.pem", "QUORATE_KEY": f"{principal}.key"}
+        return CliRunner().invoke(
+            main, arguments, env={name: str(self.directory / file) for name, file in files.items()}
+        )
 
     def admin(self, *arguments: str) -> Result:
         return self.command("operator-ann", *arguments, "--endpoint", f"127.0.0.1:{self.ports['admin']}")
@@ -117,11 +119,11 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredNode]:
     with loopback_ports(len(LISTENERS)) as ports:
         secured = SecuredNode(tmp_path_factory.mktemp("secured"), ports)
         with node_process(secured.config):
-            eventually(secured.is_ready, "the node serves")
+            eventually(secured.is_ready, "the node is ready")
             yield secured
 
 
-def test_an_observer_is_denied_every_etcd_rpc_except_monitoring(node: SecuredNode) -> None:
+def test_observer_is_denied_every_etcd_rpc_except_monitoring(node: SecuredNode) -> None:
     port, observer = node.ports["etcd"], node.tls("observer-prometheus")
     allowed = {
         route.method
@@ -134,16 +136,16 @@ def test_an_observer_is_denied_every_etcd_rpc_except_monitoring(node: SecuredNod
     assert "permission denied" in node.command("observer-prometheus", "get", "key", "--url", url).output
 
 
-def test_an_observer_is_denied_objects_and_znodes(node: SecuredNode) -> None:
+def test_observer_is_denied_objects_and_znodes(node: SecuredNode) -> None:
     assert http(node.ports["objects"], "/stock", tls=node.tls("client-shop"))[0] == 200
     status, body = http(node.ports["objects"], "/stock", tls=node.tls("observer-prometheus"))
     assert status == 401 and OBSERVER_DENIED_MESSAGE in body
 
-    def opens_session(holder: str) -> bool:
+    def opens_session(principal: str) -> bool:
         request = bytes(12) + (10_000).to_bytes(4) + bytes(8) + (16).to_bytes(4) + bytes(16)
         with (
-            socket.create_connection(("127.0.0.1", node.ports["zookeeper"]), READY_S) as plain,
-            node.tls(holder).wrap_socket(plain, server_hostname="127.0.0.1") as connection,
+            socket.create_connection(("127.0.0.1", node.ports["zookeeper"]), READY_TIMEOUT_S) as plain,
+            node.tls(principal).wrap_socket(plain, server_hostname="127.0.0.1") as connection,
             suppress(ConnectionError),
         ):
             connection.sendall(len(request).to_bytes(4) + request)
@@ -154,29 +156,29 @@ def test_an_observer_is_denied_objects_and_znodes(node: SecuredNode) -> None:
     eventually(
         lambda: (
             {"objects", "zookeeper"}
-            <= {entry["listener"] for entry in audit_entries(node.folder / "data") if entry["user"] == "prometheus"}
+            <= {entry["listener"] for entry in audit_entries(node.directory / "data") if entry["user"] == "prometheus"}
         ),
-        "the refusals are in the audit log",
+        "the rejections are in the audit log",
     )
 
 
 @pytest.mark.parametrize("listener", ["zookeeper", pytest.param("etcd", marks=pytest.mark.thorough)])
-def test_an_observer_can_still_monitor_through_the_client_ports(node: SecuredNode, listener: str) -> None:
+def test_observer_can_monitor_through_client_ports(node: SecuredNode, listener: str) -> None:
     assert http(node.ports["etcd"], "/metrics", tls=node.tls("observer-prometheus"))[0] == 200
     result = node.command("observer-prometheus", "status", "--endpoint", f"127.0.0.1:{node.ports[listener]}")
     assert result.exit_code == 0, result.output
 
 
-def test_a_loopback_admin_address_need_not_be_in_the_node_certificate(node: SecuredNode, tmp_path: Path) -> None:
+def test_loopback_admin_address_need_not_be_in_node_certificate(node: SecuredNode, tmp_path: Path) -> None:
     endpoint = ("--endpoint", f"localhost:{node.ports['admin']}")
     result = node.command("operator-ann", "status", *endpoint)
     assert result.exit_code == 0, result.output
     CertificateAuthority.create(tmp_path, "prod", 1)
     result = node.command("operator-ann", "status", *endpoint, "--ca", str(tmp_path / "ca.pem"))
-    assert "its certificate is not accepted" in result.output
+    assert "cannot verify the server's certificate" in result.output
 
 
-def test_quorate_up_requires_the_operator_token_on_the_etcd_port_and_survives_nohup(tmp_path: Path) -> None:
+def test_up_requires_operator_token_on_etcd_port_and_survives_nohup(tmp_path: Path) -> None:
     up = UpCommand(tmp_path)
     previous = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
@@ -184,8 +186,8 @@ def test_quorate_up_requires_the_operator_token_on_the_etcd_port_and_survives_no
     finally:
         signal.signal(signal.SIGHUP, previous)
     try:
-        up.what_to_try()
-        up.send(signal.SIGHUP)
+        up.wait_until_ready()
+        up.send_signal(signal.SIGHUP)
         port, learner = up.ports["etcd"], {"peerURLs": ["http://127.0.0.1:1"], "isLearner": True}
         operator, observer = ((up.data / name).read_text().strip() for name in ("operators", "observers"))
         for path in ("cluster/member/add", "cluster/member/remove", "maintenance/transfer-leadership"):
@@ -196,20 +198,18 @@ def test_quorate_up_requires_the_operator_token_on_the_etcd_port_and_survives_no
             "the change is in the audit log",
         )
         assert (entry["operation"], entry["user"], entry["auth_method"]) == ("Cluster/MemberAdd", "operator", "token")
-        assert "SIGHUP" not in up.said()
+        assert "SIGHUP" not in up.output()
     finally:
         up.stop()
 
 
 def printed_config(output: str) -> str:
-    found = re.search(r"  cluster = .*?\n\n", output, re.DOTALL)
-    assert found is not None, output
-    return found[0]
+    match = re.search(r"  cluster = .*?\n\n", output, re.DOTALL)
+    assert match is not None, output
+    return match[0]
 
 
-def test_member_add_and_restore_print_configurations_as_closed_as_the_cluster(
-    node: SecuredNode, tmp_path: Path
-) -> None:
+def test_member_add_and_restore_print_configs_with_same_listener_security(node: SecuredNode, tmp_path: Path) -> None:
     expected = listener_protections(load_config(node.config))
     backup = str(tmp_path / "backup")
     assert node.admin("snapshot", "save", backup).exit_code == 0
@@ -222,16 +222,16 @@ def test_member_add_and_restore_print_configurations_as_closed_as_the_cluster(
 
 
 @pytest.mark.thorough
-def test_the_documented_ca_rotation_never_locks_out_a_client(tmp_path: Path) -> None:
+def test_documented_ca_rotation_never_locks_out_a_client(tmp_path: Path) -> None:
     with loopback_ports(len(LISTENERS)) as ports:
         node, new = SecuredNode(tmp_path / "node", ports), SecuredNode(tmp_path / "new", ports)
         client = copy.copy(node)
-        client.folder = shutil.copytree(node.folder, tmp_path / "client")
-        new_ca = (new.folder / "ca.pem").read_bytes()
-        both = (node.folder / "ca.pem").read_bytes() + new_ca
+        client.directory = shutil.copytree(node.directory, tmp_path / "client")
+        new_ca = (new.directory / "ca.pem").read_bytes()
+        both = (node.directory / "ca.pem").read_bytes() + new_ca
 
         def files(*patterns: str) -> dict[str, bytes]:
-            return {file.name: file.read_bytes() for pattern in patterns for file in new.folder.glob(pattern)}
+            return {file.name: file.read_bytes() for pattern in patterns for file in new.directory.glob(pattern)}
 
         steps = [
             *((node, {"ca.pem": both}), (client, {"ca.pem": both})),
@@ -240,14 +240,14 @@ def test_the_documented_ca_rotation_never_locks_out_a_client(tmp_path: Path) -> 
         ]
         log = tmp_path / "node.log"
         with log.open("wb") as output, node_process(node.config, output) as process:
-            eventually(node.is_ready, "the node serves")
+            eventually(node.is_ready, "the node is ready")
             for machine, changes in steps:
-                reloads = log.read_text().count("listen.admin uses the certificates")
+                reloads = log.read_text().count("reloaded the certificates of listen.admin")
                 for name, content in changes.items():
-                    (machine.folder / name).write_bytes(content)
+                    (machine.directory / name).write_bytes(content)
                 process.send_signal(signal.SIGHUP)
                 eventually(
-                    lambda before=reloads: log.read_text().count("listen.admin uses the certificates") > before,  # type: ignore[misc]
+                    lambda before=reloads: log.read_text().count("reloaded the certificates of listen.admin") > before,  # type: ignore[misc]
                     "the node has reloaded its files",
                 )
                 assert client.admin("status").exit_code == 0

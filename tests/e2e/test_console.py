@@ -1,4 +1,4 @@
-"""The console in a real browser, on a cluster of `quorate up`."""
+"""Tests for the web console in a real browser, against a cluster started by `quorate up`."""
 
 from __future__ import annotations
 
@@ -24,94 +24,96 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.processes
 CHROMIUM = shutil.which("chromium")
 playwright: Any = pytest.importorskip("playwright.sync_api", reason="no playwright: pip install '.[dev]'")
-WORDS = ROOT / "src" / "quorate" / "web" / "console"
-NASTY = "<img src=x onerror=alert(1)>"
+TRANSLATIONS_DIR = ROOT / "src" / "quorate" / "web" / "console"
+XSS_PAYLOAD = "<img src=x onerror=alert(1)>"
 
 
 @pytest.fixture(scope="module")
 def up(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpCommand]:
-    """No node is started again: what is killed stays away."""
+    """Start a cluster that does not restart killed nodes."""
     if CHROMIUM is None:
-        pytest.skip("the console was not looked at, for there is no chromium: scripts/install-peers.sh installs it")
+        pytest.skip("the console was not tested because chromium is missing: run scripts/install-peers.sh")
     command = UpCommand(tmp_path_factory.mktemp("console"))
     command.start("--no-restart")
-    command.what_to_try()
+    command.wait_until_ready()
     yield command
     command.stop()
 
 
 @pytest.fixture(scope="module")
 def browser(up: UpCommand) -> Iterator[Browser]:
-    with playwright.sync_playwright() as running:
-        # It runs as root in containers, where its sandbox does not.
-        browser = running.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
+    with playwright.sync_playwright() as driver:
+        # Chromium's sandbox does not work as root, which is the usual user in containers.
+        browser = driver.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
         yield browser
         browser.close()
 
 
 @pytest.fixture(scope="module")
 def errors() -> list[object]:
-    """Of the operator's page."""
+    """Collect the script errors and unexpected dialogs of the operator's page."""
     return []
 
 
 @pytest.fixture(scope="module")
 def operator(up: UpCommand, browser: Browser, errors: list[object]) -> Page:
-    """Logged in with the link that `quorate up` has printed."""
-    link = re.search(r"http\S+#\S+", up.said())
+    """Return a page that is logged in with the link printed by `quorate up`."""
+    link = re.search(r"http\S+#\S+", up.output())
     assert link is not None
     page = browser.new_context(locale="en-GB").new_page()
     page.on("pageerror", errors.append)
     page.on("dialog", lambda dialog: errors.append(dialog.message))
     page.goto(link[0])
     page.get_by_text("Cluster is healthy").wait_for()
-    assert "#" not in page.url.removesuffix("#/cluster"), "the link is not left in the address"
-    stranger = browser.new_context(locale="en-GB").new_page()
-    stranger.goto(link[0])
-    stranger.get_by_text("This login link has expired or was already used.").wait_for()
-    stranger.context.close()
+    assert "#" not in page.url.removesuffix("#/cluster"), "the login token must be removed from the URL"
+    second_page = browser.new_context(locale="en-GB").new_page()
+    second_page.goto(link[0])
+    second_page.get_by_text("This login link has expired or was already used.").wait_for()
+    second_page.context.close()
     return page
 
 
 @pytest.fixture(scope="module")
 def client(up: UpCommand) -> Iterator[quorate.Client]:
-    with quorate.Client(f"127.0.0.1:{up.ports['etcd']}", name=NASTY) as client:
+    with quorate.Client(f"127.0.0.1:{up.ports['etcd']}", name=XSS_PAYLOAD) as client:
         yield client
 
 
-def go(page: Page, view: str) -> None:
+def open_view(page: Page, view: str) -> None:
     page.evaluate("view => { location.hash = view }", f"#/{view}")
 
 
-def test_all_views_in_both_languages(operator: Page, client: quorate.Client, errors: list[object]) -> None:
-    client.put(f"people/{NASTY}", json.dumps({"name": NASTY}))
+def test_all_views_render_and_escape_html_in_both_languages(
+    operator: Page, client: quorate.Client, errors: list[object]
+) -> None:
+    client.put(f"people/{XSS_PAYLOAD}", json.dumps({"name": XSS_PAYLOAD}))
     with client.lock("printer"):
         for language in ("zh", "en"):
-            words = json.loads((WORDS / f"words.{language}.json").read_text(encoding="utf-8"))
+            translations = json.loads((TRANSLATIONS_DIR / f"words.{language}.json").read_text(encoding="utf-8"))
             operator.locator("header select").select_option(language)
-            go(operator, "cluster")
-            operator.get_by_role("heading", name=words["well"]).wait_for()
+            open_view(operator, "cluster")
+            operator.get_by_role("heading", name=translations["well"]).wait_for()
             assert operator.locator(".machine").count() == 3
-            go(operator, "locks")
-            operator.locator(".line").get_by_text(NASTY).wait_for()
-            operator.get_by_text(words["kind.lock"], exact=True).first.wait_for()
-            go(operator, "sessions")
+            open_view(operator, "locks")
+            operator.locator(".line").get_by_text(XSS_PAYLOAD).wait_for()
+            operator.get_by_text(translations["kind.lock"], exact=True).first.wait_for()
+            open_view(operator, "sessions")
             operator.get_by_role("link", name="quorate/locks/printer").wait_for()
-            go(operator, "data/etcd")
-            operator.get_by_placeholder(words["data.search"]).fill("onerr")
-            operator.get_by_role("treeitem", name=f"people/{NASTY}").click()
-            operator.locator("pre.value").get_by_text(NASTY).wait_for()
-            operator.get_by_role("button", name=words["form.hex"]).click()
+            open_view(operator, "data/etcd")
+            operator.get_by_placeholder(translations["data.search"]).fill("onerr")
+            operator.get_by_role("treeitem", name=f"people/{XSS_PAYLOAD}").click()
+            operator.locator("pre.value").get_by_text(XSS_PAYLOAD).wait_for()
+            operator.get_by_role("button", name=translations["form.hex"]).click()
             operator.get_by_text("3c 69 6d 67").wait_for()
-            operator.get_by_role("button", name=words["form.json"]).click()
-            operator.get_by_placeholder(words["data.search"]).fill("")
+            operator.get_by_role("button", name=translations["form.json"]).click()
+            operator.get_by_placeholder(translations["data.search"]).fill("")
     assert operator.locator("img[src=x]").count() == 0
     assert not errors
 
 
-def test_an_operator_deletes_a_key_after_a_question(operator: Page, client: quorate.Client) -> None:
+def test_operator_deletes_key_after_confirmation(operator: Page, client: quorate.Client) -> None:
     client.put("config/old", "1")
-    go(operator, "data/etcd/config%2Fold")
+    open_view(operator, "data/etcd/config%2Fold")
     operator.locator(".detail").get_by_role("button", name="Delete").click()
     operator.get_by_role("dialog").get_by_role("button", name="Cancel").click()
     assert client.get("config/old") is not None
@@ -132,13 +134,13 @@ def test_view_reflects_a_write_that_follows_a_cached_response(operator: Page, cl
 
 
 def click_unlock(page: Page, name: str) -> Locator:
-    """Return the button that confirms it."""
-    go(page, "locks")
+    """Click Unlock for the named lock, and return the confirmation button."""
+    open_view(page, "locks")
     page.locator(".line").filter(has_text=name).get_by_role("button", name="Unlock").click()
     return page.get_by_role("dialog").get_by_role("button", name="Release lock")
 
 
-def test_an_operator_unlocks_only_the_holder_that_was_shown(operator: Page, client: quorate.Client) -> None:
+def test_unlock_releases_only_the_displayed_holder(operator: Page, client: quorate.Client) -> None:
     with client.lock("stuck"):
         confirm = click_unlock(operator, "stuck")
     lock, lost = client.lock("stuck"), threading.Event()
@@ -181,8 +183,8 @@ def test_unlock_revokes_the_lease_of_an_etcd_holder(up: UpCommand, operator: Pag
         assert holder.wait(20) != 0
 
 
-def test_an_operator_lets_another_node_lead(operator: Page) -> None:
-    go(operator, "cluster")
+def test_operator_transfers_leadership(operator: Page) -> None:
+    open_view(operator, "cluster")
     follower = operator.locator(".machine").filter(has_not_text="etcd").first
     node = follower.get_attribute("data-key")
     follower.get_by_role("button", name="Actions for node").click()
@@ -191,17 +193,17 @@ def test_an_operator_lets_another_node_lead(operator: Page) -> None:
     operator.locator(".events").get_by_text("because an operator requested it").first.wait_for()
 
 
-def test_an_observer_looks_and_changes_nothing(up: UpCommand, browser: Browser, client: quorate.Client) -> None:
+def test_observer_cannot_view_values_or_make_changes(up: UpCommand, browser: Browser, client: quorate.Client) -> None:
     client.put("config/secret", "hidden")
     page = browser.new_context(locale="en-GB").new_page()
     page.goto(f"http://127.0.0.1:{up.ports['admin'] + 1}/")
     page.get_by_label("Or enter an operator").fill((up.data / "observers").read_text().strip())
     page.get_by_role("button", name="Log in").click()
     page.get_by_text("Observer", exact=False).first.wait_for()
-    go(page, "data/etcd/config%2Fsecret")
+    open_view(page, "data/etcd/config%2Fsecret")
     page.get_by_text("Only operators can view values.").wait_for()
     assert page.get_by_role("button", name="Delete").count() == 0
-    # Whatever the page shows, the node refuses.
+    # The node rejects these requests regardless of what the page displays.
     status = """async ([path, body]) => (await fetch(path, { method: "POST", body: JSON.stringify(body), headers: {
         "content-type": "application/json", "quorate-key": localStorage.getItem("quorate-change") } })).status"""
     assert page.evaluate(status, ["/delete", {"service": "etcd", "path": "config/secret"}]) == 403
@@ -211,9 +213,9 @@ def test_an_observer_looks_and_changes_nothing(up: UpCommand, browser: Browser, 
     page.context.close()
 
 
-def test_the_page_says_that_a_node_is_gone(up: UpCommand, operator: Page, errors: list[object]) -> None:
-    go(operator, "cluster")
-    process = re.search(r"^2 +.*? (\d+) +127", up.said(), re.MULTILINE)
+def test_page_reports_unreachable_node(up: UpCommand, operator: Page, errors: list[object]) -> None:
+    open_view(operator, "cluster")
+    process = re.search(r"^2 +.*? (\d+) +127", up.output(), re.MULTILINE)
     assert process is not None
     os.kill(int(process[1]), signal.SIGKILL)
     operator.get_by_role("heading", name="Node 2 is unreachable").wait_for()

@@ -1,4 +1,4 @@
-"""docs/deployment.md as a new operator follows it: from nothing to three nodes with certificates, on this machine."""
+"""Tests that follow docs/deployment.md as a new operator would, up to three local nodes with certificates."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.deploy_metrics import missing
-from tests.support.e2e.cluster import READY_S, PortReservation, eventually, quorate, succeed
-from tests.support.e2e.up_command import UpCommand, block_of_ports
+from tests.support.deploy_metrics import missing_metrics
+from tests.support.e2e.cluster import READY_TIMEOUT_S, PortReservation, eventually, quorate, succeed
+from tests.support.e2e.up_command import UpCommand, find_port_block
 from tests.support.paths import DOCS
 
 PAGE = DOCS / "deployment.md"
-WITH_THIS_PROCESS = "exec 3<&0\n(read -u 3; kill -9 0) > /dev/null 2>&1 &\n"
-"""Should the test be killed, no node outlives it."""
-STRANGERS = """\
+EXIT_WITH_PARENT = "exec 3<&0\n(read -u 3; kill -9 0) > /dev/null 2>&1 &\n"
+"""Script prefix that kills all nodes if the test process is killed."""
+ACCESS_CHECKS = """\
 as operator-ann
 for port in 2380 2182; do quorate status --endpoint 127.0.0.1:$port | sed "s/^cluster/by port $port: &/"; done
 as client-shop
@@ -32,8 +32,9 @@ for listener in etcd peer; do
     until grep -m 1 "\"$listener\".*\"connect\"" data-0/audit.log; do sleep 0.1; done
 done
 """
-"""One with a client's certificate at the admin listener, others without any elsewhere; before them the operator, who
-knows only ports for clients."""
+"""Script that connects as an operator to the client ports, with a client certificate to the admin listener, and without
+a certificate to the etcd and peer listeners.
+"""
 
 PROMETHEUS = """\
 quorate certs operator prometheus --observer
@@ -48,73 +49,77 @@ END
 
 @pytest.mark.thorough
 @pytest.mark.processes
-def test_the_rehearsal(tmp_path: Path) -> None:
+def test_documented_rehearsal_starts_a_secured_cluster(tmp_path: Path) -> None:
     section = PAGE.read_text(encoding="utf-8").partition("## Rehearse it on one machine\n")[2].partition("\n## ")[0]
     script = "".join(re.findall(r"```sh\n(.*?)```", section, re.DOTALL))
-    script = script.replace("kill $(jobs -p)\n", f"{STRANGERS}{PROMETHEUS}kill $(jobs -p)\nwait\n")
-    free = block_of_ports(12)
+    script = script.replace("kill $(jobs -p)\n", f"{ACCESS_CHECKS}{PROMETHEUS}kill $(jobs -p)\nwait\n")
+    first_port = find_port_block(12)
     for number, first in enumerate((2181, 2379, 3181, 4181)):
         for node in range(3):
-            script = script.replace(str(first + node), str(free + 3 * number + node))
-    clean = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
-    environment = {**clean, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    watched, held = os.pipe()
+            script = script.replace(str(first + node), str(first_port + 3 * number + node))
+    clean_environment = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
+    environment = {**clean_environment, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    read_fd, write_fd = os.pipe()
     process = subprocess.Popen(
-        ["bash", "-ec", WITH_THIS_PROCESS + script],
+        ["bash", "-ec", EXIT_WITH_PARENT + script],
         cwd=tmp_path,
         env=environment,
-        stdin=watched,
+        stdin=read_fd,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
         start_new_session=True,
     )
     try:
-        said, _ = process.communicate(timeout=2 * READY_S)
+        output, _ = process.communicate(timeout=2 * READY_TIMEOUT_S)
     finally:
-        os.close(held)
-        os.close(watched)
+        os.close(write_fd)
+        os.close(read_fd)
         if process.poll() is None:
             os.killpg(process.pid, signal.SIGKILL)
     logs = "".join(file.read_text() for file in tmp_path.glob("node-*.log"))
-    assert process.returncode == 0, said + logs
-    assert len(re.findall(r"^by port \d+: cluster rehearsal \(3 nodes, ", said, re.MULTILINE)) == 2, said + logs
-    assert "hello\n" in said, said + logs
-    assert "the node does not know you" in said
-    assert not missing((tmp_path / "metrics.txt").read_text()), "alerts and dashboard ask for them"
-    written, *refused = map(json.loads, re.findall(r"^\{.*\}$", said, re.MULTILINE))
-    assert (written["user"], written["auth_method"], written["operation"]) == ("shop", "certificate", "KV/Put")
-    assert written["details"] == {"key": "greeting"}
-    assert {(line["listener"], line["user"]) for line in refused} == {("etcd", ""), ("peer", "")}
+    assert process.returncode == 0, output + logs
+    assert len(re.findall(r"^by port \d+: cluster rehearsal \(3 nodes, ", output, re.MULTILINE)) == 2, output + logs
+    assert "hello\n" in output, output + logs
+    assert "authentication failed. Pass the credentials" in output
+    assert not missing_metrics((tmp_path / "metrics.txt").read_text()), (
+        "metrics used by the alerts or the dashboard are missing"
+    )
+    put_entry, *rejected = map(json.loads, re.findall(r"^\{.*\}$", output, re.MULTILINE))
+    assert (put_entry["user"], put_entry["auth_method"], put_entry["operation"]) == ("shop", "certificate", "KV/Put")
+    assert put_entry["details"] == {"key": "greeting"}
+    assert {(line["listener"], line["user"]) for line in rejected} == {("etcd", ""), ("peer", "")}
 
 
 @pytest.mark.processes
-def test_the_settings_for_a_further_node_of_quorate_up_let_it_in(tmp_path: Path) -> None:
+def test_config_printed_by_member_add_joins_an_up_cluster(tmp_path: Path) -> None:
     up = UpCommand(tmp_path)
     ports = PortReservation()
     peer, etcd, admin = ports.take(3)
-    to_up = ("--endpoint", f"127.0.0.1:{up.ports['admin']}", "--token-file", str(up.data / "operators"))
+    admin_options = ("--endpoint", f"127.0.0.1:{up.ports['admin']}", "--token-file", str(up.data / "operators"))
     up.start("--nodes", "1", "--services", "etcd")
-    further: subprocess.Popen[bytes] | None = None
+    new_node: subprocess.Popen[bytes] | None = None
     try:
-        up.what_to_try()
-        said = succeed(quorate("member", "add", "3", f"127.0.0.1:{peer}", *to_up))
-        printed = re.search(r"Start it with\n\n(.*?)\n\nin a file", said, re.DOTALL)
-        assert printed is not None, said
+        up.wait_until_ready()
+        output = succeed(quorate("member", "add", "3", f"127.0.0.1:{peer}", *admin_options))
+        printed = re.search(r"Start it with\n\n(.*?)\n\nin a file", output, re.DOTALL)
+        assert printed is not None, output
         settings = tmp_path / "node-3.toml"
         settings.write_text(textwrap.dedent(printed[1]).replace('"DIR"', '"node-3"'))
         listeners = ("--listen-etcd", f"127.0.0.1:{etcd}", "--listen-admin", f"127.0.0.1:{admin}")
-        further = subprocess.Popen([sys.executable, "-m", "quorate", "node", "--config", str(settings), *listeners])
-        assert "node 3 votes" in eventually(lambda: promoted(to_up), "node 3 comes and votes")
+        new_node = subprocess.Popen([sys.executable, "-m", "quorate", "node", "--config", str(settings), *listeners])
+        assert "node 3 is now a voter" in eventually(
+            lambda: try_promote(admin_options), "node 3 has joined and is promoted"
+        )
     finally:
-        if further is not None:
-            further.terminate()
-            further.wait(READY_S)
+        if new_node is not None:
+            new_node.terminate()
+            new_node.wait(READY_TIMEOUT_S)
         up.stop()
         ports.release()
 
 
-def promoted(to_up: tuple[str, ...]) -> str:
-    """What is said of it; nothing while the node has not come."""
-    answer = quorate("member", "promote", "3", *to_up)
-    return answer.stdout if answer.returncode == 0 else ""
+def try_promote(admin_options: tuple[str, ...]) -> str:
+    """Try to promote node 3. Return the command's output, or "" if the node has not joined yet."""
+    result = quorate("member", "promote", "3", *admin_options)
+    return result.stdout if result.returncode == 0 else ""

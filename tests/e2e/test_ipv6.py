@@ -1,4 +1,4 @@
-"""A cluster whose only addresses are IPv6."""
+"""Tests for a cluster that has only IPv6 addresses."""
 
 from __future__ import annotations
 
@@ -44,15 +44,15 @@ def test_member_list_has_usable_ipv6_urls(tmp_path: Path) -> None:
         for client in clients:
             members = eventually(partial(started_members, client), "all members have announced their URLs")
             assert [member["peerURLs"] for member in members] == [[f"http://{peer}"] for peer in peers]
-            assert [member["clientURLs"] for member in members] == [[f"http://{each}"] for each in clients]
+            assert [member["clientURLs"] for member in members] == [[f"http://{address}"] for address in clients]
     finally:
         cluster.close()
         reservation.release()
 
 
-def test_a_wildcard_of_the_other_address_family_is_reported() -> None:
-    def mismatch(listener: str, own: str) -> str:
-        return wildcard_mismatch(parse_address(listener), parse_address(own)) or ""
+def test_wildcard_of_other_address_family_is_reported() -> None:
+    def mismatch(listener: str, peer_address: str) -> str:
+        return wildcard_mismatch(parse_address(listener), parse_address(peer_address)) or ""
 
     assert 'listen on "[::]:2379"' in mismatch("0.0.0.0:2379", "[fd00::1]:3181")
     assert 'listen on "0.0.0.0:2379"' in mismatch("[::]:2379", "10.0.0.1:3181")

@@ -1,6 +1,6 @@
-"""Objects on real nodes whose leader is killed again and again.
+"""Tests for replicated objects on real nodes while the leader is killed repeatedly.
 
-BANK_SECONDS=120 for the long run of docs/performance.md.
+Set BANK_SECONDS=120 for the long run described in docs/performance.md.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import pytest
 
 import quorate
 from tests.support.e2e import bank
-from tests.support.e2e.cluster import READY_S, Cluster
+from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
@@ -28,7 +28,7 @@ KILL_EVERY_S = 3.0
 
 
 class Ledger:
-    """What the clients were told."""
+    """The balances and statistics of all acknowledged transfers."""
 
     def __init__(self) -> None:
         self.money = Counter[str]()
@@ -36,32 +36,32 @@ class Ledger:
         self.longest_s = 0.0
 
 
-async def transfer(urls: list[str], ledger: Ledger, random: Random, until_s: float) -> None:
-    async with quorate.AsyncObjects(random.sample(urls, len(urls)), timeout=READY_S) as objects:
-        while (asked_s := time.monotonic()) < until_s:
+async def transfer(urls: list[str], ledger: Ledger, random: Random, deadline_s: float) -> None:
+    async with quorate.AsyncObjects(random.sample(urls, len(urls)), timeout=READY_TIMEOUT_S) as objects:
+        while (started_s := time.monotonic()) < deadline_s:
             source, target = (f"a{number}" for number in random.sample(range(ACCOUNTS), 2))
             amount = random.randrange(100)
-            # However often the client has to repeat it: no outcome may be unknown, and none counts twice.
+            # However often the client retries, the outcome must be known and the transfer must be applied only once.
             await objects.run(bank.transfer, source, target, amount)
-            ledger.longest_s = max(ledger.longest_s, time.monotonic() - asked_s)
+            ledger.longest_s = max(ledger.longest_s, time.monotonic() - started_s)
             ledger.money[source] -= amount
             ledger.money[target] += amount
             ledger.transfers += 1
 
 
-async def kill_leaders(cluster: Cluster, until_s: float, killed: list[int]) -> None:
-    while time.monotonic() < until_s - KILL_EVERY_S / 2:
+async def kill_leaders(cluster: Cluster, deadline_s: float, killed: list[int]) -> None:
+    while time.monotonic() < deadline_s - KILL_EVERY_S / 2:
         await asyncio.sleep(KILL_EVERY_S)
         leader = await asyncio.to_thread(cluster.leader)
         leader.kill()
         cluster.start_node(leader)
-        # Two of three are needed: the next one dies when this one is back.
+        # A quorum needs two of the three nodes, so wait for this one to recover before killing the next.
         await asyncio.to_thread(cluster.wait_ready)
         killed.append(leader.node)
 
 
 @pytest.mark.thorough
-def test_no_money_is_made_or_lost_while_leaders_are_killed(make_cluster: MakeCluster) -> None:
+def test_transfers_apply_exactly_once_while_leaders_are_killed(make_cluster: MakeCluster) -> None:
     code = {"objects": {"code": str(Path(bank.__file__))}}
     cluster = make_cluster(3, code, services=["objects"]).start()
     cluster.wait_ready()
@@ -71,36 +71,36 @@ def test_no_money_is_made_or_lost_while_leaders_are_killed(make_cluster: MakeClu
     killed: list[int] = []
 
     async def work() -> dict[str, int]:
-        until_s = time.monotonic() + SECONDS
-        clients = [transfer(urls, ledger, Random(number), until_s) for number in range(CLIENTS)]
-        await asyncio.gather(kill_leaders(cluster, until_s, killed), *clients)
-        async with quorate.AsyncObjects(urls, timeout=READY_S) as objects:
+        deadline_s = time.monotonic() + SECONDS
+        clients = [transfer(urls, ledger, Random(number), deadline_s) for number in range(CLIENTS)]
+        await asyncio.gather(kill_leaders(cluster, deadline_s, killed), *clients)
+        async with quorate.AsyncObjects(urls, timeout=READY_TIMEOUT_S) as objects:
             return {account.key: account.money async for account in objects.list(bank.Account)}
 
-    found = asyncio.run(work())
+    balances = asyncio.run(work())
     print(f"{ledger.transfers} transfers, {len(killed)} leaders killed, longest wait {ledger.longest_s:.2f} s")
     assert killed and ledger.transfers > 100
-    # A transfer of nothing leaves no account behind.
-    assert {key: money for key, money in found.items() if money} == {
+    # A transfer of zero does not create an account.
+    assert {key: money for key, money in balances.items() if money} == {
         k: money for k, money in ledger.money.items() if money
     }
-    assert sum(found.values()) == 0
+    assert sum(balances.values()) == 0
 
 
 @pytest.mark.thorough
-def test_client_leaves_a_node_that_has_no_leader(make_cluster: MakeCluster) -> None:
+def test_client_fails_over_from_node_without_leader(make_cluster: MakeCluster) -> None:
     code = {"objects": {"code": str(Path(bank.__file__))}}
     healthy = make_cluster(1, code, services=["objects"]).start()
     broken = make_cluster(2, code, services=["objects"]).start()
     healthy.wait_ready()
-    alone = broken.wait_ready()
-    urls = [f"http://{node.config.listen.objects}" for node in (alone, healthy.nodes[0])]
-    # A second cluster takes the place of the majority: only the client's choice of a node is under test.
-    follower = next(node for node in broken.nodes if node is not alone)
+    isolated = broken.wait_ready()
+    urls = [f"http://{node.config.listen.objects}" for node in (isolated, healthy.nodes[0])]
+    # A second cluster stands in for the majority, because only the client's choice of node is under test.
+    follower = next(node for node in broken.nodes if node is not isolated)
     follower.suspend()
-    # The node accepts the first call while it still leads, and refuses the second one at once.
+    # The node accepts the first call while it is still the leader, and rejects the second one immediately.
     for _ in range(2):
-        with quorate.Objects(urls, timeout=READY_S) as objects:
+        with quorate.Objects(urls, timeout=READY_TIMEOUT_S) as objects:
             objects.run(bank.transfer, "a", "b", 1)
     follower.kill()
     with quorate.Objects(urls[0], timeout=1) as objects, pytest.raises(quorate.Unavailable):

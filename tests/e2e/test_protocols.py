@@ -1,7 +1,7 @@
-"""Every service on every protocol: load, kill -9, a node more and a node less, all restarted, and nothing is lost.
+"""Tests that no service loses writes on any protocol under load, kill -9, membership changes and a full restart.
 
-The other tests of this folder run on the defaults.  All of them on any other protocol:
-QUORATE_PROTOCOL=paxos pytest -m processes.
+The other tests in this directory use the default protocols. To run all of them on another protocol, use
+`QUORATE_PROTOCOL=paxos pytest -m processes`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import threading
 
 import pytest
 
-from tests.support.e2e.background_writer import Writer, check_nothing_is_lost, wait_for_writes, written
+from tests.support.e2e.background_writer import Writer, check_nothing_is_lost, wait_for_writes, writing_in_background
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, running, succeed
 from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.marks import thorough
@@ -25,8 +25,8 @@ WINDOW = 4
 PAUSE_S = 0.005
 
 
-class Counter:
-    """Counts up in one key of etcd's by `etcdctl`; an attempt that failed is made again."""
+class EtcdCounter:
+    """Increments one etcd key with `etcdctl`, and retries failed attempts."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -37,8 +37,8 @@ class Counter:
             if self._etcdctl(self.cluster.nodes, "put", "counter", str(self.acknowledged + 1)) == "OK\n":
                 self.acknowledged += 1
 
-    def found(self, node: Node) -> int:
-        """By a linearizable read at one node."""
+    def read(self, node: Node) -> int:
+        """Return the counter's value from a linearizable read on one node."""
         return int(
             eventually(
                 lambda: self._etcdctl([node], "get", "counter", "--print-value-only"), f"node {node.node} serves etcd"
@@ -46,21 +46,21 @@ class Counter:
         )
 
     def _etcdctl(self, nodes: list[Node], *arguments: str) -> str:
-        """What it printed; empty where it failed."""
-        endpoints = ",".join(str(node.config.listen.etcd) for node in nodes if node.runs())
+        """Run `etcdctl` and return its output, or "" if it failed."""
+        endpoints = ",".join(str(node.config.listen.etcd) for node in nodes if node.is_running())
         command = ["etcdctl", "--endpoints", endpoints, "--command-timeout=2s", "--dial-timeout=1s", *arguments]
         environment = {**os.environ, "ETCDCTL_API": "3"}
-        answer = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False, env=environment)
-        return answer.stdout if answer.returncode == 0 else ""
+        result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False, env=environment)
+        return result.stdout if result.returncode == 0 else ""
 
 
 @pytest.mark.skipif(shutil.which("etcdctl") is None, reason="etcdctl is not installed: run scripts/install-peers.sh")
 @pytest.mark.parametrize("protocol", thorough("paxos", "zab"))
-def test_load_kill_grow_shrink_and_restart(make_cluster: MakeCluster, protocol: str) -> None:
+def test_no_write_is_lost_across_kills_membership_changes_and_restart(make_cluster: MakeCluster, protocol: str) -> None:
     cluster = make_cluster(services=("zookeeper", "etcd"), settings=SMALL_STORAGE, protocol=protocol).start()
     writers = [Writer(cluster, f"writer-{i}", WINDOW, PAUSE_S) for i in range(WRITERS)]
-    counter = Counter(cluster)
-    with written(writers), running(counter.write):
+    counter = EtcdCounter(cluster)
+    with writing_in_background(writers), running(counter.write):
         wait_for_writes(writers)
         killed = cluster.leader()
         killed.kill()
@@ -70,11 +70,11 @@ def test_load_kill_grow_shrink_and_restart(make_cluster: MakeCluster, protocol: 
         new = cluster.new_node(3)
         cluster.start_node(new)
         succeed(cluster.command("member", "add", "3", new.peer))
-        cluster.wait_until_it_came(3)
-        eventually(lambda: cluster.command("member", "promote", "3").returncode == 0, "node 3 is let vote")
+        cluster.wait_until_joined(3)
+        eventually(lambda: cluster.command("member", "promote", "3").returncode == 0, "node 3 is promoted")
         leader = cluster.wait_settled([0, 1, 2, 3])
         succeed(cluster.command("member", "remove", str(leader.node)))
-        cluster.has_left(leader)
+        cluster.mark_removed(leader)
         remaining = sorted(node.node for node in cluster.nodes)
         cluster.wait_settled(remaining)
         for writer in writers:
@@ -87,11 +87,11 @@ def test_load_kill_grow_shrink_and_restart(make_cluster: MakeCluster, protocol: 
             cluster.start_node(node)
         wait_for_writes(writers)
         before = counter.acknowledged
-        eventually(lambda: counter.acknowledged > before, "etcd's clients go on")
+        eventually(lambda: counter.acknowledged > before, "etcd writes resume")
     cluster.wait_ready()
     check_nothing_is_lost(cluster, writers)
-    found = [counter.found(node) for node in cluster.nodes]
-    assert found[0] in (counter.acknowledged, counter.acknowledged + 1) and len(set(found)) == 1, found
-    words = {"raft": "term", "paxos": "ballot", "zab": "epoch"}[protocol]
+    values = [counter.read(node) for node in cluster.nodes]
+    assert values[0] in (counter.acknowledged, counter.acknowledged + 1) and len(set(values)) == 1, values
+    term_name = {"raft": "term", "paxos": "ballot", "zab": "epoch"}[protocol]
     headline = succeed(cluster.command("status")).splitlines()[0]
-    assert f", {protocol}): node " in headline and f" leads etcd in {words} " in headline, headline
+    assert f", {protocol}): node " in headline and f" leads etcd in {term_name} " in headline, headline

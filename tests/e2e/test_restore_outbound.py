@@ -1,4 +1,4 @@
-"""A restored cluster keeps the outbound requests of its objects until an operator enables them."""
+"""Tests that a restored cluster holds back the outbound requests of its objects until an operator enables them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.test_serve import ask
+from tests.e2e.test_serve import request_json
 from tests.support.cli.fake_admin_servers import fake_listener, http_response
 from tests.support.e2e.cluster import eventually, quorate, succeed
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -36,31 +36,33 @@ def test_outbound_requests_wait_for_the_operator(make_cluster: MakeCluster, tmp_
     settings, backup = {"objects": {"code": str(tmp_path / "billing.py")}}, str(tmp_path / "backup")
     received: list[bytes] = []
 
-    def refuse(request: bytes) -> bytes:
+    def reject(request: bytes) -> bytes:
         received.append(request)
         return http_response(b"", "503 Service Unavailable")
 
-    with fake_listener(refuse) as port:
+    with fake_listener(reject) as port:
         original = make_cluster(1, settings, services=["objects"]).start()
-        ask(f"http://{original.nodes[0].config.listen.objects}/account/ann/bill", {"url": f"http://127.0.0.1:{port}/"})
+        request_json(
+            f"http://{original.nodes[0].config.listen.objects}/account/ann/bill", {"url": f"http://127.0.0.1:{port}/"}
+        )
         succeed(original.command("snapshot", "save", backup))
         assert "PAUSED" not in succeed(original.command("status"))
         original.nodes[0].stop()
         received.clear()
 
-        copy = make_cluster(1, settings, services=["objects"], name=original.name)
-        [node] = copy.nodes
-        where = ("--data", str(node.data), "--node", "0", "--peer", node.peer)
-        assert "quorate outbound enable" in succeed(quorate("snapshot", "restore", backup, *where))
-        copy.start()
+        restored = make_cluster(1, settings, services=["objects"], name=original.name)
+        [node] = restored.nodes
+        restore_options = ("--data", str(node.data), "--node", "0", "--peer", node.peer)
+        assert "quorate outbound enable" in succeed(quorate("snapshot", "restore", backup, *restore_options))
+        restored.start()
         account = f"http://{node.config.listen.objects}/account/ann"
-        ask(f"{account}/remind_soon", {})
-        eventually(lambda: ask(account)["reminded"], "scheduled calls run during the pause")
-        assert "outbound requests are PAUSED after a restore (1 pending)" in succeed(copy.command("status"))
+        request_json(f"{account}/remind_soon", {})
+        eventually(lambda: request_json(account)["reminded"], "scheduled calls run during the pause")
+        assert "outbound requests are PAUSED after a restore (1 pending)" in succeed(restored.command("status"))
         assert not received
 
-        succeed(copy.command("outbound", "enable"))
+        succeed(restored.command("outbound", "enable"))
         eventually(lambda: received, "the pending request is sent")
         node.stop()
-        copy.start()
-        assert json.loads(succeed(copy.command("status", "--json")))["outbound_paused"] is False
+        restored.start()
+        assert json.loads(succeed(restored.command("status", "--json")))["outbound_paused"] is False

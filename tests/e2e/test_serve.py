@@ -1,4 +1,4 @@
-"""`quorate serve`: the session that issue 20 begins with, as its users type it, and what follows."""
+"""Tests for `quorate serve`, starting with the example session of issue 20 as a user would type it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ import pytest
 
 import quorate
 from tests.support.e2e.cluster import PortReservation, eventually
-from tests.support.e2e.up_command import NODES, UpCommand, block_of_ports
+from tests.support.e2e.up_command import NODES, UpCommand, find_port_block
 from tests.support.paths import ROOT
 
 pytestmark = pytest.mark.processes
@@ -32,7 +32,7 @@ SHOP = ROOT / "examples/shop/shop.py"
 
 @pytest.fixture
 def shop() -> Iterator[ModuleType]:
-    """shop.py, imported by a client."""
+    """Import shop.py as a client would."""
     spec = importlib.util.spec_from_file_location("shop", SHOP)
     assert spec is not None
     assert spec.loader is not None
@@ -51,31 +51,31 @@ def serve(tmp_path: Path) -> Iterator[UpCommand]:
     command.stop()
 
 
-def ask(url: str, body: Any = None, **headers: str) -> Any:
-    """The answer's JSON; a problem's, too.  A node may start later than the others."""
+def request_json(url: str, body: Any = None, **headers: str) -> Any:
+    """Return the JSON body of the response, even for an error. Retry the connection, because a node may start late."""
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(url, data, {"content-type": "application/json", **headers})
 
-    def look() -> bytes | None:
+    def attempt() -> bytes | None:
         try:
-            with urllib.request.urlopen(request, timeout=60) as answer:
-                return bytes(answer.read())
+            with urllib.request.urlopen(request, timeout=60) as response:
+                return bytes(response.read())
         except urllib.error.HTTPError as error:
             return error.read()
         except urllib.error.URLError:
             return None
 
-    return json.loads(eventually(look, f"{url} answers"))
+    return json.loads(eventually(attempt, f"{url} responds"))
 
 
-def test_three_commands_then_python_then_a_node_is_killed(serve: UpCommand, shop: ModuleType) -> None:
+def test_shop_serves_http_and_python_across_failover_and_schema_change(serve: UpCommand, shop: ModuleType) -> None:
     serve.start()
-    said = serve.what_to_try()
+    output = serve.wait_until_ready()
     urls = [f"http://localhost:{serve.ports['objects'] + node}" for node in range(NODES)]
-    assert ask(f"{urls[0]}/stock/apples/add", {"count": 10, "price": 2}) == 10
-    assert ask(f"{urls[0]}/purse/ann/fill", {"amount": 50}) == 50
-    key = ask(f"{urls[0]}/place_order", {"customer": "ann", "product": "apples", "count": 3})
-    assert ask(f"{urls[1]}/order/{key}") == {"customer": "ann", "product": "apples", "count": 3}
+    assert request_json(f"{urls[0]}/stock/apples/add", {"count": 10, "price": 2}) == 10
+    assert request_json(f"{urls[0]}/purse/ann/fill", {"amount": 50}) == 50
+    key = request_json(f"{urls[0]}/place_order", {"customer": "ann", "product": "apples", "count": 3})
+    assert request_json(f"{urls[1]}/order/{key}") == {"customer": "ann", "product": "apples", "count": 3}
 
     with quorate.Objects(urls[0]) as client:
         assert client.call(shop.Stock.take, "apples", 3) == 6
@@ -83,7 +83,7 @@ def test_three_commands_then_python_then_a_node_is_killed(serve: UpCommand, shop
         with pytest.raises(shop.OutOfStock, match="apples"):
             client.run(shop.place_order, "ann", "apples", 3)
 
-        leader = re.search(r"kill -9 ([0-9]+)", said)
+        leader = re.search(r"kill -9 ([0-9]+)", output)
         assert leader is not None
         os.kill(int(leader[1]), signal.SIGKILL)
         assert client.call(shop.Stock.add, "apples", 5, price=3) == 6
@@ -92,20 +92,20 @@ def test_three_commands_then_python_then_a_node_is_killed(serve: UpCommand, shop
         assert [order.key for order in client.list(shop.Order)] == [key, second, third]
     assert serve.stop(signal.SIGINT) == 0
 
-    # The data stays, but only if the classes still fit it.
+    # The data survives a restart, but the cluster starts only if the classes are still compatible with it.
     file = serve.data.parent / "shop.py"
     file.write_text(file.read_text().replace("money: int = 0", "money: float = 0.0"))
     serve.start()
     assert serve.exit_code() == 1
-    assert "money was int, and is float" in serve.said()
-    assert "class Purse(quorate.Object, version=2):" in serve.said()
+    assert "money changed from int to float" in serve.output()
+    assert "class Purse(quorate.Object, version=2):" in serve.output()
     file.write_text(file.read_text().replace("class Purse(quorate.Object)", "class Purse(quorate.Object, version=2)"))
     serve.start()
-    serve.what_to_try()
-    assert ask(f"{urls[0]}/purse/ann") == {"money": 20}
+    serve.wait_until_ready()
+    assert request_json(f"{urls[0]}/purse/ann") == {"money": 20}
 
 
-WILD = """
+INFINITE_LOOP_CODE = """
 
 class Wild(quorate.Object):
     def spin(self) -> None:
@@ -114,14 +114,14 @@ class Wild(quorate.Object):
 """
 
 
-def test_one_node_with_settings_wants_tokens_and_survives_its_code(tmp_path: Path, shop: ModuleType) -> None:
+def test_configured_node_requires_tokens_and_survives_infinite_loop(tmp_path: Path, shop: ModuleType) -> None:
     ports = PortReservation()
     peer, admin, port = ports.take(3)
     ports.release()
     tokens = tmp_path / "tokens"
     tokens.write_text("ann open-sesame-open\n")
     tokens.chmod(0o600)
-    (tmp_path / "wild.py").write_text(SHOP.read_text() + WILD)
+    (tmp_path / "wild.py").write_text(SHOP.read_text() + INFINITE_LOOP_CODE)
     settings = tmp_path / "node.toml"
     settings.write_text(
         f"""
@@ -135,33 +135,35 @@ def test_one_node_with_settings_wants_tokens_and_survives_its_code(tmp_path: Pat
     )
     command = [sys.executable, "-m", "quorate", "serve", str(tmp_path / "wild.py"), "--config", str(settings)]
     url = f"http://127.0.0.1:{port}"
-    with subprocess.Popen(command, stderr=subprocess.DEVNULL) as node, ThreadPoolExecutor() as others:
+    with subprocess.Popen(command, stderr=subprocess.DEVNULL) as node, ThreadPoolExecutor() as executor:
         with quorate.Objects(url, token="open-sesame-open", timeout=60) as client:
             assert client.call(shop.Stock.add, "apples", 10, 2) == 10
-            spinning = others.submit(ask, f"{url}/wild/a/spin", {}, authorization="Bearer open-sesame-open")
-            takes = [others.submit(client.call, shop.Stock.take, "apples", 1) for _ in range(8)]
+            spinning = executor.submit(request_json, f"{url}/wild/a/spin", {}, authorization="Bearer open-sesame-open")
+            takes = [executor.submit(client.call, shop.Stock.take, "apples", 1) for _ in range(8)]
             assert [take.result() for take in takes] == [2] * 8
-            assert "it took longer than 0.5 s, and was stopped" in spinning.result()["detail"]
-        refused = ask(f"{url}/stock/apples/add", {"count": 1, "price": 2})
-        assert (refused["status"], refused["detail"][:20]) == (401, "callers need a token")
-        assert ask(f"{url}/stock/apples", authorization="Bearer open-sesame-open") == {"items": 2, "price": 2}
+            assert "the call ran for more than 0.5 s and was stopped" in spinning.result()["detail"]
+        rejection = request_json(f"{url}/stock/apples/add", {"count": 1, "price": 2})
+        assert (rejection["status"], rejection["detail"][:25]) == (401, "a valid token is required")
+        assert request_json(f"{url}/stock/apples", authorization="Bearer open-sesame-open") == {"items": 2, "price": 2}
         node.terminate()
     assert node.returncode == 0
     (tmp_path / "wild.py").write_text(SHOP.read_text().replace("price", "cost"))
     changed = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert changed.returncode == 78
-    assert "price: int is gone" in changed.stderr
+    assert "price: int was removed" in changed.stderr
 
 
 @pytest.mark.thorough
-def test_the_sums_of_the_example_add_up_only_with_transactions() -> None:
+def test_shop_demo_totals_are_consistent_only_with_transactions() -> None:
     ports = PortReservation()
     [page] = ports.take(1)
     ports.release()
     command = [sys.executable, str(SHOP.with_name("demo.py")), "--seconds", "15", "--kill-every", "5"]
-    options = ["--port", str(block_of_ports(NODES, (0, 1000, 2000))), "--page", str(page)]
-    said = subprocess.run([*command, *options], capture_output=True, text=True, timeout=300, check=True).stdout
-    together, apart, unasked = re.findall(r"bought [1-9][0-9]*, refused [1-9][0-9]*: (.*)", said)
-    assert together == "the sums add up"
-    assert "goods are missing" in apart
-    assert "goods are missing" in unasked
+    options = ["--port", str(find_port_block(NODES, (0, 1000, 2000))), "--page", str(page)]
+    output = subprocess.run([*command, *options], capture_output=True, text=True, timeout=300, check=True).stdout
+    with_transactions, second_verdict, third_verdict = re.findall(
+        r"bought [1-9][0-9]*, refused [1-9][0-9]*: (.*)", output
+    )
+    assert with_transactions == "the sums add up"
+    assert "goods are missing" in second_verdict
+    assert "goods are missing" in third_verdict

@@ -1,4 +1,4 @@
-"""ZooKeeper and etcd side by side: one set of nodes, two groups, leaders on nodes of their own."""
+"""Tests for ZooKeeper and etcd on one set of nodes, as two groups with independent leaders."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from quorate.node.config.config import make_config
-from tests.support.e2e.cluster import READY_S, Cluster, Node, eventually, fail, quorate, succeed
+from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually, fail, quorate, succeed
 from tests.support.e2e.up_command import UpCommand
 from tests.support.fixtures.process_cluster import MakeCluster
 
@@ -26,91 +26,93 @@ pytestmark = [
     ),
 ]
 
-BOTH = ("zookeeper", "etcd")
+SERVICES = ("zookeeper", "etcd")
 
 
 def etcdctl(*arguments: str) -> str:
-    """What etcdctl prints; it must succeed."""
-    command = ["etcdctl", f"--command-timeout={READY_S:g}s", *arguments]
+    """Run etcdctl, assert that it succeeds, and return its output."""
+    command = ["etcdctl", f"--command-timeout={READY_TIMEOUT_S:g}s", *arguments]
     return succeed(
         subprocess.run(
             command,
             capture_output=True,
             text=True,
-            timeout=2 * READY_S,
+            timeout=2 * READY_TIMEOUT_S,
             check=False,
             env={**os.environ, "ETCDCTL_API": "3"},
         )
     )
 
 
-def in_shell(command: str) -> str:
-    """What a line prints that somebody copies from a terminal to another."""
-    return succeed(subprocess.run(command, shell=True, capture_output=True, text=True, timeout=READY_S, check=False))
+def run_shell(command: str) -> str:
+    """Run a command line in a shell, as if a user had pasted it, and return its output."""
+    return succeed(
+        subprocess.run(command, shell=True, capture_output=True, text=True, timeout=READY_TIMEOUT_S, check=False)
+    )
 
 
-def at(nodes: Sequence[Node]) -> str:
+def endpoints_flag(nodes: Sequence[Node]) -> str:
     return "--endpoints=" + ",".join(str(node.config.listen.etcd) for node in nodes)
 
 
 def leaders(cluster: Cluster) -> Mapping[str, int]:
-    """Service -> node, as `quorate status` sees it; empty while one has none."""
-    answer = cluster.command("status", "--json")
-    if answer.returncode != 0:
+    """Return each service's leader according to `quorate status`, or an empty mapping if any service has none."""
+    result = cluster.command("status", "--json")
+    if result.returncode != 0:
         return {}
-    return {service: led["leader"] for service, led in json.loads(answer.stdout)["services"].items()}
+    return {
+        service: service_status["leader"] for service, service_status in json.loads(result.stdout)["services"].items()
+    }
 
 
 @pytest.fixture
 def cluster(make_cluster: MakeCluster) -> Cluster:
-    """ZooKeeper is led by node 0 and etcd by node 1, and each holds something."""
-    cluster = make_cluster(services=BOTH).start()
-    eventually(lambda: leaders(cluster), "both services are led")
+    """Start a cluster in which node 0 leads ZooKeeper, node 1 leads etcd, and both services contain data."""
+    cluster = make_cluster(services=SERVICES).start()
+    eventually(lambda: leaders(cluster), "both services have a leader")
     succeed(cluster.command("leader", "transfer", "--service", "zookeeper", "--to", "0"))
     succeed(cluster.command("leader", "transfer", "--service", "etcd", "--to", "1"))
     client = cluster.client()
     client.create("/znode", b"of ZooKeeper")
-    assert etcdctl(at(cluster.nodes), "put", "key", "of etcd") == "OK\n"
+    assert etcdctl(endpoints_flag(cluster.nodes), "put", "key", "of etcd") == "OK\n"
     return cluster
 
 
-def test_leaders_sit_on_different_nodes_and_move_alone(cluster: Cluster) -> None:
-    eventually(
-        lambda: leaders(cluster) == {"zookeeper": 0, "etcd": 1}, "each service has the leader that was asked for"
-    )
+def test_services_have_independent_leaders(cluster: Cluster) -> None:
+    eventually(lambda: leaders(cluster) == {"zookeeper": 0, "etcd": 1}, "each service has the requested leader")
     headline = succeed(cluster.command("status")).splitlines()[0]
     assert re.search(r"node 0 leads zookeeper in \w+ [\d.]+, node 1 leads etcd in \w+ [\d.]+$", headline)
-    for listener in BOTH:
-        port_for_clients = str(getattr(cluster.node(2).config.listen, listener))
-        assert succeed(quorate("status", "--endpoint", port_for_clients)).startswith(headline)
+    for listener in SERVICES:
+        client_address = str(getattr(cluster.node(2).config.listen, listener))
+        assert succeed(quorate("status", "--endpoint", client_address)).startswith(headline)
     cluster.node(1).kill()
     eventually(lambda: leaders(cluster).get("etcd") in (0, 2), "another node leads etcd")
     assert leaders(cluster)["zookeeper"] == 0
-    assert etcdctl(at(cluster.nodes), "get", "key", "--print-value-only") == "of etcd\n"
+    assert etcdctl(endpoints_flag(cluster.nodes), "get", "key", "--print-value-only") == "of etcd\n"
     assert cluster.client([cluster.node(2)]).get("/znode")[0] == b"of ZooKeeper"
 
 
 @pytest.mark.thorough
-def test_a_node_that_is_added_gets_both(cluster: Cluster) -> None:
+def test_added_node_replicates_both_services(cluster: Cluster) -> None:
     [new] = [cluster.new_node(3)]
-    stranger = make_config({**settings_of(new), "services": ["etcd"]})
-    lone = Node(stranger, new.folder, ())
-    cluster.start_node(lone)
-    lone.require_status()
-    refusal = fail(cluster.command("member", "add", "3", new.peer))
-    assert 'serves etcd: set services = ["zookeeper", "etcd"] in its settings' in refusal
-    assert lone.stop() == 0
+    etcd_only_config = make_config({**settings_of(new), "services": ["etcd"]})
+    etcd_only_node = Node(etcd_only_config, new.directory, ())
+    cluster.start_node(etcd_only_node)
+    etcd_only_node.require_status()
+    error = fail(cluster.command("member", "add", "3", new.peer))
+    assert 'serves etcd: set services = ["zookeeper", "etcd"] in its configuration' in error
+    assert etcd_only_node.stop() == 0
 
-    new = Node(new.config, new.folder, ())
+    new = Node(new.config, new.directory, ())
     cluster.nodes[-1] = new
     cluster.start_node(new)
     succeed(cluster.command("member", "add", "3", new.peer))
-    cluster.wait_until_it_came(3)
+    cluster.wait_until_joined(3)
     succeed(cluster.command("member", "promote", "3"))
     cluster.wait_settled([0, 1, 2, 3])
     succeed(cluster.command("leader", "transfer", "--to", "3"))
     assert leaders(cluster) == {"zookeeper": 3, "etcd": 3}
-    assert etcdctl(at([new]), "get", "key", "--print-value-only") == "of etcd\n"
+    assert etcdctl(endpoints_flag([new]), "get", "key", "--print-value-only") == "of etcd\n"
     assert cluster.client([new]).get("/znode")[0] == b"of ZooKeeper"
 
 
@@ -123,12 +125,12 @@ def settings_of(node: Node) -> dict[str, Any]:
         "join": True,
         **({"protocol": config.protocol} if config.protocol is not None else {}),
         "members": {str(member): str(address) for member, address in config.members.items()},
-        "listen": {name: str(getattr(config.listen, name)) for name in (*BOTH, "admin")},
+        "listen": {name: str(getattr(config.listen, name)) for name in (*SERVICES, "admin")},
     }
 
 
 @pytest.mark.thorough
-def test_a_backup_holds_both(cluster: Cluster, tmp_path: Path, make_cluster: MakeCluster) -> None:
+def test_backup_contains_both_services(cluster: Cluster, tmp_path: Path, make_cluster: MakeCluster) -> None:
     backup = tmp_path / "backup.quorate"
     succeed(cluster.command("snapshot", "save", str(backup)))
     inspected = json.loads(succeed(quorate("snapshot", "inspect", str(backup), "--json")))
@@ -137,33 +139,36 @@ def test_a_backup_holds_both(cluster: Cluster, tmp_path: Path, make_cluster: Mak
         (2, "etcd"),
         (0, "cluster"),
     ]
-    again = make_cluster(1, services=BOTH, name="rehearsal")
-    [node] = again.nodes
-    said = succeed(
+    restored = make_cluster(1, services=SERVICES, name="rehearsal")
+    [node] = restored.nodes
+    output = succeed(
         quorate(
             *("snapshot", "restore", str(backup), "--data", str(node.data), "--node", "0", "--peer", node.peer),
             *("--cluster", "rehearsal"),
         )
     )
-    assert 'services = ["zookeeper", "etcd"]' in said
-    again.start()
-    assert etcdctl(at([node]), "get", "key", "--print-value-only") == "of etcd\n"
-    assert again.client().get("/znode")[0] == b"of ZooKeeper"
+    assert 'services = ["zookeeper", "etcd"]' in output
+    restored.start()
+    assert etcdctl(endpoints_flag([node]), "get", "key", "--print-value-only") == "of etcd\n"
+    assert restored.client().get("/znode")[0] == b"of ZooKeeper"
 
 
-def test_a_survivor_goes_on_with_both(cluster: Cluster, make_cluster: MakeCluster) -> None:
+def test_recovered_survivor_serves_both_services(cluster: Cluster, make_cluster: MakeCluster) -> None:
     survivor = cluster.node(2)
-    eventually(lambda: len({tuple(applied(node)) for node in cluster.nodes}) == 1, "all nodes hold everything")
+    eventually(
+        lambda: len({tuple(applied_indexes(node)) for node in cluster.nodes}) == 1,
+        "all nodes have applied the same entries",
+    )
     for node in cluster.nodes:
         node.kill()
-    said = succeed(quorate("recover", "--data", str(survivor.data), "--yes"))
-    assert re.search(r"^zookeeper +\d.*\netcd +\d", said, re.MULTILINE), said
+    output = succeed(quorate("recover", "--data", str(survivor.data), "--yes"))
+    assert re.search(r"^zookeeper +\d.*\netcd +\d", output, re.MULTILINE), output
     cluster.start_node(survivor)
-    assert etcdctl(at([survivor]), "get", "key", "--print-value-only") == "of etcd\n"
+    assert etcdctl(endpoints_flag([survivor]), "get", "key", "--print-value-only") == "of etcd\n"
     assert cluster.client([survivor]).get("/znode")[0] == b"of ZooKeeper"
 
 
-def applied(node: Node) -> list[int]:
+def applied_indexes(node: Node) -> list[int]:
     return [group["applied_index"] for group in node.require_status().raw["groups"]]
 
 
@@ -172,35 +177,38 @@ def applied(node: Node) -> list[int]:
 
 @pytest.fixture
 def up(tmp_path: Path) -> Iterator[UpCommand]:
-    running = UpCommand(tmp_path)
-    running.start()
-    yield running
-    running.stop()
+    command = UpCommand(tmp_path)
+    command.start()
+    yield command
+    command.stop()
 
 
-def test_what_up_prints_for_etcd_works_as_it_stands(up: UpCommand) -> None:
-    said = up.what_to_try()
-    put, get, etcdctl_get = re.findall(r"^  (.* greeting.*?)(?:  +\(.*)?$", said, re.MULTILINE)
+def test_commands_printed_by_up_work_verbatim(up: UpCommand) -> None:
+    up_output = up.wait_until_ready()
+    put, get, etcdctl_get = re.findall(r"^  (.* greeting.*?)(?:  +\(.*)?$", up_output, re.MULTILINE)
     for command, output in ((put, ""), (get, "hello"), (etcdctl_get, "greeting\nhello\n")):
-        assert in_shell(command) == output
-    row = re.search(r"^2 .*$", said, re.MULTILINE)
+        assert run_shell(command) == output
+    row = re.search(r"^2 .*$", up_output, re.MULTILINE)
     assert row is not None
     assert f"127.0.0.1:{up.ports['zookeeper'] + 2}" in row[0]
     assert f"127.0.0.1:{up.ports['etcd'] + 2}" in row[0]
-    [status, look] = re.findall(r"^  (.* status.*|curl .*)$", said, re.MULTILINE)
-    assert "3 nodes" in in_shell(status) and json.loads(in_shell(look))["node"] == 0
-    stranger = fail(quorate("status", "--endpoint", f"127.0.0.1:{up.ports['admin']}"))
-    assert "the node does not know you. Say who you are with --token-file" in stranger
+    [status, curl] = re.findall(r"^  (.* status.*|curl .*)$", up_output, re.MULTILINE)
+    assert "3 nodes" in run_shell(status) and json.loads(run_shell(curl))["node"] == 0
+    error = fail(quorate("status", "--endpoint", f"127.0.0.1:{up.ports['admin']}"))
+    assert (
+        "authentication failed. Pass the credentials of an operator or observer (not a client) with --token-file"
+        in error
+    )
 
-    [victim] = re.findall(r"kill -9 (\d+)", said)
+    [victim] = re.findall(r"kill -9 (\d+)", up_output)
     os.kill(int(victim), signal.SIGKILL)
-    assert in_shell(get) == "hello"
-    eventually(lambda: "runs again" in up.said(), "up starts the node again")
+    assert run_shell(get) == "hello"
+    eventually(lambda: "runs again" in up.output(), "up restarts the node")
 
     assert up.stop(signal.SIGINT) == 0
     up.start("--services", "etcd")
     assert up.exit_code() == 1
-    assert "was made to serve zookeeper,etcd, not etcd" in up.said()
+    assert "was created to serve zookeeper,etcd, not etcd" in up.output()
     up.start()
-    up.what_to_try()
-    assert in_shell(get) == "hello"
+    up.wait_until_ready()
+    assert run_shell(get) == "hello"

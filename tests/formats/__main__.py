@@ -1,4 +1,7 @@
-"""`python -m tests.formats` writes the golden files of the newest format version. It never replaces a file."""
+"""Writes the golden files of the newest format version when run as `python -m tests.formats`.
+
+Existing files are never replaced.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +11,12 @@ from quorate.runtime.format_version import NEWEST
 from tests.formats.catalog import FORMATS, GOLDEN, SCHEMA, golden_file, schema
 
 
-def add(name: str, data: bytes) -> None:
-    """Write a golden file, unless the one that applies has the same content."""
-    known, path = golden_file(name, NEWEST), GOLDEN / str(NEWEST) / name
-    if known is not None and known.read_bytes() == data:
+def add_golden_file(name: str, data: bytes) -> None:
+    """Write a golden file, unless the file that currently applies already has the same content."""
+    existing, path = golden_file(name, NEWEST), GOLDEN / str(NEWEST) / name
+    if existing is not None and existing.read_bytes() == data:
         return
-    if known == path:
+    if existing == path:
         sys.exit(f'{name} changed within format {NEWEST}. Follow "Changing a format" in docs/upgrades.md.')
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(data)
@@ -21,11 +24,11 @@ def add(name: str, data: bytes) -> None:
 
 
 def main() -> None:
-    add(SCHEMA, schema().encode())
+    add_golden_file(SCHEMA, schema().encode())
     for name, format_ in FORMATS.items():
         data = format_.write(NEWEST)
-        add(f"{name}.bin", data)
-        add(f"{name}.txt", format_.describe(data, NEWEST).encode())
+        add_golden_file(f"{name}.bin", data)
+        add_golden_file(f"{name}.txt", format_.describe(data, NEWEST).encode())
 
 
 if __name__ == "__main__":

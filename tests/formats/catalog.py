@@ -1,4 +1,4 @@
-"""Every on-disk format, with a function that writes a sample and one that describes what a sample contains."""
+"""Lists every on-disk format, with functions that write a sample and describe its content."""
 
 from __future__ import annotations
 
@@ -44,23 +44,25 @@ from quorate.wire.zookeeper.protocol import Op
 from tests.formats.service_samples import NOW_MS, SERVICES, ServiceSample, Values, sample_values
 
 GOLDEN = Path(__file__).parent / "golden"
-"""Has one directory per format version. A version contains only the files that differ from the version before it."""
+"""Contains one directory per format version. Each holds only the files that differ from the previous version."""
 SCHEMA = "schema.txt"
 
 
 @dataclass(frozen=True)
 class Format:
+    """The functions that write and read the sample of one on-disk format."""
+
     write: Callable[[int], bytes]
-    """Returns the sample as a cluster with this format version writes it."""
+    """Returns the sample as written by a cluster with the given format version."""
     read: Callable[[bytes, int], object]
-    """Loads a sample of this format version and returns its content as plain values with fixed labels."""
+    """Loads a sample of the given format version and returns its content as plain values with fixed labels."""
 
     def describe(self, data: bytes, version: int) -> str:
         return pformat(self.read(data, version), width=120, sort_dicts=False) + "\n"
 
 
 def golden_file(name: str, version: int) -> Path | None:
-    """Return the golden file that applies to a format version: its own, or the newest one of an earlier version."""
+    """Return the golden file for a format version, falling back to the most recent earlier version that has one."""
     candidates = (GOLDEN / str(earlier) / name for earlier in range(version, 0, -1))
     return next((path for path in candidates if path.exists()), None)
 
@@ -94,18 +96,18 @@ def write_wal(version: int) -> bytes:
 def read_wal(data: bytes, version: int) -> object:
     return {
         group: (
-            found.state,
-            (found.compacted.index, found.compacted.term, found.compacted.configuration),
-            [(entry.index, entry.term, entry.payload) for entry in found.entries],
+            group_log.state,
+            (group_log.compacted.index, group_log.compacted.term, group_log.compacted.configuration),
+            [(entry.index, entry.term, entry.payload) for entry in group_log.entries],
         )
-        for group, found in read_wal_contents(disk_with(SEGMENT, data), "log").groups.items()
+        for group, group_log in read_wal_contents(disk_with(SEGMENT, data), "log").groups.items()
     }
 
 
 async def create_snapshot(disk: MemoryDisk) -> SnapshotInfo:
     writer = SnapshotStore(disk).create(2, 40, 3, "etcd")
-    for slice_ in (b"first", b"", b"third"):
-        await writer.write(slice_)
+    for chunk in (b"first", b"", b"third"):
+        await writer.write(chunk)
     return await writer.finish()
 
 
@@ -138,31 +140,31 @@ def read_backup(data: bytes, version: int) -> object:
 
 def write_identity(version: int) -> bytes:
     disk = MemoryDisk()
-    created = metadata.Identity.create(
+    identity = metadata.Identity.create(
         disk, "lab", 1, "1" * 32, "zab", cluster_id="c" * 32, founders={1: "1" * 32}, recovered_from="b" * 32
     )
-    created.save_members({1: "10.0.0.1:3181", 2: "10.0.0.2:3181"}, [1])
-    created.upgrade_format(version)
+    identity.save_members({1: "10.0.0.1:3181", 2: "10.0.0.2:3181"}, [1])
+    identity.upgrade_format(version)
     return disk.read(metadata.IDENTITY_FILE_NAME)
 
 
 def read_identity(data: bytes, version: int) -> object:
-    found = metadata.Identity.load(disk_with(metadata.IDENTITY_FILE_NAME, data))
-    assert found is not None
+    identity = metadata.Identity.load(disk_with(metadata.IDENTITY_FILE_NAME, data))
+    assert identity is not None
     return {
-        "cluster": found.cluster,
-        "cluster_id": found.cluster_id,
-        "node": found.node,
-        "incarnation": found.incarnation,
-        "protocol": found.protocol,
-        "formation": found.founders,
-        "addresses": found.addresses,
-        "voters": found.voters,
-        "recovered_from": found.recovered_from,
+        "cluster": identity.cluster,
+        "cluster_id": identity.cluster_id,
+        "node": identity.node,
+        "incarnation": identity.incarnation,
+        "protocol": identity.protocol,
+        "formation": identity.founders,
+        "addresses": identity.addresses,
+        "voters": identity.voters,
+        "recovered_from": identity.recovered_from,
     }
 
 
-def write_unfinished_moves(version: int) -> bytes:
+def write_rename_plan(version: int) -> bytes:
     disk = MemoryDisk()
     atomic_rename.save_plan(
         disk,
@@ -173,42 +175,42 @@ def write_unfinished_moves(version: int) -> bytes:
     return disk.read(atomic_rename.PLAN_FILE_NAME)
 
 
-def read_unfinished_moves(data: bytes, version: int) -> object:
-    found = atomic_rename.load_plan(disk_with(atomic_rename.PLAN_FILE_NAME, data))
-    assert found is not None
-    return found.purpose.value, found.archive_dir, found.reason, found.to_archive, found.to_install
+def read_rename_plan(data: bytes, version: int) -> object:
+    plan = atomic_rename.load_plan(disk_with(atomic_rename.PLAN_FILE_NAME, data))
+    assert plan is not None
+    return plan.purpose.value, plan.archive_dir, plan.reason, plan.to_archive, plan.to_install
 
 
 # --- records inside the files ----------------------------------------------------------------
 
 
 def read_paxos_hard_state(data: bytes, version: int) -> object:
-    found = paxos.decode_hard_state(data)
-    return {"promised": found.promised, "chosen_position": found.chosen_index, "reaccepted": found.reaccepted}
+    state = paxos.decode_hard_state(data)
+    return {"promised": state.promised, "chosen_position": state.chosen_index, "reaccepted": state.reaccepted}
 
 
 def read_zab_hard_state(data: bytes, version: int) -> object:
-    found = zab.decode_hard_state(data)
+    state = zab.decode_hard_state(data)
     return {
-        "accepted_epoch": found.accepted_epoch,
-        "promised_to": found.promised_to,
-        "current_epoch": found.current_epoch,
+        "accepted_epoch": state.accepted_epoch,
+        "promised_to": state.promised_to,
+        "current_epoch": state.current_epoch,
     }
 
 
 def read_configuration(data: bytes, version: int) -> object:
-    found = decode_configuration(data)
+    configuration = decode_configuration(data)
     return {
-        "version": found.version,
-        "voters": found.voters,
-        "learners": found.learners,
-        "old_voters": found.old_voters,
+        "version": configuration.version,
+        "voters": configuration.voters,
+        "learners": configuration.learners,
+        "old_voters": configuration.old_voters,
     }
 
 
 def read_snapshot_header(data: bytes, version: int) -> object:
-    found = decode_header(data)
-    return {"time_ms": found.time_ms, "configuration": found.configuration, "format": found.format}
+    header = decode_header(data)
+    return {"time_ms": header.time_ms, "configuration": header.configuration, "format": header.format}
 
 
 def read_entry(data: bytes, version: int) -> object:
@@ -217,6 +219,8 @@ def read_entry(data: bytes, version: int) -> object:
 
 
 class Crate(quorate.Object):
+    """A sample replicated object. Its class and field names must stay the same, because they are stored."""
+
     label: str = "fragile"
     values: Values | None = None
 
@@ -258,8 +262,8 @@ def write_store(service: ServiceSample, version: int) -> bytes:
 def read_store(service: ServiceSample, data: bytes, version: int) -> object:
     store = new_store(service, version)
     loader = store.restore()
-    for slice_ in msgspec.msgpack.decode(data):
-        loader.feed(slice_)
+    for chunk in msgspec.msgpack.decode(data):
+        loader.feed(chunk)
     loader.finish()
     return service.describe(store)
 
@@ -269,7 +273,7 @@ FORMATS = {
     "snapshot_file": Format(write_snapshot_file, read_snapshot_file),
     "backup": Format(write_backup, read_backup),
     "identity": Format(write_identity, read_identity),
-    "unfinished_moves": Format(write_unfinished_moves, read_unfinished_moves),
+    "unfinished_moves": Format(write_rename_plan, read_rename_plan),
     "raft_hard_state": Format(lambda _: raft.encode_hard_state(5, 2), lambda data, _: raft.decode_hard_state(data)),
     "paxos_hard_state": Format(
         lambda _: paxos.encode_hard_state(9, 4, {(5, 3): 9, (6, 3): 9}),
@@ -320,8 +324,8 @@ STORED_TYPES: dict[str, Any] = {
 
 
 def schema() -> str:
-    """Describe the stored types, which catches a new command or optional field that no sample uses."""
-    lines = [f"{name}: {layout(types.type_info(stored))}" for name, stored in STORED_TYPES.items()]
+    """Describe the stored types, in order to detect a new command or optional field that no sample uses."""
+    lines = [f"{name}: {describe_type(types.type_info(stored_type))}" for name, stored_type in STORED_TYPES.items()]
     zookeeper = ZooKeeperStore()
     lines.append(f"etcd command kinds: {sorted(EtcdStore()._handlers)}")
     lines.append(f"etcd auth command kinds: {sorted(EtcdStore().auth_store._handlers)}")
@@ -330,20 +334,20 @@ def schema() -> str:
     return "\n".join(lines) + "\n"
 
 
-def layout(info: types.Type) -> str:
-    """Describe a type without the Python names that are not stored."""
+def describe_type(info: types.Type) -> str:
+    """Describe a type's serialized layout, omitting Python names that are not stored."""
     match info:
         case types.StructType():
-            fields = [("" if info.array_like else f"{f.encode_name}: ") + layout(f.type) for f in info.fields]
+            fields = [("" if info.array_like else f"{f.encode_name}: ") + describe_type(f.type) for f in info.fields]
             return f"{'' if info.tag is None else f'#{info.tag}'}({', '.join(fields)})"
         case types.UnionType():
-            return " | ".join(map(layout, info.types))
+            return " | ".join(map(describe_type, info.types))
         case types.TupleType():
-            return f"({', '.join(map(layout, info.item_types))})"
+            return f"({', '.join(map(describe_type, info.item_types))})"
         case types.CollectionType():
-            return f"[{layout(info.item_type)}]"
+            return f"[{describe_type(info.item_type)}]"
         case types.DictType():
-            return f"{{{layout(info.key_type)}: {layout(info.value_type)}}}"
+            return f"{{{describe_type(info.key_type)}: {describe_type(info.value_type)}}}"
         case types.EnumType():
             return " | ".join(repr(member.value) for member in info.cls)
     return type(info).__name__.removesuffix("Type").lower()

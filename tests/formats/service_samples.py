@@ -1,7 +1,8 @@
-"""Sample commands for each service, and a description of the state that they produce.
+"""Provides sample commands for each service, and functions that describe the resulting state.
 
-A `commands` function takes the format version. Add a new command or field under `if version >= N`, so that the sample
-of an older version stays the same. A `describe` function must read the state through attributes that outlive a format.
+A `commands` function takes the format version. Add a new command or field under `if version >= N`, so that the samples
+of older versions stay the same. A `describe` function must read the state through attributes that do not depend on the
+format version.
 """
 
 from __future__ import annotations
@@ -45,13 +46,15 @@ from quorate.statemachine.store import StateMachineStore as MachineStore
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.zookeeper.protocol import AclEntry, Check, Create, Delete, Op, SetACL, SetData, pack_multi
 from tests.support.etcd.store_helpers import apply_all, encode_command
-from tests.support.membership_store import address, folder, voter
+from tests.support.membership_store import address, incarnation_of, voter
 
 NOW_MS = 1_800_000_000_000
 
 
 @dataclass(frozen=True)
 class ServiceSample:
+    """The functions that create a service's store, apply sample commands to it and describe its state."""
+
     create_store: Callable[[], Any]
     commands: Callable[[int], list[bytes]]
     apply: Callable[[Any, Sequence[bytes]], object]
@@ -169,25 +172,27 @@ def describe_etcd(store: EtcdStore) -> object:
 
 
 def cluster_commands(version: int) -> list[bytes]:
-    def settle(members_version: int) -> list[cluster.AnyCommand]:
+    def version_reached_commands(members_version: int) -> list[cluster.AnyCommand]:
         return [cluster.VersionReached(group, members_version) for group in (0, 1)]
 
     commands: list[cluster.AnyCommand] = [
         cluster.FormCluster("b" * 32, [voter(1), voter(9)], [0, 1]),
         cluster.Recover("c" * 32, voter(1), [0, 1], 2),
         cluster.Add(0, 2, address(2), auto_promote=True),
-        cluster.BindIncarnation(2, folder(2), address(2), "10.0.0.2:4181", ""),
-        *settle(4),
+        cluster.BindIncarnation(2, incarnation_of(2), address(2), "10.0.0.2:4181", ""),
+        *version_reached_commands(4),
         cluster.Promote(4, 2),
-        *settle(5),
-        cluster.Resync(2, folder(2, 2), address(2), "", folder(2)),
-        *settle(6),
+        *version_reached_commands(5),
+        cluster.Resync(2, incarnation_of(2, 2), address(2), "", incarnation_of(2)),
+        *version_reached_commands(6),
         cluster.Add(0, 3, address(3), replaces=1),
-        cluster.BindIncarnation(3, folder(3), address(3), "10.0.0.3:4181"),
-        *settle(8),
+        cluster.BindIncarnation(3, incarnation_of(3), address(3), "10.0.0.3:4181"),
+        *version_reached_commands(8),
         cluster.Swap(0, 3),
-        *settle(9),
-        cluster.UpdateAddresses(3, folder(3), address(3), "10.0.0.3:4182", "third", (("etcd", "10.0.0.3:2379"),)),
+        *version_reached_commands(9),
+        cluster.UpdateAddresses(
+            3, incarnation_of(3), address(3), "10.0.0.3:4182", "third", (("etcd", "10.0.0.3:2379"),)
+        ),
         cluster.Remove(1, 2),
         cluster.Remove(0, 2),
     ]
@@ -249,8 +254,8 @@ def apply_objects(store: ObjectsStore, commands: Sequence[bytes]) -> object:
 
 
 def describe_objects(store: ObjectsStore) -> object:
-    answers = {key: store.results.get(key) for key in store.results.keys(b"", None, 100)}
-    responses = {key: msgspec.msgpack.decode(row[1], type=CachedResult) for key, row in answers.items() if row}
+    rows = {key: store.results.get(key) for key in store.results.keys(b"", None, 100)}
+    responses = {key: msgspec.msgpack.decode(row[1], type=CachedResult) for key, row in rows.items() if row}
     tasks = {key: task for key in store.tasks.keys(b"", None, 100) if (task := store.get_task(key))}
     return {
         "revision": store.revision,
@@ -267,11 +272,15 @@ def describe_objects(store: ObjectsStore) -> object:
 
 
 class Color(enum.Enum):
+    """A sample enum."""
+
     RED = "red"
 
 
 @dataclass
 class Item:
+    """A sample dataclass."""
+
     name: str
     price: Decimal
     tags: list[str] = field(default_factory=list)
@@ -279,12 +288,14 @@ class Item:
 
 @dataclass
 class Gift(Item):
+    """A sample subclass that is stored in a field declared with its base class."""
+
     color: Color = Color.RED
 
 
 @dataclass
 class Values:
-    """Uses the plain types and the extension types of `quorate.serialization`."""
+    """A sample that covers the plain types and the extension types of `quorate.serialization`."""
 
     items: list[Item]
     large: int
@@ -311,6 +322,8 @@ def sample_values() -> Values:
 
 
 class Shelf(quorate.StateMachine):
+    """A sample user-defined state machine that stores `Values` by key."""
+
     stored: dict[str, Values]
 
     def __init__(self) -> None:

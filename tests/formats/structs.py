@@ -1,4 +1,4 @@
-"""One sample of every struct that is sent to a peer or a worker process, or written to a file.
+"""Provides one sample of every struct that is sent to a peer or a worker process, or written to a file.
 
 Fields are passed by keyword and have distinct values, so swapping two fields of the same type changes the bytes.
 """
@@ -16,16 +16,16 @@ from quorate.net.peer import handshake, handshake_messages, shared_secret_auth, 
 from quorate.node.monitoring import event_log
 from quorate.node.replication import messages as replication_messages
 from quorate.node.replication import snapshot_header
-from quorate.objects.model import reflection as objects_kinds
-from quorate.objects.model import schema as objects_offer
+from quorate.objects.model import reflection as objects_reflection
+from quorate.objects.model import schema as objects_schema
 from quorate.objects.protocol import messages as objects_messages
-from quorate.services.etcd.mvcc import key_value as etcd_versions
+from quorate.services.etcd.mvcc import key_value as etcd_key_value
 from quorate.services.etcd.store import auth_records
-from quorate.services.etcd.store import auth_store as auth_accounts
+from quorate.services.etcd.store import auth_store as auth_store
 from quorate.services.etcd.store import snapshot as etcd_snapshot
 from quorate.services.membership import commands as cluster_commands
 from quorate.services.membership import store as cluster_store
-from quorate.services.objects.execution import messages as objects_notes
+from quorate.services.objects.execution import messages as execution_messages
 from quorate.services.objects.store import commands as objects_commands
 from quorate.services.objects.store import snapshot as objects_snapshot
 from quorate.services.zookeeper.store import session as zookeeper_session
@@ -233,7 +233,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     replication_messages.TransferRequest(target=1),
     event_log.LoadSample(at_ms=1, requests={"s2": 3}, syncs=4, sync_s=5.5),
-    objects_kinds._StoredObject(version=1, fields=msgspec.Raw(bytes([2])), shared=[3]),
+    objects_reflection._StoredObject(version=1, fields=msgspec.Raw(bytes([2])), shared=[3]),
     objects_messages.ObjectName(type_name="s1", key="s2"),
     objects_messages.Problem(code="s1", name="s2", message="s3", details=b"b4"),
     objects_messages.TaskSpec(
@@ -343,11 +343,11 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     objects_messages.Catalogue(
         digest="s1", type_names=("s2",), transactions=("s3",), openapi=b"b4", disabled=(("s5", "s6"),)
     ),
-    objects_offer.StateSchema(name="s1", version=2, fields={"s3": "s4"}, with_default=("s5",), has_upgrade=True),
-    objects_offer.Schema(
+    objects_schema.StateSchema(name="s1", version=2, fields={"s3": "s4"}, with_default=("s5",), has_upgrade=True),
+    objects_schema.Schema(
         digest="s1",
         classes={
-            "s2": objects_offer.StateSchema(
+            "s2": objects_schema.StateSchema(
                 name="s3", version=4, fields={"s5": "s6"}, with_default=("s7",), has_upgrade=True
             )
         },
@@ -446,7 +446,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         removed={"s22": 23},
         group_versions={24: 25},
     ),
-    auth_accounts.AuthState(enabled=True, revision=1, enabled_revision=2),
+    auth_store.AuthState(enabled=True, revision=1, enabled_revision=2),
     auth_records.Permission(kind=1, key=b"b2", range_end=b"b3"),
     auth_records.Role(name="s1", permissions=(auth_records.Permission(kind=2, key=b"b3", range_end=b"b4"),)),
     auth_records.User(name="s1", has_password=True, password=b"b2", roles=("s3",)),
@@ -461,13 +461,13 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         version_count=8,
         compactor_revision=9,
         compactor_kept_count=10,
-        auth_state=auth_accounts.AuthState(enabled=True, revision=11, enabled_revision=12),
+        auth_state=auth_store.AuthState(enabled=True, revision=11, enabled_revision=12),
         auth_record_count=13,
         alarms=((14, 15),),
     ),
     etcd_snapshot.LeaseChunk(leases=[(1, 2, 3)]),
     etcd_snapshot.VersionChunk(
-        versions=[etcd_versions.Version(key=b"b1", value=b"b2", create_revision=3, mod_revision=4, version=5, lease=6)]
+        versions=[etcd_key_value.Version(key=b"b1", value=b"b2", create_revision=3, mod_revision=4, version=5, lease=6)]
     ),
     etcd_snapshot.AuthChunk(
         users=[auth_records.User(name="s1", has_password=True, password=b"b2", roles=("s3",))],
@@ -475,7 +475,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
             auth_records.Role(name="s4", permissions=(auth_records.Permission(kind=5, key=b"b6", range_end=b"b7"),))
         ],
     ),
-    etcd_versions.Version(key=b"b1", value=b"b2", create_revision=3, mod_revision=4, version=5, lease=6),
+    etcd_key_value.Version(key=b"b1", value=b"b2", create_revision=3, mod_revision=4, version=5, lease=6),
     objects_commands.CachedResult(
         value=b"b1",
         problem=objects_messages.Problem(code="s2", name="s3", message="s4", details=b"b5"),
@@ -520,7 +520,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     objects_commands.Postpone(task_id="s1", due_ms=2),
     objects_commands.Sweep(expire_before_ms=1, time_ms=2),
     objects_commands.EnableOutbound(),
-    objects_notes.ForwardRequest(
+    execution_messages.ForwardRequest(
         call_id=1,
         target=objects_messages.ObjectName(type_name="s2", key="s3"),
         call=objects_messages.Call(method="s4", arguments=b"b5", request_id="s6", task_name="s7"),
@@ -528,7 +528,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         attempt=9,
         is_retry=True,
     ),
-    objects_notes.ForwardResponse(
+    execution_messages.ForwardResponse(
         call_id=1,
         value=b"b2",
         problem=objects_messages.Problem(code="s3", name="s4", message="s5", details=b"b6"),

@@ -1,4 +1,7 @@
-"""A change to an on-disk format fails here until it has a new format version."""
+"""Tests that compare every on-disk format with its golden files.
+
+A change to a format fails these tests until it is given a new format version.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +18,14 @@ from tests.formats.catalog import FORMATS, SCHEMA, golden_file, schema
 from tests.formats.service_samples import NOW_MS
 from tests.unit.services.objects.test_store import apply, restore_store
 
-HOW = (
-    "an on-disk format changed. Raise formats.NEWEST, use the change only from that version on, and run "
-    '`python -m tests.formats`. See "Changing a format" in docs/upgrades.md'
+FORMAT_CHANGED_MESSAGE = (
+    "an on-disk format changed. Increment format_version.NEWEST, enable the change only from that version on, and "
+    'run `python -m tests.formats`. See "Changing a format" in docs/upgrades.md'
 )
 VERSIONS = range(OLDEST, NEWEST + 1)
 
 
-def golden(name: str, version: int) -> Path:
+def require_golden_file(name: str, version: int) -> Path:
     path = golden_file(name, version)
     assert path is not None, f"{name} has no golden file: run `python -m tests.formats`"
     return path
@@ -31,8 +34,8 @@ def golden(name: str, version: int) -> Path:
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("name", FORMATS)
 def test_golden_file_loads_with_the_same_content(name: str, version: int) -> None:
-    content = FORMATS[name].describe(golden(f"{name}.bin", version).read_bytes(), version)
-    assert content == golden(f"{name}.txt", version).read_text(), HOW
+    content = FORMATS[name].describe(require_golden_file(f"{name}.bin", version).read_bytes(), version)
+    assert content == require_golden_file(f"{name}.txt", version).read_text(), FORMAT_CHANGED_MESSAGE
 
 
 @pytest.mark.parametrize(
@@ -44,23 +47,26 @@ def test_current_code_writes_the_golden_file(name: str, version: int) -> None:
 
     Commands are the exception: a newer version may append fields to them, which older nodes skip.
     """
-    assert FORMATS[name].write(version) == golden(f"{name}.bin", version).read_bytes(), HOW
+    assert FORMATS[name].write(version) == require_golden_file(f"{name}.bin", version).read_bytes(), (
+        FORMAT_CHANGED_MESSAGE
+    )
 
 
 def test_stored_types_match_the_golden_schema() -> None:
-    assert schema() == golden(SCHEMA, NEWEST).read_text(), HOW
+    assert schema() == require_golden_file(SCHEMA, NEWEST).read_text(), FORMAT_CHANGED_MESSAGE
 
 
 def test_objects_log_and_snapshot_of_format_3_give_the_same_checksums() -> None:
-    commands, slices = (
-        msgspec.msgpack.decode(golden(f"objects_{name}.bin", 3).read_bytes()) for name in ("commands", "snapshot")
+    commands, chunks = (
+        msgspec.msgpack.decode(require_golden_file(f"objects_{name}.bin", 3).read_bytes())
+        for name in ("commands", "snapshot")
     )
-    replayed, loaded = Store(), restore_store(slices)
+    replayed, loaded = Store(), restore_store(chunks)
     replayed.apply(commands, NOW_MS)
     assert [*map(replayed.checksum, loaded.checksum_parts())] == [*map(loaded.checksum, loaded.checksum_parts())]
 
 
-def test_objects_store_in_format_3_ignores_what_format_4_adds() -> None:
+def test_objects_store_in_format_3_ignores_format_4_commands_and_fields() -> None:
     """The previous release skips unknown commands and fields, so this one must do the same."""
     apples = object_key(ObjectName("stock", "apples"))
     call = TaskSpec(NOW_MS + 7, "/stock/apples/rot", b"{}")

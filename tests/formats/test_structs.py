@@ -1,4 +1,4 @@
-"""Wire and disk formats must not depend on Python identifiers, so renaming a class or a field cannot change them."""
+"""Tests that wire and disk formats do not depend on Python identifiers, so that renaming cannot change them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ GOLDEN_STRUCTS = GOLDEN / "structs.txt"
 """The MessagePack encoding of each sample as a bytes literal, one per line, sorted."""
 
 SIMULATOR_PACKAGE = "quorate.simulation."
-"""Its structs are exchanged within one process, except for those of plan and trace files, which have samples."""
+"""Simulator structs need no sample, because they stay within one process. Those in plan and trace files do have
+samples.
+"""
 
 NEVER_SERIALIZED = frozenset({Aborted})
 
@@ -64,8 +66,8 @@ def test_every_serialized_struct_has_a_sample() -> None:
 
 def test_no_tag_is_derived_from_a_class_name() -> None:
     paths = sorted(Path(quorate.__path__[0]).rglob("*.py"))
-    found = [f"{path}: {name}" for path in paths for name in implicit_tags(path.read_text(encoding="utf-8"))]
-    assert not found, 'give each struct a literal tag, such as tag="Vote"'
+    violations = [f"{path}: {name}" for path in paths for name in implicit_tags(path.read_text(encoding="utf-8"))]
+    assert not violations, 'give each struct a literal tag, such as tag="Vote"'
 
 
 @pytest.mark.parametrize("option", ["tag=True", "tag=str.lower", 'tag="raft.{}".format', 'tag_field="kind"'])

@@ -1,7 +1,7 @@
-"""Structural rules for the source: purity, module-level state and size limits.
+"""Tests that the source follows the structural rules on purity, module-level state and size.
 
-Each rule is a function from a module's syntax tree to findings, and is also tested on a snippet that violates it.
-The rules about which package may import which are import-linter contracts in `pyproject.toml`.
+Each rule is a function from a module's syntax tree to findings, and is also tested on a snippet that violates it. The
+rules about which package may import which are import-linter contracts in `pyproject.toml`.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from tests.support.paths import ROOT
 
 SOURCE = ROOT / "src"
 
-LAZY = {("quorate", "importlib")}
-"""The names that users take from the package itself are imported when they ask, so not by importing it."""
+LAZY_IMPORT_EXCEPTIONS = {("quorate", "importlib")}
+"""Allowed (module, import) pairs. The root package uses `importlib` to load its public names on first access."""
 
 PURE_PATTERN = re.compile(
     r"quorate\.(consensus|textbook|errors|net\.http2|services\.\w+\.(store|mvcc))\b.*"
     r"|quorate\.statemachine\.(base|commands|state_codec|store)"
 )
-"""Modules that must be deterministic and free of I/O, together with everything that they import."""
+"""Modules that must be deterministic and free of I/O, as must all the modules that they import."""
 
-PURE_LIBRARY = {
+PURE_LIBRARIES = {
     *("__future__", "abc", "array", "base64", "bisect", "collections", "copy", "dataclasses", "enum", "functools"),
     *(
         "hashlib",
@@ -49,18 +49,18 @@ PURE_LIBRARY = {
     ),
     *("unicodedata", "weakref", "zlib", "msgspec", "google_crc32c", "hpack", "google"),  # google.protobuf
 }
-"""What pure modules may import from outside.  Anything with a clock, a random source, I/O or a thread stays out."""
+"""External modules that pure modules may import. Modules with a clock, randomness, I/O or threads are excluded."""
 
 IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "__import__", "hash", "id"}
-"""`hash` of text and `id` differ from process to process, so replicas would come to differ."""
+"""Built-ins that pure modules must not call. `hash` of a string and `id` vary by process, so replicas would diverge."""
 
 MUTABLE_CALLS = {
     *("list", "dict", "set", "bytearray", "defaultdict", "OrderedDict", "Counter", "deque", "ChainMap"),
     *("array", "count", "cycle", "iter", "WeakKeyDictionary", "WeakValueDictionary", "WeakSet"),
 }
 
-MUTABLE_EXCEPTIONS = {("quorate.client.shared.session", "_BY_LEASE")}
-"""Process-wide state that is allowed.  Each one's docstring says why."""
+ALLOWED_MUTABLE_STATE = {("quorate.client.shared.session", "_BY_LEASE")}
+"""Allowed process-wide state, as (module, name) pairs. The docstring of each variable gives the reason."""
 
 MAX_PACKAGE_MODULES = 15
 MAX_FUNCTION_LINES = 80
@@ -68,7 +68,7 @@ MAX_FUNCTION_LINES = 80
 
 @dataclass(frozen=True)
 class Module:
-    """One source file."""
+    """A source file and its syntax tree."""
 
     name: str
     text: str
@@ -76,20 +76,20 @@ class Module:
 
     @cached_property
     def tree(self) -> ast.Module:
-        """Made when it is first looked at: every process of a test run imports this module."""
+        """The syntax tree. It is parsed lazily, because every process of a test run imports this module."""
         return ast.parse(self.text)
 
     @cached_property
     def nodes(self) -> tuple[ast.AST, ...]:
-        """All of the tree: a walk takes longer than most rules."""
+        """All nodes of the syntax tree. They are cached, because walking the tree takes longer than most rules."""
         return tuple(ast.walk(self.tree))
 
 
 @cache
-def read_modules(folder: Path) -> dict[str, Module]:
+def read_modules(directory: Path) -> dict[str, Module]:
     modules = {}
-    for path in sorted(folder.rglob("*.py")):
-        parts = path.relative_to(folder).with_suffix("").parts
+    for path in sorted(directory.rglob("*.py")):
+        parts = path.relative_to(directory).with_suffix("").parts
         is_package = parts[-1] == "__init__"
         name = ".".join(parts[:-1] if is_package else parts)
         modules[name] = Module(name, path.read_text(encoding="utf-8"), is_package)
@@ -99,20 +99,20 @@ def read_modules(folder: Path) -> dict[str, Module]:
 MODULES = read_modules(SOURCE)
 
 
-def imports_of(module: Module, known: Mapping[str, Module] = MODULES) -> Iterator[tuple[str, int]]:
-    """Every module imported anywhere in this one, and the line.
+def imports_of(module: Module, modules: Mapping[str, Module] = MODULES) -> Iterator[tuple[str, int]]:
+    """Yield the name and line number of every import in `module`.
 
-    `from quorate.a import b` imports `quorate.a.b` where that is a module, else `quorate.a`.  What only type checkers
-    read counts too, but for the package itself, which every module imports.
+    `from quorate.a import b` counts as `quorate.a.b` if that is a module, and as `quorate.a` otherwise. Imports under
+    `TYPE_CHECKING` count too, except in the root package, which every module imports.
     """
-    for_types = {
-        inner
+    type_checking_nodes = {
+        candidate
         for node in (module.nodes if module.name == "quorate" else ())
         if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
-        for inner in ast.walk(node)
+        for candidate in ast.walk(node)
     }
     for node in module.nodes:
-        if node in for_types:
+        if node in type_checking_nodes:
             continue
         if isinstance(node, ast.Import):
             yield from ((alias.name, node.lineno) for alias in node.names)
@@ -120,34 +120,38 @@ def imports_of(module: Module, known: Mapping[str, Module] = MODULES) -> Iterato
             base = node.module or ""
             if node.level:
                 parents = module.name.split(".")
-                kept = len(parents) - node.level + (1 if module.is_package else 0)
-                base = ".".join([*parents[:kept], *([node.module] if node.module else [])])
+                parent_count = len(parents) - node.level + (1 if module.is_package else 0)
+                base = ".".join([*parents[:parent_count], *([node.module] if node.module else [])])
             for alias in node.names:
-                inner = f"{base}.{alias.name}"
-                yield (inner if inner in known else base), node.lineno
+                candidate = f"{base}.{alias.name}"
+                yield (candidate if candidate in modules else base), node.lineno
 
 
-def pure_closure(known: Mapping[str, Module] = MODULES) -> dict[str, str]:
-    """Each module that must be pure -> why: it is pure by its place, or a pure module imports it."""
-    closure = {name: "by its place" for name in known if PURE_PATTERN.fullmatch(name)}
-    waiting = list(closure)
-    while waiting:
-        name = waiting.pop()
-        for target, _ in imports_of(known[name], known):
-            # Importing a.b.c runs a and a.b as well.
+def pure_closure(modules: Mapping[str, Module] = MODULES) -> dict[str, str]:
+    """Map each module that must be pure to the reason: it matches `PURE_PATTERN`, or a pure module imports it."""
+    closure = {name: "matches PURE_PATTERN" for name in modules if PURE_PATTERN.fullmatch(name)}
+    pending = list(closure)
+    while pending:
+        name = pending.pop()
+        for target, _ in imports_of(modules[name], modules):
+            # Importing `a.b.c` also runs `a` and `a.b`.
             parts = target.split(".")
             for end in range(1, len(parts) + 1):
                 parent = ".".join(parts[:end])
-                if parent in known and parent not in closure:
+                if parent in modules and parent not in closure:
                     closure[parent] = f"imported by {name}"
-                    waiting.append(parent)
+                    pending.append(parent)
     return closure
 
 
-def impurities(module: Module, known: Mapping[str, Module] = MODULES) -> Iterator[str]:
-    for target, line in imports_of(module, known):
+def find_impurities(module: Module, modules: Mapping[str, Module] = MODULES) -> Iterator[str]:
+    for target, line in imports_of(module, modules):
         top = target.split(".")[0]
-        if top != "quorate" and not {top, target} & PURE_LIBRARY and (module.name, target) not in LAZY:
+        if (
+            top != "quorate"
+            and not {top, target} & PURE_LIBRARIES
+            and (module.name, target) not in LAZY_IMPORT_EXCEPTIONS
+        ):
             yield f"{module.name}:{line} imports {target}, which is not among the pure libraries"
     for node in module.nodes:
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in IMPURE_CALLS:
@@ -157,32 +161,32 @@ def impurities(module: Module, known: Mapping[str, Module] = MODULES) -> Iterato
 
 
 def is_declaration(function: ast.AsyncFunctionDef) -> bool:
-    """Only a docstring or `...`: a method of a Protocol, which runs nothing."""
+    """Return whether the body is only a docstring or `...`, as in a method of a `Protocol`."""
     return all(isinstance(step, ast.Expr) and isinstance(step.value, ast.Constant) for step in function.body)
 
 
-def mutable_state(module: Module) -> Iterator[str]:
-    """Assignments of something changeable to a name of the module or of a class, and `global`."""
+def find_mutable_state(module: Module) -> Iterator[str]:
+    """Yield a finding for each mutable value assigned at module or class level, and for each `global` statement."""
 
-    def scan(body: list[ast.stmt], where: str) -> Iterator[str]:
+    def scan(body: list[ast.stmt], scope: str) -> Iterator[str]:
         for statement in body:
             if isinstance(statement, ast.ClassDef):
-                yield from scan(statement.body, f"{where}.{statement.name}")
+                yield from scan(statement.body, f"{scope}.{statement.name}")
             elif isinstance(statement, ast.If | ast.Try | ast.With):
                 for inner in ("body", "orelse", "finalbody"):
-                    yield from scan(getattr(statement, inner, []), where)
+                    yield from scan(getattr(statement, inner, []), scope)
             elif isinstance(statement, ast.Assign | ast.AnnAssign) and statement.value is not None:
                 targets = statement.targets if isinstance(statement, ast.Assign) else [statement.target]
                 names = {ast.unparse(target) for target in targets}
-                names -= {name for owner, name in MUTABLE_EXCEPTIONS if owner == where}
-                # msgspec copies an empty display that is a field's default; __all__ is a list by custom.
+                names -= {name for owner, name in ALLOWED_MUTABLE_STATE if owner == scope}
+                # msgspec copies an empty literal that is a field's default, and `__all__` is a list by convention.
                 empty_default = (
                     isinstance(statement, ast.AnnAssign)
-                    and where != module.name
+                    and scope != module.name
                     and ast.unparse(statement.value) in ("[]", "{}", "set()")
                 )
                 if is_mutable(statement.value) and not names <= {"__all__", "__slots__"} and not empty_default:
-                    yield f"{where}:{statement.lineno} keeps mutable state in {', '.join(sorted(names))}"
+                    yield f"{scope}:{statement.lineno} keeps mutable state in {', '.join(sorted(names))}"
 
     yield from scan(module.tree.body, module.name)
     for node in module.nodes:
@@ -207,7 +211,7 @@ def is_mutable(value: ast.expr) -> bool:
     return False
 
 
-def oversized_packages(modules: Mapping[str, Module]) -> Iterator[str]:
+def find_oversized_packages(modules: Mapping[str, Module]) -> Iterator[str]:
     """Yield a finding for each package with too many modules, not counting subpackages and `__init__.py`."""
     sizes = Counter(name.rpartition(".")[0] for name, module in modules.items() if not module.is_package)
     for package, size in sizes.items():
@@ -215,20 +219,20 @@ def oversized_packages(modules: Mapping[str, Module]) -> Iterator[str]:
             yield f"{package} has {size} modules, more than {MAX_PACKAGE_MODULES}"
 
 
-def house_rules(module: Module) -> Iterator[str]:
+def find_style_violations(module: Module) -> Iterator[str]:
     for number, line in enumerate(module.text.splitlines(), 1):
         if re.search(r"#.*\b(TO" + r"DO|FIX" + r"ME|XX" + r"X)\b", line):
-            yield f"{module.name}:{number} puts work off in a comment"
+            yield f"{module.name}:{number} has a comment that marks unfinished work"
     for node in module.nodes:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             size = (node.end_lineno or node.lineno) - node.lineno + 1
             if size > MAX_FUNCTION_LINES:
                 yield f"{module.name}:{node.lineno} {node.name} has {size} lines, more than {MAX_FUNCTION_LINES}"
         if isinstance(node, ast.ExceptHandler):
-            yield from swallowed(module, node)
+            yield from find_broad_except(module, node)
 
 
-def swallowed(module: Module, handler: ast.ExceptHandler) -> Iterator[str]:
+def find_broad_except(module: Module, handler: ast.ExceptHandler) -> Iterator[str]:
     caught = ast.unparse(handler.type) if handler.type is not None else ""
     if not caught:
         yield f"{module.name}:{handler.lineno} has a bare except"
@@ -236,8 +240,8 @@ def swallowed(module: Module, handler: ast.ExceptHandler) -> Iterator[str]:
         yield f"{module.name}:{handler.lineno} swallows every exception"
 
 
-def sleeps(module: Module) -> Iterator[str]:
-    """Tests wait for events, not for time."""
+def find_sleeps(module: Module) -> Iterator[str]:
+    """Yield a finding for each use of `time.sleep`. Tests must wait for events instead."""
     for node in module.nodes:
         if isinstance(node, ast.Attribute) and node.attr == "sleep" and ast.unparse(node) == "time.sleep":
             yield f"{module.name}:{node.lineno} sleeps"
@@ -245,16 +249,16 @@ def sleeps(module: Module) -> Iterator[str]:
             yield f"{module.name}:{node.lineno} imports sleep"
 
 
-def check(rule: Callable[[Module], Iterator[str]], modules: Mapping[str, Module]) -> None:
-    report([finding for module in modules.values() for finding in rule(module)])
+def check_rule(rule: Callable[[Module], Iterator[str]], modules: Mapping[str, Module]) -> None:
+    fail_on_findings([finding for module in modules.values() for finding in rule(module)])
 
 
-def report(findings: list[str]) -> None:
+def fail_on_findings(findings: list[str]) -> None:
     if findings:
         pytest.fail("\n".join(findings), pytrace=False)
 
 
-def test_there_is_something_to_check() -> None:
+def test_source_modules_are_discovered() -> None:
     assert {"quorate.consensus.api.replica", "quorate.node.config.config", "quorate.cli.main"} <= MODULES.keys()
 
 
@@ -265,41 +269,41 @@ def test_root_package_imports_no_submodule() -> None:
 
 
 def test_packages_are_small() -> None:
-    report(list(oversized_packages(MODULES)))
+    fail_on_findings(list(find_oversized_packages(MODULES)))
 
 
 def test_pure_packages_are_pure() -> None:
     closure = pure_closure()
     assert "quorate.consensus.api.replica" in closure
-    report(
+    fail_on_findings(
         [
-            f"{finding} (it must be pure: {why})"
-            for name, why in closure.items()
-            for finding in impurities(MODULES[name])
+            f"{finding} (it must be pure: {reason})"
+            for name, reason in closure.items()
+            for finding in find_impurities(MODULES[name])
         ]
     )
 
 
-def test_no_module_keeps_mutable_state() -> None:
-    check(mutable_state, MODULES)
+def test_no_module_has_global_mutable_state() -> None:
+    check_rule(find_mutable_state, MODULES)
 
 
-@pytest.mark.parametrize("folder", ["src", "tests", "bench"])
-def test_house_rules(folder: str) -> None:
-    check(house_rules, read_modules(ROOT / folder))
+@pytest.mark.parametrize("directory", ["src", "tests", "bench"])
+def test_code_follows_style_rules(directory: str) -> None:
+    check_rule(find_style_violations, read_modules(ROOT / directory))
 
 
 def test_tests_do_not_sleep() -> None:
-    check(sleeps, read_modules(ROOT / "tests"))
+    check_rule(find_sleeps, read_modules(ROOT / "tests"))
 
 
-# --- every rule can fail ---------------------------------------------------------------------
+# --- each rule detects a violation ---------------------------------------------------------------------
 
 
-def test_oversized_package_is_found() -> None:
+def test_oversized_package_is_detected() -> None:
     names = [f"package.module{number}" for number in range(MAX_PACKAGE_MODULES + 1)]
-    assert list(oversized_packages({name: Module(name, "") for name in names}))
-    assert not list(oversized_packages({name: Module(name, "") for name in names[1:]}))
+    assert list(find_oversized_packages({name: Module(name, "") for name in names}))
+    assert not list(find_oversized_packages({name: Module(name, "") for name in names[1:]}))
 
 
 @pytest.mark.parametrize(
@@ -310,11 +314,11 @@ def test_oversized_package_is_found() -> None:
         *("def f():\n    import secrets", "open('x')", "print(1)", "hash('x')", "async def f():\n    return 1"),
     ],
 )
-def test_an_impurity_is_found(text: str) -> None:
-    assert list(impurities(Module("quorate.consensus.api.replica", text)))
+def test_impurity_is_detected(text: str) -> None:
+    assert list(find_impurities(Module("quorate.consensus.api.replica", text)))
 
 
-def test_impurity_is_found_through_imports() -> None:
+def test_impurity_is_detected_through_imports() -> None:
     modules = {
         module.name: module
         for module in [
@@ -328,8 +332,8 @@ def test_impurity_is_found_through_imports() -> None:
     }
     closure = pure_closure(modules)
     assert "quorate.services.zookeeper.frontend" not in closure
-    found = {name for name in closure if list(impurities(modules[name], modules))}
-    assert found == {"quorate.services.zookeeper", "quorate.services.zookeeper.store.tree"}
+    impure_modules = {name for name in closure if list(find_impurities(modules[name], modules))}
+    assert impure_modules == {"quorate.services.zookeeper", "quorate.services.zookeeper.store.tree"}
 
 
 @pytest.mark.parametrize(
@@ -341,8 +345,8 @@ def test_impurity_is_found_through_imports() -> None:
         "def f():\n    global state\n    state = 1",
     ],
 )
-def test_mutable_state_is_found(text: str) -> None:
-    assert list(mutable_state(Module("m", text)))
+def test_mutable_state_is_detected(text: str) -> None:
+    assert list(find_mutable_state(Module("m", text)))
 
 
 @pytest.mark.parametrize(
@@ -352,8 +356,8 @@ def test_mutable_state_is_found(text: str) -> None:
         *("__all__ = ['a']", "def f():\n    x = []", "class S(Struct):\n    names: list[str] = []"),
     ],
 )
-def test_constants_are_left_alone(text: str) -> None:
-    assert not list(mutable_state(Module("m", text)))
+def test_constants_are_not_reported_as_mutable_state(text: str) -> None:
+    assert not list(find_mutable_state(Module("m", text)))
 
 
 @pytest.mark.parametrize(
@@ -365,15 +369,15 @@ def test_constants_are_left_alone(text: str) -> None:
         "def f():\n" + "    g()\n" * MAX_FUNCTION_LINES,
     ],
 )
-def test_a_broken_house_rule_is_found(text: str) -> None:
-    assert list(house_rules(Module("m", text)))
+def test_style_violation_is_detected(text: str) -> None:
+    assert list(find_style_violations(Module("m", text)))
 
 
-def test_findings_fail_a_test() -> None:
+def test_findings_fail_the_test() -> None:
     with pytest.raises(pytest.fail.Exception, match="keeps mutable state in X"):
-        check(mutable_state, {"m": Module("m", "X = {}")})
+        check_rule(find_mutable_state, {"m": Module("m", "X = {}")})
 
 
 @pytest.mark.parametrize("text", ["import time\ntime.sleep(1)", "from time import sleep"])
-def test_a_sleep_is_found(text: str) -> None:
-    assert list(sleeps(Module("m", text)))
+def test_sleep_is_detected(text: str) -> None:
+    assert list(find_sleeps(Module("m", text)))

@@ -1,4 +1,4 @@
-"""Declarations with values that they allow, and what it means that two values are the same."""
+"""Provides Hypothesis strategies for type annotations with matching values, and a strict equality check."""
 
 from __future__ import annotations
 
@@ -18,30 +18,38 @@ T = TypeVar("T")
 
 
 class Colour(enum.Enum):
+    """A sample enum with string values."""
+
     RED = "red"
     BLUE = "blue"
 
 
 class Size(enum.IntEnum):
+    """A sample integer enum."""
+
     SMALL = 1
     LARGE = 2
 
 
 class Weight(enum.Enum):
-    """Has values that msgpack could not tell apart."""
+    """A sample enum with values that MessagePack could not distinguish."""
 
     ONE = 1.0
     TRUE = True
     PAIR = (1, 2)
 
 
-class Right(enum.Flag):
+class Permission(enum.Flag):
+    """A sample flag enum."""
+
     READ = 1
     WRITE = 2
 
 
 @dataclasses.dataclass
 class Job:
+    """A sample dataclass whose `__post_init__` changes a field, which reveals whether decoding runs it again."""
+
     name: str
     due: int = 0
 
@@ -51,27 +59,37 @@ class Job:
 
 @dataclasses.dataclass
 class Timed(Job):
+    """A sample subclass of a dataclass."""
+
     at: datetime.datetime | None = None
 
 
 @dataclasses.dataclass(frozen=True)
 class Point:
+    """A sample frozen dataclass that can be a dictionary key."""
+
     x: float
     y: float
 
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Node(Generic[T]):
+    """A sample generic, recursive dataclass with slots."""
+
     value: T
     below: list[Node[T]] = dataclasses.field(default_factory=list)
 
 
 class Place(NamedTuple):
+    """A sample named tuple."""
+
     town: str
     at: Point
 
 
 class Item(msgspec.Struct, rename="camel"):
+    """A sample struct with renamed fields and a `__post_init__` that changes a field."""
+
     unit_price: int
     tags: list[str] = []
 
@@ -80,43 +98,53 @@ class Item(msgspec.Struct, rename="camel"):
 
 
 class Row(msgspec.Struct, array_like=True, frozen=True):
+    """A sample frozen, array-like struct."""
+
     a: int
     b: Colour
 
 
 class Cat(msgspec.Struct, tag=True):
+    """A sample tagged struct that forms a union with `Dog`."""
+
     name: str
 
 
 class Dog(msgspec.Struct, tag=True):
+    """A sample tagged struct that forms a union with `Cat`."""
+
     name: str
 
 
-def same(one: Any, other: Any) -> bool:
-    """Equal, with equal types all the way down and the same order; a NaN is a NaN."""
-    if type(one) is not type(other):
+def is_same_value(left: Any, right: Any) -> bool:
+    """Return whether two values are equal, with the same types and order at every level. NaN equals NaN."""
+    if type(left) is not type(right):
         return False
-    if isinstance(one, float | decimal.Decimal | datetime.datetime | datetime.time):
-        return repr(one) == repr(other)
-    if isinstance(one, Mapping):
-        factories = getattr(one, "default_factory", None), getattr(other, "default_factory", None)
-        return factories[0] is factories[1] and same([*one.items()], [*other.items()])
-    if isinstance(one, list | tuple):
-        return len(one) == len(other) and all(map(same, one, other))
-    if dataclasses.is_dataclass(one) or isinstance(one, msgspec.Struct):
-        return same(attributes(one), attributes(other))
-    return bool(one == other)
+    if isinstance(left, float | decimal.Decimal | datetime.datetime | datetime.time):
+        return repr(left) == repr(right)
+    if isinstance(left, Mapping):
+        factories = getattr(left, "default_factory", None), getattr(right, "default_factory", None)
+        return factories[0] is factories[1] and is_same_value([*left.items()], [*right.items()])
+    if isinstance(left, list | tuple):
+        return len(left) == len(right) and all(map(is_same_value, left, right))
+    if dataclasses.is_dataclass(left) or isinstance(left, msgspec.Struct):
+        return is_same_value(field_values(left), field_values(right))
+    return bool(left == right)
 
 
-def attributes(of: Any) -> list[tuple[str, Any]]:
-    names = of.__struct_fields__ if isinstance(of, msgspec.Struct) else [field.name for field in dataclasses.fields(of)]
-    return [(name, getattr(of, name)) for name in names]
+def field_values(instance: Any) -> list[tuple[str, Any]]:
+    names = (
+        instance.__struct_fields__
+        if isinstance(instance, msgspec.Struct)
+        else [field.name for field in dataclasses.fields(instance)]
+    )
+    return [(name, getattr(instance, name)) for name in names]
 
 
 Case = tuple[Any, st.SearchStrategy[Any]]
-"""An annotation, and values of it."""
+"""A type annotation and a strategy for values of that type."""
 
-ZONES = st.none() | st.sampled_from(
+TIME_ZONES = st.none() | st.sampled_from(
     [datetime.UTC, *(datetime.timezone(datetime.timedelta(minutes=minutes)) for minutes in (-570, 60))]
 )
 
@@ -136,7 +164,7 @@ SCALARS: Sequence[Case] = (
 )
 KEYS: Sequence[Case] = (
     *SCALARS,
-    (datetime.datetime, st.datetimes(timezones=ZONES)),
+    (datetime.datetime, st.datetimes(timezones=TIME_ZONES)),
     (datetime.date, st.dates() | st.datetimes()),
     (datetime.time, st.times()),
     (datetime.timedelta, st.timedeltas()),
@@ -145,7 +173,7 @@ KEYS: Sequence[Case] = (
     (Colour, st.sampled_from(Colour)),
     (Size, st.sampled_from(Size)),
     (Weight, st.sampled_from(Weight)),
-    (Right, st.sampled_from([Right(0), Right.READ, Right.READ | Right.WRITE])),
+    (Permission, st.sampled_from([Permission(0), Permission.READ, Permission.READ | Permission.WRITE])),
     (Literal["a", 1], st.sampled_from(["a", 1])),
     (Point, st.builds(Point, st.floats(), st.floats())),
     (Row, st.builds(Row, st.integers(), st.sampled_from(Colour))),
@@ -156,7 +184,7 @@ LEAVES: Sequence[Case] = (
     (decimal.Decimal, st.decimals()),
     (Job, jobs()),
     (Item, st.builds(Item, st.integers(), st.lists(st.text()))),
-    (datetime.datetime | datetime.time | None, st.none() | st.times() | st.datetimes(timezones=ZONES)),
+    (datetime.datetime | datetime.time | None, st.none() | st.times() | st.datetimes(timezones=TIME_ZONES)),
     (Annotated[int, msgspec.Meta(ge=0)] | str, st.integers(0) | st.text()),
     (Cat | Dog, st.builds(Cat, st.text()) | st.builds(Dog, st.text())),
     (
@@ -166,7 +194,7 @@ LEAVES: Sequence[Case] = (
 )
 
 
-def _wider(inner: st.SearchStrategy[Case]) -> st.SearchStrategy[Case]:
+def _nested_cases(inner: st.SearchStrategy[Case]) -> st.SearchStrategy[Case]:
     @st.composite
     def cases(draw: st.DrawFn) -> Case:
         annotation, values = draw(inner)
@@ -187,13 +215,13 @@ def _wider(inner: st.SearchStrategy[Case]) -> st.SearchStrategy[Case]:
             case _:
                 key, keys = draw(st.sampled_from(KEYS))
                 dicts = st.dictionaries(keys, values, max_size=4)
-                return dict[key, annotation], dicts | dicts.map(collections.OrderedDict) | dicts.map(_defaulting)  # type: ignore[valid-type]
+                return dict[key, annotation], dicts | dicts.map(collections.OrderedDict) | dicts.map(_to_defaultdict)  # type: ignore[valid-type]
 
     return cases()
 
 
-def _defaulting(items: dict[Any, Any]) -> dict[Any, Any]:
+def _to_defaultdict(items: dict[Any, Any]) -> dict[Any, Any]:
     return collections.defaultdict(None, items)
 
 
-declarations: st.SearchStrategy[Case] = st.recursive(st.sampled_from(LEAVES), _wider, max_leaves=4)
+annotation_cases: st.SearchStrategy[Case] = st.recursive(st.sampled_from(LEAVES), _nested_cases, max_leaves=4)

@@ -1,4 +1,4 @@
-"""The three event loops that code of ours runs on, and a protocol that keeps what a connection tells it."""
+"""Provides the three event loops that Quorate runs on, and a protocol that records its transport's callbacks."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from quorate.simulation.runtime.loop import SimulatedLoop
 from quorate.simulation.runtime.scheduler import Simulation
 
 T = TypeVar("T")
-BuildLoop: TypeAlias = Callable[[], asyncio.AbstractEventLoop]
+LoopFactory: TypeAlias = Callable[[], asyncio.AbstractEventLoop]
 
-LOCAL = "127.0.0.1"
-LIMIT_S = 30.0
+LOCALHOST = "127.0.0.1"
+TIMEOUT_S = 30.0
 
 
 def simulated_loop() -> asyncio.AbstractEventLoop:
@@ -34,9 +34,9 @@ on_every_loop = pytest.mark.parametrize(
 )
 
 
-def run(build: BuildLoop, work: Coroutine[Any, Any, T]) -> T:
+def run(build: LoopFactory, coroutine: Coroutine[Any, Any, T]) -> T:
     with asyncio.Runner(loop_factory=build) as runner:
-        return runner.run(asyncio.wait_for(work, LIMIT_S))
+        return runner.run(asyncio.wait_for(coroutine, TIMEOUT_S))
 
 
 def is_simulated() -> bool:
@@ -48,50 +48,50 @@ def is_uvloop() -> bool:
 
 
 class Recorder(asyncio.Protocol):
-    """Keeps everything that its transport tells it, in order; consecutive bytes as one."""
+    """A protocol that records every callback from its transport in order, merging consecutive data."""
 
     def __init__(self) -> None:
         self.transport: Any = None
-        self.told: list[object] = []
+        self.events: list[object] = []
         self.stays_half_open = False
         self.resumed_at_bytes: list[int] = []
-        """What was left in the write buffer whenever writing could go on."""
+        """The size of the write buffer at each `resume_writing` call."""
         self._changed = asyncio.Event()
 
-    def _note(self, what: object) -> None:
-        self.told.append(what)
+    def _record(self, event: object) -> None:
+        self.events.append(event)
         self._changed.set()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport
-        self._note("made")
+        self._record("made")
 
     def data_received(self, data: bytes) -> None:
-        if isinstance(self.told[-1], bytes):
-            data = self.told.pop() + data  # type: ignore[operator]
-        self._note(data)
+        if isinstance(self.events[-1], bytes):
+            data = self.events.pop() + data  # type: ignore[operator]
+        self._record(data)
 
     def eof_received(self) -> bool:
-        self._note("eof")
+        self._record("eof")
         return self.stays_half_open
 
     def pause_writing(self) -> None:
-        self._note("pause")
+        self._record("pause")
 
     def resume_writing(self) -> None:
         self.resumed_at_bytes.append(self.transport.get_write_buffer_size())
-        self._note("resume")
+        self._record("resume")
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._note(("lost", type(exc) if exc is not None else None))
+        self._record(("lost", type(exc) if exc is not None else None))
 
     @property
     def received(self) -> bytes:
-        return b"".join(part for part in self.told if isinstance(part, bytes))
+        return b"".join(part for part in self.events if isinstance(part, bytes))
 
     @property
     def lost(self) -> bool:
-        return isinstance(self.told[-1], tuple)
+        return isinstance(self.events[-1], tuple)
 
     async def until(self, condition: Callable[[], bool]) -> None:
         while not condition():
@@ -106,8 +106,8 @@ class Recorder(asyncio.Protocol):
 
 
 @dataclass(slots=True)
-class Pair:
-    """Both ends of a connection, and the server that took it."""
+class ConnectionPair:
+    """Both ends of a connection, and the server that accepted it."""
 
     client: Recorder
     accepted: Any
@@ -116,29 +116,29 @@ class Pair:
 
     def close(self) -> None:
         for end in (self.client, self.accepted):
-            # asyncio's transport does not take it after a close that had to wait.
+            # An asyncio transport fails if it is aborted after a close that had to flush its buffer.
             if not end.lost:
                 end.transport.abort()
         self.server.close()
 
 
-async def connect(protocol: Callable[[], asyncio.BaseProtocol] = Recorder) -> Pair:
-    """A connection of this loop's with itself; the server's end has a protocol of that class."""
+async def connect(protocol_factory: Callable[[], asyncio.BaseProtocol] = Recorder) -> ConnectionPair:
+    """Open a loopback connection on the running loop. `protocol_factory` creates the protocol of the server's end."""
     loop = asyncio.get_running_loop()
     accepted: asyncio.Future[asyncio.BaseProtocol] = loop.create_future()
 
     def accept() -> asyncio.BaseProtocol:
-        made = protocol()
-        accepted.set_result(made)
-        return made
+        instance = protocol_factory()
+        accepted.set_result(instance)
+        return instance
 
-    server = await loop.create_server(accept, LOCAL, 0)
+    server = await loop.create_server(accept, LOCALHOST, 0)
     port = port_of(server)
-    _, client = await loop.create_connection(Recorder, LOCAL, port)
-    taken: Any = await accepted
-    while taken.transport is None:  # noqa: ASYNC110 (a turn or two)
+    _, client = await loop.create_connection(Recorder, LOCALHOST, port)
+    server_end: Any = await accepted
+    while server_end.transport is None:  # noqa: ASYNC110 (one or two loop iterations)
         await asyncio.sleep(0)
-    return Pair(client, taken, server, port)
+    return ConnectionPair(client, server_end, server, port)
 
 
 def port_of(server: asyncio.Server) -> int:

@@ -1,4 +1,4 @@
-"""For tests that something is freed without the garbage collector.
+"""Provides helpers for testing that objects are freed without the cyclic garbage collector.
 
 A node may take up to an hour to free a long-lived cycle (`quorate.node.host.gc_tuning`), so connections and calls,
 which can hold large buffers, should not form any.
@@ -12,8 +12,8 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def without_collector() -> Iterator[None]:
-    """Within the block no cycle is freed, and `alive` sees only what the block made."""
+def gc_disabled() -> Iterator[None]:
+    """Disable cycle collection within the block. `count_instances` then sees only objects that the block created."""
     gc.freeze()
     gc.disable()
     try:
@@ -23,6 +23,6 @@ def without_collector() -> Iterator[None]:
         gc.unfreeze()
 
 
-def alive(*kinds: type) -> int:
-    """How many objects of these types there are."""
-    return sum(issubclass(type(thing), kinds) for thing in gc.get_objects())
+def count_instances(*classes: type) -> int:
+    """Return the number of live instances of the given classes."""
+    return sum(issubclass(type(instance), classes) for instance in gc.get_objects())

@@ -1,4 +1,4 @@
-"""Marks that tests share."""
+"""Provides pytest marks that tests share."""
 
 from __future__ import annotations
 
@@ -8,6 +8,6 @@ import pytest
 
 
 def thorough(*values: Any) -> list[Any]:
-    """Values of a parameter that only `make thorough` tries; a tuple is one of several parameters together."""
-    together = (value if isinstance(value, tuple) else (value,) for value in values)
-    return [pytest.param(*each, marks=pytest.mark.thorough) for each in together]
+    """Mark parameter values to run only in `make thorough`. A tuple supplies the values of several parameters."""
+    rows = (value if isinstance(value, tuple) else (value,) for value in values)
+    return [pytest.param(*row, marks=pytest.mark.thorough) for row in rows]

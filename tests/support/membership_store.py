@@ -1,4 +1,4 @@
-"""A cluster group's store, with short words for what is done to it."""
+"""Provides helpers that build cluster members and apply commands to a `ClusterStore`."""
 
 from __future__ import annotations
 
@@ -20,56 +20,56 @@ def address(node: int) -> str:
 
 
 def voter(node: int) -> Member:
-    return Member(node, address(node), f"10.0.0.{node}:4181", folder(node), voter=True)
+    return Member(node, address(node), f"10.0.0.{node}:4181", incarnation_of(node), voter=True)
 
 
-def folder(node: int, number: int = 1) -> str:
-    """The incarnation of a node's n-th data folder."""
+def incarnation_of(node: int, number: int = 1) -> str:
+    """Return the incarnation of a node's n-th data directory."""
     return f"{node:016x}{number:016x}"
 
 
-class Story:
-    """One store, and what is told to it."""
+class MembershipHarness:
+    """Applies commands to a `ClusterStore` and checks their results."""
 
     def __init__(self, voters: int = 3) -> None:
-        """Formed of the nodes 1 to `voters`; 0 for one that is not formed."""
+        """Form a cluster of the nodes 1 to `voters`. With 0 voters, the cluster stays unformed."""
         self.store = ClusterStore()
         if voters:
-            self.do(FormCluster("c" * 32, [voter(node) for node in range(1, voters + 1)], GROUPS))
+            self.apply_ok(FormCluster("c" * 32, [voter(node) for node in range(1, voters + 1)], GROUPS))
 
-    def tell(self, command: AnyCommand) -> MembershipResult:
-        """Through bytes, as in a log.  A command that is refused changes nothing."""
+    def apply(self, command: AnyCommand) -> MembershipResult:
+        """Encode and apply a command, as the log would, and check that a rejected command changes nothing."""
         before = self.store.serialize()
-        (outcome,) = self.store.apply([encode(command)], 0)
-        assert outcome.version == self.store.version
-        assert outcome.changed is (self.store.serialize() != before)
-        assert not (outcome.problem and outcome.changed)
-        return outcome
+        (result,) = self.store.apply([encode(command)], 0)
+        assert result.version == self.store.version
+        assert result.changed is (self.store.serialize() != before)
+        assert not (result.problem and result.changed)
+        return result
 
-    def do(self, command: AnyCommand) -> int:
-        """It must be done; the version after it."""
-        outcome = self.tell(command)
-        assert outcome.problem is None
-        return outcome.version
+    def apply_ok(self, command: AnyCommand) -> int:
+        """Apply a command that must succeed, and return the new membership version."""
+        result = self.apply(command)
+        assert result.problem is None
+        return result.version
 
-    def refused(self, command: AnyCommand) -> str:
-        """It must be refused; why."""
-        problem = self.tell(command).problem
+    def apply_rejected(self, command: AnyCommand) -> str:
+        """Apply a command that must be rejected, and return the reason."""
+        problem = self.apply(command).problem
         assert problem is not None
         return problem
 
-    def come(self, node: int, number: int = 1) -> int:
-        return self.do(BindIncarnation(node, folder(node, number), address(node), f"10.0.0.{node}:4181"))
+    def bind_incarnation(self, node: int, number: int = 1) -> int:
+        return self.apply_ok(BindIncarnation(node, incarnation_of(node, number), address(node), f"10.0.0.{node}:4181"))
 
     def settle(self) -> None:
-        """Every group reaches the version."""
+        """Report that every group has reached the current membership version."""
         for group in self.store.groups:
-            self.do(VersionReached(group, self.store.version))
+            self.apply_ok(VersionReached(group, self.store.version))
 
-    def step(self) -> AnyCommand:
-        """What the leader submits by itself is done, and settles."""
+    def apply_automatic_command(self) -> AnyCommand:
+        """Apply the command that the leader would submit automatically, and let every group reach the new version."""
         command = self.store.next_automatic_command()
         assert command is not None
-        self.do(command)
+        self.apply_ok(command)
         self.settle()
         return command

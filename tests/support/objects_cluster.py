@@ -1,4 +1,4 @@
-"""Three simulated nodes that serve objects, and calls to their doors."""
+"""Provides a simulated three-node cluster that serves objects, and sample objects for it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ APPLES, PEARS = ObjectName("cell", "apples"), ObjectName("cell", "pears")
 
 
 class TooFew(quorate.ObjectError):
-    """The argument is the cell's current count."""
+    """Raised when a count would become negative. The argument is the cell's current count."""
 
 
 @dataclass
@@ -43,12 +43,14 @@ class Scheduled:
 
 
 class Cell(quorate.Object):
+    """A sample replicated object that holds a count."""
+
     n: int | None = None
-    """None at first, so that adding 0 creates the object."""
+    """Initially `None`, so that adding 0 creates the object."""
     data: str = ""
 
     def add(self, n: int, later: tuple[Scheduled, ...] = (), more: str = "", takes_s: float = 0.0) -> int:
-        """`more` only makes the request larger."""
+        """Add `n` to the count and schedule the tasks in `later`. `more` only makes the request larger."""
         current_process().spend(takes_s)
         if self.count() + n < 0:
             raise TooFew(self.count())
@@ -77,14 +79,16 @@ async def move(t: quorate.Transaction, source: str, to: str, n: int) -> list[int
 
 @quorate.transaction
 async def roll(t: quorate.Transaction) -> int:
-    """Store a different number each time that it runs."""
+    """Store a different random number on each run."""
     apples = await t.get(Cell, APPLES.key)
     apples.n = 1000 * current_process().random.randrange(1, 1 << 32)
     return apples.n
 
 
-class NoFront:
-    def __init__(self, door: ObjectsFrontend, config: FrontendConfig) -> None:
+class NullHttpServer:
+    """A no-op replacement for the HTTP server, because tests call the frontend directly."""
+
+    def __init__(self, frontend: ObjectsFrontend, config: FrontendConfig) -> None:
         pass
 
     async def start(self) -> None: ...
@@ -95,7 +99,7 @@ class NoFront:
 
 
 class Cluster:
-    """Three nodes, and calls to their doors."""
+    """Three simulated nodes, with helpers that call their objects frontends."""
 
     def __init__(
         self,
@@ -106,14 +110,16 @@ class Cluster:
     ) -> None:
         self.requests: list[OutboundRequest] = []
         self.statuses: list[int | None] = [503, 200]
-        """The responses to the next outbound requests; None means that the server never responds."""
-        self.pace = ProcessBehavior()
+        """The status codes for the next outbound requests. `None` means that the server never responds."""
+        self.process_behavior = ProcessBehavior()
         code = UserCode(served)
-        service = make_service(lambda: simulated_worker(code, self.pace, self._post), NoFront, key_limits)
-        create_door = service.create_frontend
+        service = make_service(
+            lambda: simulated_worker(code, self.process_behavior, self._post), NullHttpServer, key_limits
+        )
+        create_frontend = service.create_frontend
 
         def with_quota(store: Any, group: Any, config: FrontendConfig) -> Any:
-            return create_door(store, group, replace(config, quota_bytes=quota_bytes))
+            return create_frontend(store, group, replace(config, quota_bytes=quota_bytes))
 
         service = replace(service, create_frontend=with_quota)
         self.simulation = Simulation(seed)
@@ -127,7 +133,7 @@ class Cluster:
         status = self.statuses.pop(0)
         return await asyncio.Future[int]() if status is None else status
 
-    def door(self, node: int) -> ObjectsFrontend:
+    def frontend(self, node: int) -> ObjectsFrontend:
         group = self.nodes.group(node)
         assert group is not None and isinstance(group.frontend, ObjectsFrontend)
         return group.frontend
@@ -144,17 +150,19 @@ class Cluster:
         return (self.leader + 1) % 3
 
     def time_ms(self) -> int:
-        """The cluster's: each machine has a clock of its own."""
+        """Return the cluster's replicated time, which differs from the clocks of the individual machines."""
         group = self.nodes.group(self.leader)
         assert group is not None
         return group.time_ms
 
-    def run(self, node: int, work: Coroutine[Any, Any, T]) -> T:
-        return self.simulation.run(self.nodes.machine(node), work)
+    def run(self, node: int, coroutine: Coroutine[Any, Any, T]) -> T:
+        return self.simulation.run(self.nodes.machine(node), coroutine)
 
     def add(self, node: int, target: ObjectName, n: int, request: str = "") -> RequestResult:
-        return self.run(node, self.door(node).call(target, "add", json.dumps({"n": n}).encode(), request_id=request))
+        return self.run(
+            node, self.frontend(node).call(target, "add", json.dumps({"n": n}).encode(), request_id=request)
+        )
 
-    def move(self, node: int, source: str, target: str, n: int, **more: Any) -> RequestResult:
+    def move(self, node: int, source: str, target: str, n: int, **options: Any) -> RequestResult:
         arguments = json.dumps({"source": source, "to": target, "n": n}).encode()
-        return self.run(node, self.door(node).run("move", arguments, **more))
+        return self.run(node, self.frontend(node).run("move", arguments, **options))

@@ -1,4 +1,4 @@
-"""Locations in the repository, so that tests do not depend on their own depth in the tree."""
+"""Provides paths in the repository, so that tests do not depend on their own depth in the tree."""
 
 from __future__ import annotations
 

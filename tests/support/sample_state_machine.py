@@ -1,4 +1,4 @@
-"""What users write."""
+"""Provides a sample user-defined state machine."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import quorate
 
 
 class SoldOut(quorate.CommandError):
-    """There is less than was asked for."""
+    """Raised when a command takes more of an item than is in stock."""
 
 
 class Stock(quorate.StateMachine):
-    """What is in the shop, and when it changed last."""
+    """A shop's inventory and the time of its last change."""
 
     items: dict[str, int]
     changed_ms: int
@@ -33,7 +33,7 @@ class Stock(quorate.StateMachine):
 
     @quorate.command
     def share(self, item: str, among: int) -> int:
-        """Does not think of everything."""
+        """Divide the stock without validation, so that tests can trigger unexpected exceptions."""
         return self.items[item] // among
 
     @quorate.command

@@ -1,1 +1,1 @@
-"""Tests of the packages in `src/quorate`, in the same directory structure."""
+"""Unit tests for the packages in `src/quorate`, in the same directory structure."""

@@ -669,7 +669,7 @@ class Node:
     # --- tasks -------------------------------------------------------------------------------
 
     def _send_snapshot(self, group_id: int, effect: SendSnapshot) -> None:
-        self._spawn(self.snapshotter.send(group_id, effect), f"snapshot-to-{effect.to}")
+        self._spawn(self.snapshotter.send_signal(group_id, effect), f"snapshot-to-{effect.to}")
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         task = self._loop.create_task(coroutine, name=name)

@@ -27,7 +27,7 @@ from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontend
 from tests.support.etcd.json_client import fetch, read_results, send_request
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, require_etcd
 from tests.support.fixtures.client_servers import etcd_35
-from tests.support.gc_checks import alive, without_collector
+from tests.support.gc_checks import count_instances, gc_disabled
 
 PUT, RANGE, TXN, WATCH = "/v3/kv/put", "/v3/kv/range", "/v3/kv/txn", "/v3/watch"
 IDENTITY_FIELDS = ("cluster_id", "member_id", "raft_term")
@@ -298,9 +298,9 @@ def test_metrics_use_etcd_names(frontends: ClusterHarness) -> None:
 
 
 def test_failed_call_is_freed_without_garbage_collection() -> None:
-    with running_frontends() as frontends, without_collector():
+    with running_frontends() as frontends, gc_disabled():
         assert b"lease not found" in send_request(endpoint_of(frontends), PUT, '{"key":"YQ==","lease":5}').read()
-        eventually(lambda: not alive(HttpCall), "the call is freed")
+        eventually(lambda: not count_instances(HttpCall), "the call is freed")
 
 
 def test_one_tls_port_serves_grpc_http1_and_http2(tmp_path: Path) -> None:

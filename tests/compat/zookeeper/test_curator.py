@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.e2e.cluster import READY_S, Cluster, succeed
+from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, succeed
 
 JARS = [Path("/usr/share/java") / name for name in ("curator-recipes.jar", "slf4j-nop.jar")]
 """The manifest of the first JAR lists all of its dependencies."""
@@ -27,7 +27,7 @@ def test_curator_recipes_work(cluster: Cluster) -> None:
     program = Path(__file__).with_name("CuratorRecipes.java")
     servers = [node.address for node in cluster.nodes]
     result = subprocess.run(
-        [*command, str(program), *servers], capture_output=True, text=True, timeout=3 * READY_S, check=False
+        [*command, str(program), *servers], capture_output=True, text=True, timeout=3 * READY_TIMEOUT_S, check=False
     )
     assert succeed(result).splitlines() == [
         "lock: 15",

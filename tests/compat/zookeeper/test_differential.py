@@ -36,7 +36,7 @@ from quorate.wire.zookeeper.protocol import (
     read_acl,
     read_multi_results,
 )
-from tests.support.e2e.up_command import block_of_ports
+from tests.support.e2e.up_command import find_port_block
 from tests.support.zookeeper.frontend_cluster import Cluster
 from tests.support.zookeeper.raw_client import RawClient
 
@@ -54,7 +54,7 @@ def zookeeper(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     if java is None or not JAR.exists():
         pytest.skip("NOT COMPARED WITH ZOOKEEPER: install Debian's package zookeeper to run this test")
     directory = tmp_path_factory.mktemp("zookeeper")
-    port = block_of_ports(1)
+    port = find_port_block(1)
     settings = directory / "zoo.cfg"
     settings.write_text(
         f"tickTime=2000\ndataDir={directory / 'data'}\nclientPort={port}\nclientPortAddress=127.0.0.1\n"

@@ -21,7 +21,7 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import BadVersionError, ConnectionLoss, OperationTimeoutError, SessionExpiredError
 
 import quorate
-from tests.support.e2e.cluster import READY_S, Cluster, eventually, pause, running
+from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually, pause, running
 from tests.support.e2e.up_command import UpCommand
 
 pytestmark = pytest.mark.processes
@@ -135,7 +135,7 @@ def test_recipes_keep_working_when_leaders_are_killed(cluster: Cluster) -> None:
             election.run(lead)
 
     def count(stopping: threading.Event) -> None:
-        client = cluster.client(kind=CountingClient)
+        client = cluster.client(client_class=CountingClient)
         counters.append(client)
         counter = client.Counter("/count")
         while not stopping.is_set():
@@ -203,7 +203,7 @@ def test_lock_waiters_keep_fifo_order_across_failover(cluster: Cluster) -> None:
     assert served == [], "no waiter may acquire the lock while it is held"
     held_lock.release()
     for thread in threads:
-        thread.join(READY_S)
+        thread.join(READY_TIMEOUT_S)
     assert served == [f"waiter-{i}" for i in range(4)]
 
 
@@ -219,7 +219,7 @@ def test_lock_of_killed_client_passes_to_next_contender(cluster: Cluster) -> Non
         assert not client.Lock("/shared", "polite").acquire(blocking=False)
         holder.kill()
     lock = client.Lock("/shared", "heir")
-    assert lock.acquire(timeout=READY_S)
+    assert lock.acquire(timeout=READY_TIMEOUT_S)
     assert lock.contenders() == ["heir"]
 
 
@@ -264,7 +264,7 @@ def up(tmp_path: Path) -> Iterator[UpCommand]:
 
 
 def test_example_printed_by_up_runs_unmodified(up: UpCommand, capsys: pytest.CaptureFixture[str]) -> None:
-    text = up.what_to_try()
+    text = up.wait_until_ready()
     program = "\n".join(re.findall(r"^  ((?:import quorate|with|    print).*)$", text, re.MULTILINE))
     exec(compile(program, "<example printed by quorate up>", "exec"), {})
     assert "the lock is mine" in capsys.readouterr().out
@@ -274,6 +274,6 @@ def test_example_printed_by_up_runs_unmodified(up: UpCommand, capsys: pytest.Cap
     with quorate.Client(address.strip('"')) as client, client.lock("printer") as lock:
         os.kill(int(victim), signal.SIGKILL)
         assert [holder.token for holder in lock.holders()] == [lock.token], "the lock must survive the failover"
-        eventually(lambda: "runs again" in up.said(), "`quorate up` restarts the node")
-    assert up.stop(signal.SIGINT) == 0, up.said()
-    assert "All nodes are stopped." in up.said()
+        eventually(lambda: "runs again" in up.output(), "`quorate up` restarts the node")
+    assert up.stop(signal.SIGINT) == 0, up.output()
+    assert "All nodes are stopped." in up.output()

@@ -1,4 +1,4 @@
-"""Damaged, foreign, forgotten and full data folders, with real nodes."""
+"""Tests for real nodes whose data directory is corrupt, wiped, full or owned by another node."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
 
-EXIT_DAMAGED_DATA, EXIT_WRONG_CONFIGURATION = 74, 78
+EXIT_CORRUPT_DATA, EXIT_WRONG_CONFIGURATION = 74, 78
 
 
-def fill(client: Any, name: str, count: int) -> None:
-    """`count` znodes of 500 bytes each."""
+def create_znodes(client: Any, name: str, count: int) -> None:
+    """Create `count` znodes of 500 bytes each."""
     for result in [client.create_async(f"/{name}-{i:04d}", b"x" * 500) for i in range(count)]:
         result.get(60)
 
 
-def flip(path: Path, offset: int) -> None:
+def flip_byte(path: Path, offset: int) -> None:
     """Change one byte of a file."""
     data = bytearray(path.read_bytes())
     data[offset] ^= 0x55
@@ -42,33 +42,35 @@ def blocks_of(segment: Path) -> list[Block]:
     return [block for block in iter_blocks(segment.read_bytes(), sequence) if isinstance(block, Block)]
 
 
-def newest_begun(node: Node) -> Path:
-    """The segment that the node was writing."""
+def active_segment(node: Node) -> Path:
+    """Return the segment that the node was last writing to."""
     return next(segment for segment in reversed(node.segments()) if blocks_of(segment))
 
 
-def healed(cluster: Cluster, node: Node) -> str:
-    """Start a node that must set its data aside, and wait until it votes again; returns what it logged about it."""
+def restart_and_resync(cluster: Cluster, node: Node) -> str:
+    """Start a node that must quarantine its data, wait until it is a voter again, and return the quarantine log
+    line.
+    """
     since = len(node.log_text())
     cluster.start_node(node)
-    line = node.wait_for_log("it was set aside in damaged-", since)
+    line = node.wait_for_log("it was quarantined in damaged-", since)
     cluster.wait_settled([0, 1, 2])
     assert (node.data / "damaged-1" / "WHY.txt").exists()
     return line
 
 
-# --- damage -----------------------------------------------------------------------------------
+# --- corruption -----------------------------------------------------------------------------------------
 
 
-def test_a_node_with_a_flipped_byte_in_the_middle_of_its_log_sets_it_aside_and_is_refilled(cluster: Cluster) -> None:
+def test_corrupt_wal_block_is_quarantined_and_node_resyncs(cluster: Cluster) -> None:
     client = cluster.client()
-    fill(client, "before", 50)
+    create_znodes(client, "before", 50)
     node = cluster.followers()[0]
     node.kill()
     [segment] = [segment for segment in node.segments() if blocks_of(segment)]
     blocks = blocks_of(segment)
-    damaged = blocks[len(blocks) // 2]
-    flip(segment, damaged.offset + BLOCK_HEADER_BYTES)
+    corrupted = blocks[len(blocks) // 2]
+    flip_byte(segment, corrupted.offset + BLOCK_HEADER_BYTES)
     inspected = subprocess.run(
         [sys.executable, "-m", "quorate", "log", "inspect", os.fspath(node.data)],
         capture_output=True,
@@ -76,145 +78,145 @@ def test_a_node_with_a_flipped_byte_in_the_middle_of_its_log_sets_it_aside_and_i
         check=False,
     )
     assert inspected.returncode != 0
-    assert str(damaged.offset) in inspected.stdout + inspected.stderr
-    assert f"log/{segment.name} at offset {damaged.offset}" in healed(cluster, node)
-    again = cluster.client([node])
-    again.sync("/")
-    assert len([name for name in again.get_children("/") if name.startswith("before")]) == 50
+    assert str(corrupted.offset) in inspected.stdout + inspected.stderr
+    assert f"log/{segment.name} at offset {corrupted.offset}" in restart_and_resync(cluster, node)
+    reader = cluster.client([node])
+    reader.sync("/")
+    assert len([name for name in reader.get_children("/") if name.startswith("before")]) == 50
 
 
-def test_the_only_voter_touches_nothing_that_is_damaged(make_cluster: MakeCluster) -> None:
-    """There is nobody to refill it from: the message stays the same until somebody acts."""
+def test_sole_voter_exits_without_quarantining_corrupt_data(make_cluster: MakeCluster) -> None:
+    """There is no peer to resync from, so every start fails with the same message until an operator intervenes."""
     cluster = make_cluster(nodes=1).start()
-    fill(cluster.client(), "before", 20)
+    create_znodes(cluster.client(), "before", 20)
     node = cluster.nodes[0]
     node.kill()
-    segment = newest_begun(node)
-    damaged = blocks_of(segment)[2]
-    flip(segment, damaged.offset + BLOCK_HEADER_BYTES)
+    segment = active_segment(node)
+    corrupted = blocks_of(segment)[2]
+    flip_byte(segment, corrupted.offset + BLOCK_HEADER_BYTES)
     for _ in range(2):
         since = len(node.log_text())
         cluster.start_node(node)
-        assert node.exit_code() == EXIT_DAMAGED_DATA
+        assert node.exit_code() == EXIT_CORRUPT_DATA
         text = node.log_text()[since:]
-        assert f"log/{segment.name} at offset {damaged.offset}" in text
-        assert "neither votes nor serves" in text
+        assert f"log/{segment.name} at offset {corrupted.offset}" in text
+        assert "will not vote or serve clients" in text
     assert not (node.data / "damaged-1").exists()
 
 
-def test_damage_of_the_newest_block_after_an_orderly_stop_is_no_torn_tail(cluster: Cluster) -> None:
-    fill(cluster.client(), "before", 20)
+def test_corrupt_last_block_after_clean_shutdown_is_not_a_torn_tail(cluster: Cluster) -> None:
+    create_znodes(cluster.client(), "before", 20)
     node = cluster.followers()[0]
     assert node.stop() == 0
-    segment = newest_begun(node)
+    segment = active_segment(node)
     last = [block for block in blocks_of(segment) if block.body][-1]
-    flip(segment, last.offset + BLOCK_HEADER_BYTES)
-    assert f"log/{segment.name} at offset {last.offset}" in healed(cluster, node)
+    flip_byte(segment, last.offset + BLOCK_HEADER_BYTES)
+    assert f"log/{segment.name} at offset {last.offset}" in restart_and_resync(cluster, node)
 
 
-def test_a_log_that_was_cut_off_is_set_aside(cluster: Cluster) -> None:
-    fill(cluster.client(), "before", 20)
+def test_truncated_wal_is_quarantined(cluster: Cluster) -> None:
+    create_znodes(cluster.client(), "before", 20)
     node = cluster.followers()[0]
     node.kill()
-    segment = newest_begun(node)
+    segment = active_segment(node)
     os.truncate(segment, blocks_of(segment)[2].offset + 10)
-    assert f"log/{segment.name} at offset" in healed(cluster, node)
+    assert f"log/{segment.name} at offset" in restart_and_resync(cluster, node)
 
 
-@pytest.mark.parametrize("damage", ["half a block more", "newest block flipped", "newest block zeroed"])
-def test_a_torn_tail_is_cut_and_reported_and_the_node_catches_up(cluster: Cluster, damage: str) -> None:
-    """A write that a crash cut off; and what cannot be told from it, the newest block damaged after its sync."""
+@pytest.mark.parametrize("corruption", ["half a block more", "newest block flipped", "newest block zeroed"])
+def test_torn_tail_is_truncated_and_logged_and_node_catches_up(cluster: Cluster, corruption: str) -> None:
+    """A write interrupted by a crash is indistinguishable from corruption of the last block after its sync."""
     client = cluster.client()
-    fill(client, "before", 20)
+    create_znodes(client, "before", 20)
     node = cluster.followers()[0]
     node.kill()
-    segment = newest_begun(node)
+    segment = active_segment(node)
     data = bytearray(segment.read_bytes())
     last = blocks_of(segment)[-1]
     cut_at = last.offset
-    if damage == "half a block more":
+    if corruption == "half a block more":
         cut_at = last.end
         data[last.end : last.end + 60] = data[last.offset : last.offset + 60]
-    elif damage == "newest block flipped":
+    elif corruption == "newest block flipped":
         data[last.offset + BLOCK_HEADER_BYTES] ^= 0x55
     else:
         data[last.offset + BLOCK_HEADER_BYTES : last.end] = bytes(last.end - last.offset - BLOCK_HEADER_BYTES)
     segment.write_bytes(data)
-    fill(client, "while-down", 5)
+    create_znodes(client, "while-down", 5)
     cluster.start_node(node)
-    line = node.wait_for_log("cut a torn tail")
+    line = node.wait_for_log("truncated a torn tail")
     assert f"log/{segment.name} at offset {cut_at}" in line
     cluster.wait_ready()
-    again = cluster.client([node])
-    again.sync("/")
-    assert len([name for name in again.get_children("/") if name.startswith(("before", "while-down"))]) == 25
+    reader = cluster.client([node])
+    reader.sync("/")
+    assert len([name for name in reader.get_children("/") if name.startswith(("before", "while-down"))]) == 25
 
 
-def test_a_damaged_snapshot_is_set_aside(make_cluster: MakeCluster) -> None:
+def test_corrupt_snapshot_is_quarantined(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(settings=SMALL_STORAGE).start()
     client = cluster.client()
-    fill(client, "before", 400)
+    create_znodes(client, "before", 400)
     node = cluster.followers()[0]
-    eventually(lambda: node.require_status().snapshot_position > 0, "a snapshot is taken")
+    eventually(lambda: node.require_status().snapshot_index > 0, "a snapshot is taken")
     assert node.stop() == 0
-    # All of them: the newest may be one that the log does not know yet, which the node would not read.
+    # Corrupt all snapshots, because the node would not read the newest one if the WAL does not refer to it yet.
     for snapshot in (node.data / "snapshots").glob("*.snapshot"):
-        flip(snapshot, snapshot.stat().st_size // 2)
-    assert ".snapshot at offset" in healed(cluster, node)
-    fill(client, "after", 10)
+        flip_byte(snapshot, snapshot.stat().st_size // 2)
+    assert ".snapshot at offset" in restart_and_resync(cluster, node)
+    create_znodes(client, "after", 10)
 
 
-def test_a_missing_snapshot_is_noticed(make_cluster: MakeCluster) -> None:
+def test_missing_snapshot_triggers_resync(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(settings=SMALL_STORAGE).start()
-    fill(cluster.client(), "before", 400)
+    create_znodes(cluster.client(), "before", 400)
     node = cluster.followers()[0]
-    eventually(lambda: node.require_status().snapshot_position > 0, "a snapshot is taken")
+    eventually(lambda: node.require_status().snapshot_index > 0, "a snapshot is taken")
     assert node.stop() == 0
     shutil.rmtree(node.data / "snapshots")
-    assert "is missing from snapshots/" in healed(cluster, node)
+    assert "is missing from snapshots/" in restart_and_resync(cluster, node)
 
 
-def test_a_log_that_is_gone_is_refilled(cluster: Cluster) -> None:
+def test_missing_wal_triggers_resync(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     assert node.stop() == 0
     shutil.rmtree(node.data / "log")
-    assert "its log is gone" in healed(cluster, node)
+    assert "its WAL is missing" in restart_and_resync(cluster, node)
 
 
-def test_a_damaged_identity_is_set_aside(cluster: Cluster) -> None:
+def test_corrupt_identity_file_is_quarantined(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     assert node.stop() == 0
     identity = node.data / "identity.json"
     identity.write_text(identity.read_text().replace('"node": ', '"node": 1'))
-    assert "identity.json is damaged" in healed(cluster, node)
+    assert "identity.json is corrupt" in restart_and_resync(cluster, node)
 
 
-# --- whose data ---------------------------------------------------------------------------------
+# --- data directory ownership ---------------------------------------------------------------------------
 
 
-def test_a_node_refuses_the_data_folder_of_another_node(cluster: Cluster) -> None:
-    one, other = cluster.followers()
-    for node in (one, other):
+def test_node_rejects_data_dir_of_another_node(cluster: Cluster) -> None:
+    node_a, other = cluster.followers()
+    for node in (node_a, other):
         assert node.stop() == 0
-    shutil.rmtree(one.data)
-    shutil.copytree(other.data, one.data)
-    cluster.start_node(one)
-    assert one.exit_code() == EXIT_WRONG_CONFIGURATION
-    assert f"belongs to node {other.node}, not node {one.node}" in one.log_text()
+    shutil.rmtree(node_a.data)
+    shutil.copytree(other.data, node_a.data)
+    cluster.start_node(node_a)
+    assert node_a.exit_code() == EXIT_WRONG_CONFIGURATION
+    assert f"belongs to node {other.node}, not node {node_a.node}" in node_a.log_text()
 
 
-def test_a_node_refuses_the_data_folder_of_another_cluster(make_cluster: MakeCluster, tmp_path: Path) -> None:
+def test_node_rejects_data_dir_of_another_cluster(make_cluster: MakeCluster, tmp_path: Path) -> None:
     former = make_cluster(nodes=1, name="former").start()
     assert former.nodes[0].stop() == 0
-    cluster = make_cluster(nodes=1, name="latter", data_folders={0: former.nodes[0].data})
+    cluster = make_cluster(nodes=1, name="latter", data_directories={0: former.nodes[0].data})
     cluster.start_node(cluster.nodes[0])
     assert cluster.nodes[0].exit_code() == EXIT_WRONG_CONFIGURATION
     assert "belongs to cluster 'former', not 'latter'" in cluster.nodes[0].log_text()
 
 
-def test_a_data_folder_serves_one_process(cluster: Cluster) -> None:
+def test_data_dir_cannot_be_opened_by_second_process(cluster: Cluster) -> None:
     node = cluster.nodes[0]
-    second = Node(node.config, node.folder / "second", ())
+    second = Node(node.config, node.directory / "second", ())
     cluster.start_node(second)
     assert second.exit_code() == EXIT_WRONG_CONFIGURATION
     assert "in use by another process" in second.log_text()
@@ -224,29 +226,29 @@ def members_version(node: Node) -> int:
     return int(node.require_status().raw["membership"]["version"])
 
 
-def test_a_wiped_folder_under_the_old_name_does_not_vote_before_it_is_refilled(cluster: Cluster) -> None:
+def test_wiped_node_does_not_vote_until_resynced(cluster: Cluster) -> None:
     client = cluster.client()
     client.create("/kept", b"1")
     wiped, other = cluster.followers()
     leader = cluster.leader()
-    # Without `other` a majority would need the vote of the node that has forgotten its votes.
+    # Without `other`, a majority would need the vote of the node that has lost its voting record.
     other.kill()
     wiped.kill()
     shutil.rmtree(wiped.data)
     eventually(lambda: leader.require_status().leader is None, "the leader steps down without a quorum")
     cluster.start_node(wiped)
-    wiped.wait_for_log("it refused us")
+    wiped.wait_for_log("it rejected this node")
     pause(3)
     assert leader.require_status().leader is None
     assert wiped.require_status().leader is None
     before = members_version(leader)
     cluster.start_node(other)
-    # A learner first, then a voter.  Until somebody leads, the old members still look settled.
-    eventually(lambda: members_version(leader) >= before + 2, "the members have taken the new folder for a voter's")
+    # The node becomes a learner and then a voter. Until a leader is elected, the old membership still looks settled.
+    eventually(lambda: members_version(leader) >= before + 2, "the wiped node has been promoted to voter")
     cluster.wait_settled([0, 1, 2])
     client.retry(client.set, "/kept", b"2")
     assert client.retry(client.get, "/kept")[0] == b"2"
-    # It votes again: with it alone, the leader goes on.
+    # The wiped node votes again, so it forms a quorum with the leader.
     other.kill()
     cluster.leader()
     assert client.retry(client.get, "/kept")[0] == b"2"
@@ -258,18 +260,18 @@ TMPFS_BYTES = 1 << 20
 
 
 class SmallDisk:
-    """A file system of one MiB and a file that fills it."""
+    """A file system of 1 MiB with a ballast file that can fill it."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self._ballast = folder / "ballast"
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self._ballast = directory / "ballast"
 
     def fill(self) -> None:
         with self._ballast.open("ab", buffering=0) as file, contextlib.suppress(OSError):
             while True:
                 file.write(bytes(4096))
 
-    def make_room(self) -> None:
+    def free_space(self) -> None:
         self._ballast.unlink(missing_ok=True)
 
 
@@ -278,30 +280,30 @@ def small_disks(tmp_path: Path) -> Iterator[list[SmallDisk]]:
     disks: list[SmallDisk] = []
     try:
         for number in range(3):
-            folder = tmp_path / f"disk-{number}"
-            folder.mkdir()
-            command = ["mount", "-t", "tmpfs", "-o", f"size={TMPFS_BYTES}", "tmpfs", str(folder)]
+            directory = tmp_path / f"disk-{number}"
+            directory.mkdir()
+            command = ["mount", "-t", "tmpfs", "-o", f"size={TMPFS_BYTES}", "tmpfs", str(directory)]
             mounted = subprocess.run(command, capture_output=True, text=True, check=False)
             if mounted.returncode:
                 pytest.skip(f"a small file system cannot be mounted here: {mounted.stderr.strip()}")
-            disks.append(SmallDisk(folder))
+            disks.append(SmallDisk(directory))
         yield disks
     finally:
         for disk in disks:
-            subprocess.run(["umount", "--lazy", str(disk.folder)], check=True)
+            subprocess.run(["umount", "--lazy", str(disk.directory)], check=True)
 
 
-def on_small_disks(make_cluster: MakeCluster, disks: list[SmallDisk]) -> Cluster:
-    folders = {number: disk.folder / "data" for number, disk in enumerate(disks)}
-    return make_cluster(settings=SMALL_STORAGE, data_folders=folders).start()
+def start_on_small_disks(make_cluster: MakeCluster, disks: list[SmallDisk]) -> Cluster:
+    data_dirs = {number: disk.directory / "data" for number, disk in enumerate(disks)}
+    return make_cluster(settings=SMALL_STORAGE, data_directories=data_dirs).start()
 
 
-def write_until_refused(client: Any, disks: list[SmallDisk]) -> dict[str, bytes]:
-    """Create znodes until one is refused for a full disk; returns those that were acknowledged.
+def write_until_rejected(client: Any, disks: list[SmallDisk]) -> dict[str, bytes]:
+    """Create znodes until one is rejected because of a full disk, and return the acknowledged ones.
 
-    The outcome of a write that is under way in the very moment in which a disk becomes full may
-    be unknown, and its connection is closed.  No session can be moved to another connection
-    while the disks are full, so the disks get room then, and are filled anew.
+    A write that is in flight when a disk fills up may have an unknown outcome, and its connection is closed. A session
+    cannot move to another connection while the disks are full, so in that case this function frees space and fills the
+    disks again.
     """
     written: dict[str, bytes] = {}
     for number in range(3000):
@@ -315,37 +317,37 @@ def write_until_refused(client: Any, disks: list[SmallDisk]) -> dict[str, bytes]
             return written
         except ConnectionLoss:
             for disk in disks:
-                disk.make_room()
+                disk.free_space()
             client.retry(client.sync, "/")
             continue
         written[path] = data
-    raise AssertionError("the disks are full, and writes still go on")
+    raise AssertionError("the disks are full, but writes still succeed")
 
 
-def test_full_disks_refuse_writes_and_serve_reads_until_there_is_room(
+def test_full_disks_reject_writes_and_serve_reads_until_space_is_freed(
     small_disks: list[SmallDisk], make_cluster: MakeCluster
 ) -> None:
-    cluster = on_small_disks(make_cluster, small_disks)
+    cluster = start_on_small_disks(make_cluster, small_disks)
     states: list[Any] = []
     client = cluster.client()
     client.create("/before", b"1")
-    written = write_until_refused(client, small_disks)
-    assert written, "something fits before the disks are full"
+    written = write_until_rejected(client, small_disks)
+    assert written, "some writes must succeed before the disks are full"
     client.add_listener(states.append)
 
-    # Clear, repeatable, on a connection that stays; reads go on, on every node.
+    # Writes fail repeatedly with a clear error, while the connection stays open and reads still succeed.
     for _ in range(3):
         with pytest.raises(SystemZookeeperError):
             client.set("/before", b"2")
         assert client.get("/before")[0] == b"1"
     client.sync("/before")
-    assert states == [], "the connection stays"
+    assert states == [], "the connection must stay open"
     leader = cluster.leader()
     assert leader.require_status().disk_full
     leader.wait_for_log("the disk is full")
 
-    # A node starts on a full disk, and a full disk does not keep the others from electing: votes still fit.
-    # That leader may not be ready: it cannot commit while the one follower left has no room for what it lacks.
+    # A node can start on a full disk, and the others can still elect a leader, because votes still fit. That leader may
+    # not be ready: it cannot commit while its only follower has no space for the missing entries.
     leader.kill()
     others = [node for node in cluster.nodes if node is not leader]
     eventually(
@@ -356,73 +358,75 @@ def test_full_disks_refuse_writes_and_serve_reads_until_there_is_room(
     eventually(lambda: leader.require_status().leader is not None, "the former leader follows the new one")
 
     for disk in small_disks:
-        disk.make_room()
+        disk.free_space()
     cluster.wait_ready()
-    eventually(lambda: not any(node.require_status().disk_full for node in cluster.nodes), "there is room again")
+    eventually(
+        lambda: not any(node.require_status().disk_full for node in cluster.nodes), "the disks have free space again"
+    )
     client.retry(client.set, "/before", b"2")
     for node in cluster.nodes:
-        again = cluster.client([node])
-        again.sync("/")
-        found = {path: again.get(path)[0] for path in written}
-        assert found == written, "nothing that was acknowledged is lost"
-        assert node.log_text().count("no write is taken") <= 6, "the log is not flooded"
+        reader = cluster.client([node])
+        reader.sync("/")
+        actual = {path: reader.get(path)[0] for path in written}
+        assert actual == written, "an acknowledged write was lost"
+        assert node.log_text().count("writes are rejected until there is space") <= 6, "the log must not be flooded"
 
 
-def test_a_follower_with_a_full_disk_holds_nobody_up_and_catches_up_later(
+def test_follower_with_full_disk_does_not_block_writes_and_catches_up(
     small_disks: list[SmallDisk], make_cluster: MakeCluster
 ) -> None:
-    cluster = on_small_disks(make_cluster, small_disks)
-    poor = cluster.followers()[0]
-    disk = small_disks[poor.node]
-    client = cluster.client([node for node in cluster.nodes if node is not poor])
+    cluster = start_on_small_disks(make_cluster, small_disks)
+    follower = cluster.followers()[0]
+    disk = small_disks[follower.node]
+    client = cluster.client([node for node in cluster.nodes if node is not follower])
     client.create("/counted", b"")
     for number in range(600):
         if number % 20 == 0:
             disk.fill()
         client.set("/counted", b"%d" % number * 100)
-    eventually(lambda: poor.require_status().disk_full, "the follower's disk is full")
-    poor.wait_for_log("the disk is full")
-    assert poor.require_status().commit_position < cluster.leader().require_status().commit_position
+    eventually(lambda: follower.require_status().disk_full, "the follower's disk is full")
+    follower.wait_for_log("the disk is full")
+    assert follower.require_status().commit_index < cluster.leader().require_status().commit_index
 
-    disk.make_room()
+    disk.free_space()
     cluster.wait_ready()
-    assert poor.log_text().count("no write is taken") <= 6, "the log is not flooded"
-    late = cluster.client([poor])
-    late.sync("/")
-    assert late.get("/counted")[0] == b"599" * 100
+    assert follower.log_text().count("writes are rejected until there is space") <= 6, "the log must not be flooded"
+    reader = cluster.client([follower])
+    reader.sync("/")
+    assert reader.get("/counted")[0] == b"599" * 100
 
 
-def test_a_leader_whose_followers_disks_are_full_refuses_writes_too(
+def test_leader_rejects_writes_when_follower_disks_are_full(
     small_disks: list[SmallDisk], make_cluster: MakeCluster
 ) -> None:
-    """No quorum can hold another entry, although the leader could: its clients must not wait for ever."""
-    cluster = on_small_disks(make_cluster, small_disks)
+    """The leader can store more entries but no quorum can, and its clients must not wait forever."""
+    cluster = start_on_small_disks(make_cluster, small_disks)
     leader = cluster.leader()
-    poor = [disk for disk in small_disks if disk is not small_disks[leader.node]]
+    follower_disks = [disk for disk in small_disks if disk is not small_disks[leader.node]]
     client = cluster.client([leader])
     states: list[Any] = []
     client.add_listener(states.append)
     client.create("/before", b"1")
-    written = write_until_refused(client, poor)
+    written = write_until_rejected(client, follower_disks)
     for _ in range(3):
         with pytest.raises(SystemZookeeperError):
             client.set("/before", b"2")
         assert client.get("/before")[0] == b"1"
-    assert states == [], "the connection stays"
+    assert states == [], "the connection must stay open"
     assert not leader.require_status().disk_full
 
-    small_disks[cluster.followers()[0].node].make_room()
-    eventually(lambda: succeeds(client, "/before"), "one follower with room is enough for writes")
-    for disk in poor:
-        disk.make_room()
+    small_disks[cluster.followers()[0].node].free_space()
+    eventually(lambda: can_write(client, "/before"), "writes succeed once one follower has free space")
+    for disk in follower_disks:
+        disk.free_space()
     cluster.wait_ready()
     for node in cluster.nodes:
-        again = cluster.client([node])
-        again.sync("/")
-        assert {path: again.get(path)[0] for path in written} == written, "nothing that was acknowledged is lost"
+        reader = cluster.client([node])
+        reader.sync("/")
+        assert {path: reader.get(path)[0] for path in written} == written, "an acknowledged write was lost"
 
 
-def succeeds(client: Any, path: str) -> bool:
+def can_write(client: Any, path: str) -> bool:
     try:
         client.set(path, b"2")
     except SystemZookeeperError:

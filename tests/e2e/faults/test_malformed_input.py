@@ -1,4 +1,4 @@
-"""Bytes and clients that mean harm, against real nodes: one clear log line each, and nobody else notices."""
+"""Tests that real nodes log malformed input and abusive clients clearly, without affecting other clients."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from quorate.net.peer.handshake import WIRE_VERSION
 from quorate.net.peer.handshake_messages import ConnectionPurpose, Hello, HelloReject
 from quorate.node.config.address import Address
 from quorate.runtime.format_version import NEWEST, OLDEST
-from tests.support.e2e.cluster import READY_S, Cluster, Node, eventually, pause, running
+from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually, pause, running
 from tests.support.e2e.raw_zookeeper_client import (
     RawClient,
     connect_body,
@@ -38,7 +38,7 @@ MARSHALLING_ERROR, UNIMPLEMENTED = -5, -6
 
 @pytest.fixture
 def others_unaffected(cluster: Cluster) -> Iterator[None]:
-    """A kazoo client of each node writes and reads all the time, and must never lose its connection."""
+    """Run a kazoo client that writes and reads throughout the test, and assert that it never loses its connection."""
     states: list[Any] = []
     rounds: list[int] = []
     target = cluster.nodes[0]
@@ -55,21 +55,21 @@ def others_unaffected(cluster: Cluster) -> Iterator[None]:
         client.remove_listener(states.append)
 
     leader = cluster.wait_ready()
-    generation = leader.require_status().generation
+    term = leader.require_status().term
     with running(work):
-        eventually(lambda: len(rounds) > 5, "the other client works")
+        eventually(lambda: len(rounds) > 5, "the background client is running")
         yield
         count = len(rounds)
-        eventually(lambda: len(rounds) > count + 20, "the other client goes on")
-    assert states == [], f"the other client was disturbed: {states}"
-    assert cluster.leader().require_status().generation == generation, "the leader was unseated"
+        eventually(lambda: len(rounds) > count + 20, "the background client still makes progress")
+    assert states == [], f"the background client's connection changed state: {states}"
+    assert cluster.leader().require_status().term == term, "the leader changed"
     for node in cluster.nodes:
         assert "Traceback" not in node.log_text()
 
 
-def ended(connection: socket.socket) -> bytes:
-    """What the node still sends before it closes the connection; it must do so."""
-    connection.settimeout(READY_S)
+def read_until_closed(connection: socket.socket) -> bytes:
+    """Wait for the node to close the connection, and return everything that it sent."""
+    connection.settimeout(READY_TIMEOUT_S)
     parts = []
     try:
         while part := connection.recv(1 << 16):
@@ -79,39 +79,42 @@ def ended(connection: socket.socket) -> bytes:
     return b"".join(parts)
 
 
-def send_and_see_it_closed(address: Address, data: bytes) -> bytes:
+def send_and_expect_close(address: Address, data: bytes) -> bytes:
     with socket.create_connection(address) as connection:
         connection.sendall(data)
-        return ended(connection)
+        return read_until_closed(connection)
 
 
-# --- the port for clients ---------------------------------------------------------------------
+# --- client port ----------------------------------------------------------------------------------------
 
-HUGE = struct.pack(">i", MIB + 1)
+OVERSIZED_LENGTH = struct.pack(">i", MIB + 1)
 
 
 @pytest.mark.usefixtures("others_unaffected")
-def test_nonsense_on_the_port_for_clients_is_refused_and_logged(cluster: Cluster) -> None:
+def test_malformed_input_on_client_port_is_rejected_and_logged(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     address = node.config.listen.zookeeper
     cases = [
-        (b"GET / HTTP/1.1\r\n\r\n", "neither a connect request nor a four-letter word"),
-        (b"\xff" * 64, "cannot be a connect request"),
-        (HUGE + b"x" * 100, "cannot be a connect request"),
-        (struct.pack(">i", -5), "cannot be a connect request"),
-        (frame(connect_body(10_000)) + HUGE + b"x" * 1000, f"sent a frame of {MIB + 1} bytes: the limit is {MIB}"),
+        (b"GET / HTTP/1.1\r\n\r\n", "neither a connect request nor a supported four-letter command"),
+        (b"\xff" * 64, "not a valid size for a connect request"),
+        (OVERSIZED_LENGTH + b"x" * 100, "not a valid size for a connect request"),
+        (struct.pack(">i", -5), "not a valid size for a connect request"),
+        (
+            frame(connect_body(10_000)) + OVERSIZED_LENGTH + b"x" * 1000,
+            f"sent a frame of {MIB + 1} bytes, but the limit is {MIB}",
+        ),
         (frame(connect_body(10_000)) + struct.pack(">i", 7) + b"x" * 7, "sent a frame of 7 bytes"),
         (frame(connect_body(10_000)) + struct.pack(">i", -1), "sent a frame of -1 bytes"),
     ]
-    for data, complaint in cases:
+    for data, expected_message in cases:
         since = len(node.log_text())
-        send_and_see_it_closed(address, data)
-        assert "127.0.0.1:" in node.wait_for_log(complaint, since), "the line names the client"
+        send_and_expect_close(address, data)
+        assert "127.0.0.1:" in node.wait_for_log(expected_message, since), "the log line must identify the client"
     assert node.log_text().count("WARNING quorate.zookeeper") <= 3 * len(cases)
 
 
 @pytest.mark.usefixtures("others_unaffected")
-def test_nonsense_within_a_session_is_answered_with_an_error(cluster: Cluster) -> None:
+def test_malformed_request_in_session_returns_error(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     with RawClient(node.config.listen.zookeeper) as client:
         client.open_session(10_000)
@@ -119,46 +122,46 @@ def test_nonsense_within_a_session_is_answered_with_an_error(cluster: Cluster) -
         assert client.call(request_body(2, 4, b"\0\0\0\x09/a"))[0] == MARSHALLING_ERROR
         assert client.call(request_body(3, 1, b"\xff" * 30))[0] == MARSHALLING_ERROR
         assert client.call(request_body(4, 14, struct.pack(">i?i", 1, False, -1) + b"\xff" * 9))[0] == MARSHALLING_ERROR
-        # The connection lives on, and counts right.
+        # The connection is still usable, and its framing is intact.
         assert client.call(create_body(5, "/after-nonsense", b""))[0] == 0
-    assert "operation 4242, which is not supported" in node.log_text()
+    assert "requested unsupported operation 4242" in node.log_text()
 
 
 @pytest.mark.usefixtures("others_unaffected")
-def test_random_bytes_everywhere(cluster: Cluster) -> None:
-    """Whatever comes, the node closes the connection or waits for more; it never falls."""
-    chance = random.Random(2181)
+def test_node_survives_random_bytes_on_every_port(cluster: Cluster) -> None:
+    """For any input, the node either closes the connection or waits for more. It never crashes."""
+    rng = random.Random(2181)
     node = cluster.nodes[0]
     listen = node.config.listen
     for _ in range(40):
-        noise = chance.randbytes(chance.randrange(1, 3000))
+        noise = rng.randbytes(rng.randrange(1, 3000))
         for address in (listen.zookeeper, listen.peer, listen.admin):
             with socket.create_connection(address) as connection:
                 connection.sendall(noise)
         with RawClient(listen.zookeeper) as client:
             client.open_session(4_000)
-            client.socket.sendall(frame(chance.randbytes(chance.randrange(8, 200))) + noise)
-    assert node.runs()
+            client.socket.sendall(frame(rng.randbytes(rng.randrange(8, 200))) + noise)
+    assert node.is_running()
 
 
 @pytest.mark.thorough
 @pytest.mark.usefixtures("others_unaffected")
-def test_a_frame_that_never_ends_is_cut_off(cluster: Cluster) -> None:
-    """A connect request that stops half way is waited for, ten seconds and no longer."""
+def test_incomplete_connect_request_times_out(cluster: Cluster) -> None:
+    """The node waits at most ten seconds for the rest of a connect request."""
     node = cluster.nodes[0]
     with socket.create_connection(node.config.listen.zookeeper) as connection:
         connection.sendall(frame(connect_body(10_000))[:20])
-        assert ended(connection) == b""
+        assert read_until_closed(connection) == b""
     node.wait_for_log("did not open a session in time")
 
 
-# --- the port for peers -----------------------------------------------------------------------
+# --- peer port ------------------------------------------------------------------------------------------
 
 
 def hello(target: Node, **changes: Any) -> bytes:
-    """The handshake of another member with `target`, but for `changes`."""
+    """Return the handshake that another member would send to `target`, with `changes` applied."""
     other = (target.node + 1) % 3
-    proper = Hello(
+    valid = Hello(
         wire_version=WIRE_VERSION,
         release="0",
         cluster=target.config.cluster,
@@ -173,67 +176,67 @@ def hello(target: Node, **changes: Any) -> bytes:
         formation={},
         formats=(OLDEST, NEWEST),
     )
-    return bytes(FrameEncoder().encode(msgspec.structs.replace(proper, **changes)))
+    return bytes(FrameEncoder().encode(msgspec.structs.replace(valid, **changes)))
 
 
 @pytest.mark.usefixtures("others_unaffected")
-def test_a_stranger_on_the_port_for_peers_is_refused_logged_and_told_why(cluster: Cluster) -> None:
+def test_invalid_peer_handshake_is_rejected_with_reason_and_logged(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     cases = [
-        (hello(node, cluster="another"), "belongs to cluster 'another', this node to 'tested'"),
-        (hello(node, wire_version=99), "speaks wire version 99"),
+        (hello(node, cluster="another"), "belongs to cluster 'another', but this node belongs to 'tested'"),
+        (hello(node, wire_version=99), "uses wire version 99"),
         (hello(node, protocol="viewstamped"), "runs the protocol viewstamped"),
-        (hello(node, to_node=7), "wants node 7, this is node 0"),
+        (hello(node, to_node=7), "tried to reach node 7, but this is node 0"),
         (hello(node, node=9), "is not a member of cluster tested: add it with"),
-        (hello(node, cluster_id="f" * 32), "takes no node of the old one"),
-        (hello(node, address="127.0.0.1:9"), "is known at"),
-        (hello(node), "came with another data folder"),
-        (struct.pack(">I", 1 << 30), "a frame of 1073741824 bytes was announced"),
+        (hello(node, cluster_id="f" * 32), "does not accept nodes of the old one"),
+        (hello(node, address="127.0.0.1:9"), "is registered at"),
+        (hello(node), "has a different data directory"),
+        (struct.pack(">I", 1 << 30), "frame length of 1073741824 bytes exceeds the limit"),
         (frame(b"not msgpack at all"), "not a Quorate handshake"),
         (frame(msgspec.msgpack.encode({"type": "hello"})), "not a Quorate handshake"),
-        (b"GET / HTTP/1.1\r\n\r\n", "bytes was announced"),
+        (b"GET / HTTP/1.1\r\n\r\n", "bytes exceeds the limit"),
     ]
-    for data, complaint in cases:
+    for data, expected_message in cases:
         since = len(node.log_text())
-        answer = send_and_see_it_closed(node.config.listen.peer, data)
-        unwelcome = msgspec.msgpack.decode(answer[4:], type=HelloReject)
-        assert complaint in unwelcome.reason
-        assert complaint in node.wait_for_log("refused a peer connection from ('127.0.0.1'", since)
+        response = send_and_expect_close(node.config.listen.peer, data)
+        rejection = msgspec.msgpack.decode(response[4:], type=HelloReject)
+        assert expected_message in rejection.reason
+        assert expected_message in node.wait_for_log("rejected a peer connection from ('127.0.0.1'", since)
 
 
 @pytest.mark.usefixtures("others_unaffected")
-def test_a_silent_connection_to_the_port_for_peers_is_cut_off(cluster: Cluster) -> None:
+def test_silent_peer_connection_times_out(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     with socket.create_connection(node.config.listen.peer) as connection:
-        answer = ended(connection)
-    assert b"no handshake in time" in answer
-    node.wait_for_log("no handshake in time")
+        response = read_until_closed(connection)
+    assert b"the handshake timed out" in response
+    node.wait_for_log("the handshake timed out")
 
 
 # --- the admin port -----------------------------------------------------------------------------
 
 
 @pytest.mark.usefixtures("others_unaffected")
-def test_nonsense_on_the_admin_port_gets_an_http_error(cluster: Cluster) -> None:
+def test_malformed_input_on_admin_port_returns_http_error(cluster: Cluster) -> None:
     address = cluster.nodes[0].config.listen.admin
     for data in (
         b"\0\1\2\3\r\n\r\n",
         b"GET / HTTP/9.9\r\nHost: x\r\n\r\n",
         b"GET /" + b"x" * 100_000 + b" HTTP/1.1\r\n\r\n",
     ):
-        assert send_and_see_it_closed(address, data).startswith(b"HTTP/1.1 4")
-    missing = send_and_see_it_closed(address, b"GET /nothing HTTP/1.1\r\nHost: x\r\n\r\n")
+        assert send_and_expect_close(address, data).startswith(b"HTTP/1.1 4")
+    missing = send_and_expect_close(address, b"GET /nothing HTTP/1.1\r\nHost: x\r\n\r\n")
     assert missing.startswith(b"HTTP/1.1 404") and b"/status" in missing
-    wrong = send_and_see_it_closed(address, b"GET /snapshot HTTP/1.1\r\nHost: x\r\n\r\n")
+    wrong = send_and_expect_close(address, b"GET /snapshot HTTP/1.1\r\nHost: x\r\n\r\n")
     assert wrong.startswith(b"HTTP/1.1 405")
 
 
-# --- many, slow and deaf clients ------------------------------------------------------------------
+# --- many connections, and slow or stalled clients ------------------------------------------------------
 
 
 @contextmanager
-def many_files(count: int) -> Iterator[None]:
-    """Let this process open so many files."""
+def raised_file_limit(count: int) -> Iterator[None]:
+    """Temporarily allow this process to open `count` files."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY and hard < count:
         pytest.skip(f"only {hard} open files are allowed here, {count} are needed")
@@ -244,22 +247,24 @@ def many_files(count: int) -> Iterator[None]:
 
 @pytest.mark.parametrize("with_session", [True, False], ids=["sessions", "bare"])
 @pytest.mark.usefixtures("others_unaffected")
-def test_two_thousand_idle_connections(cluster: Cluster, with_session: bool) -> None:
+def test_two_thousand_idle_connections_use_bounded_memory(cluster: Cluster, with_session: bool) -> None:
     node = cluster.nodes[0]
     before_bytes = node.resident_bytes()
-    with many_files(4096), ExitStack() as stack:
+    with raised_file_limit(4096), ExitStack() as stack:
         clients = [stack.enter_context(RawClient(node.config.listen.zookeeper)) for _ in range(2000)]
         if with_session:
             for client in clients:
                 client.socket.sendall(frame(connect_body(40_000)))
             sessions = {struct.unpack_from(">iiq", client.read_frame())[2] for client in clients}
             assert len(sessions) == 2000
-            # All of them are served, not only held.
+            # The node serves these connections, rather than just keeping them open.
             for client in clients[::100]:
                 assert client.call(get_data_body(1, "/others"))[0] == 0
         status = eventually(
             lambda: (
-                found if (found := node.require_status().raw["groups"][0]["frontend"])["connections"] >= 2000 else None
+                frontend
+                if (frontend := node.require_status().raw["groups"][0]["frontend"])["connections"] >= 2000
+                else None
             ),
             "the node counts its connections",
         )
@@ -269,25 +274,28 @@ def test_two_thousand_idle_connections(cluster: Cluster, with_session: bool) -> 
         assert grown_bytes < 40 * MIB
 
 
-def test_more_connections_than_allowed_are_turned_away(make_cluster: MakeCluster) -> None:
+def test_connections_over_the_limit_are_rejected(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(settings={"limits": {"max_connections": 20}}).start()
     node = cluster.nodes[0]
-    kept = cluster.client([node])
+    existing = cluster.client([node])
     with ExitStack() as stack:
         clients = [stack.enter_context(RawClient(node.config.listen.zookeeper)) for _ in range(19)]
         for client in clients:
             client.open_session(10_000)
-        assert send_and_see_it_closed(node.config.listen.zookeeper, frame(connect_body(10_000))) == b""
-        node.wait_for_log("one more than the 20 that are allowed")
-        assert kept.connected
-    eventually(lambda: node.require_status().raw["groups"][0]["frontend"]["connections"] == 1, "room is made")
+        assert send_and_expect_close(node.config.listen.zookeeper, frame(connect_body(10_000))) == b""
+        node.wait_for_log("exceeds the limit of 20 connections")
+        assert existing.connected
+    eventually(
+        lambda: node.require_status().raw["groups"][0]["frontend"]["connections"] == 1,
+        "the extra connections are closed",
+    )
     with RawClient(node.config.listen.zookeeper) as late:
         assert late.open_session(10_000) == 10_000
 
 
 @pytest.mark.thorough
 @pytest.mark.usefixtures("others_unaffected")
-def test_a_client_that_never_reads_its_replies_costs_bounded_memory(cluster: Cluster) -> None:
+def test_client_that_never_reads_uses_bounded_memory(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     setter = cluster.client([node])
     setter.create("/large", b"x" * 900_000)
@@ -296,19 +304,19 @@ def test_a_client_that_never_reads_its_replies_costs_bounded_memory(cluster: Clu
     peak_bytes = [0]
     request = frame(get_data_body(1, "/large"))
 
-    with RawClient(node.config.listen.zookeeper, receive_buffer_bytes=4096) as deaf:
-        assert deaf.open_session(2_000) == 2_000
-        # Two thousand replies of 900 kB each, none of which is read.
-        deaf.socket.settimeout(1)
+    with RawClient(node.config.listen.zookeeper, receive_buffer_bytes=4096) as stalled:
+        assert stalled.open_session(2_000) == 2_000
+        # Request 2,000 replies of 900 kB each, and read none of them.
+        stalled.socket.settimeout(1)
         sent = 0
         try:
             for _ in range(100):
-                deaf.socket.sendall(request * 20)
+                stalled.socket.sendall(request * 20)
                 sent += 20
                 peak_bytes[0] = max(peak_bytes[0], node.resident_bytes() - before_bytes)
         except (TimeoutError, ConnectionError):
             pass
-        # Not being read, the client is not heard either: its session expires, and then it has to go.
+        # The node stops reading from the client, so the session expires and the connection is closed.
         node.wait_for_log("did not read its last replies")
         peak_bytes[0] = max(peak_bytes[0], node.resident_bytes() - before_bytes)
     print(f"{sent} requests of a client that reads nothing took {peak_bytes[0] / MIB:.1f} MiB")
@@ -316,7 +324,7 @@ def test_a_client_that_never_reads_its_replies_costs_bounded_memory(cluster: Clu
 
 
 @pytest.mark.usefixtures("others_unaffected")
-def test_a_transaction_just_below_the_limit_and_the_end_of_its_session(cluster: Cluster) -> None:
+def test_near_limit_transaction_and_session_cleanup_do_not_disturb_others(cluster: Cluster) -> None:
     client = cluster.client([cluster.nodes[1]])
     transaction = client.transaction()
     for number in range(9_000):

@@ -1,4 +1,4 @@
-"""What a cluster of real processes does when nodes stop, start, pause, fall behind and lose their sessions."""
+"""Tests for a cluster of real processes whose nodes stop, restart, pause or fall behind, and for session failover."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def quorate_status(cluster: Cluster, node: int, *options: str) -> subprocess.Com
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
-def test_nodes_that_are_asked_to_stop_do_so_cleanly_and_find_their_data_again(cluster: Cluster) -> None:
+def test_nodes_stop_cleanly_on_signal_and_keep_their_data(cluster: Cluster) -> None:
     client = cluster.client()
     client.create("/kept", b"for good")
     stat = client.get("/kept")[1]
@@ -43,10 +43,10 @@ def test_nodes_that_are_asked_to_stop_do_so_cleanly_and_find_their_data_again(cl
     cluster.start()
     for node in cluster.nodes:
         assert cluster.client([node]).get("/kept") == (b"for good", stat)
-        assert "torn tail" not in node.log_text(), "an orderly stop leaves no torn tail"
+        assert "torn tail" not in node.log_text(), "a clean shutdown must not leave a torn tail"
 
 
-def test_one_node_alone_is_a_cluster(make_cluster: MakeCluster) -> None:
+def test_single_node_cluster_survives_kill_9(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(nodes=1).start()
     [node] = cluster.nodes
     client = cluster.client()
@@ -60,31 +60,31 @@ def test_one_node_alone_is_a_cluster(make_cluster: MakeCluster) -> None:
     assert quorate_status(cluster, 0).returncode == 0
 
 
-def test_status_tells_by_its_exit_code_whether_there_is_a_quorum(cluster: Cluster) -> None:
+def test_status_exit_code_reports_quorum(cluster: Cluster) -> None:
     leader = cluster.leader()
-    answer = quorate_status(cluster, leader.node, "--json")
-    assert answer.returncode == 0, answer
-    assert json.loads(answer.stdout)["services"]["zookeeper"]["leader"] == leader.node
+    result = quorate_status(cluster, leader.node, "--json")
+    assert result.returncode == 0, result
+    assert json.loads(result.stdout)["services"]["zookeeper"]["leader"] == leader.node
 
     followers = cluster.followers()
     followers[0].kill()
-    answer = quorate_status(cluster, leader.node)
-    assert answer.returncode == 0, answer
-    assert "unreachable" in answer.stdout
+    result = quorate_status(cluster, leader.node)
+    assert result.returncode == 0, result
+    assert "unreachable" in result.stdout
 
     followers[1].kill()
-    # A leader without a quorum notices it after an election timeout at the latest.
-    answer = eventually(
-        lambda: found if (found := quorate_status(cluster, leader.node)).returncode else None, "no quorum"
+    # A leader notices the loss of its quorum within one election timeout.
+    result = eventually(
+        lambda: attempt if (attempt := quorate_status(cluster, leader.node)).returncode else None, "no quorum"
     )
-    assert answer.returncode == 1
-    assert "NO QUORUM" in answer.stdout
+    assert result.returncode == 1
+    assert "NO QUORUM" in result.stdout
 
     leader.kill()
     assert quorate_status(cluster, leader.node).returncode == 1
 
 
-def test_a_follower_that_missed_more_than_the_log_holds_is_sent_a_snapshot(make_cluster: MakeCluster) -> None:
+def test_follower_behind_compacted_log_receives_snapshot(make_cluster: MakeCluster) -> None:
     settings = {**SMALL_STORAGE, "limits": {"max_log_cache_bytes": 1 << 16}}
     cluster = make_cluster(settings=settings).start()
     lagging = cluster.followers()[0]
@@ -96,31 +96,31 @@ def test_a_follower_that_missed_more_than_the_log_holds_is_sent_a_snapshot(make_
         result.get(60)
     client.delete("/before")
     eventually(
-        lambda: all(node.require_status().snapshot_position > 0 for node in cluster.nodes if node.runs()),
+        lambda: all(node.require_status().snapshot_index > 0 for node in cluster.nodes if node.is_running()),
         "the others have taken snapshots",
     )
     cluster.start_node(lagging)
     lagging.wait_for_log("installed the snapshot")
     cluster.wait_ready()
 
-    late = cluster.client([lagging])
-    late.sync("/")
-    names = late.get_children("/")
+    reader = cluster.client([lagging])
+    reader.sync("/")
+    names = reader.get_children("/")
     assert sum(name.startswith("missed-") for name in names) == 600
     assert "before" not in names
-    assert late.get("/missed-0599")[1].czxid > missed_from
-    # What came as a snapshot is durable: the node finds it again without its peers' help.
+    assert reader.get("/missed-0599")[1].czxid > missed_from
+    # The installed snapshot is durable, so the node restores it after a restart without help from its peers.
     assert lagging.stop() == 0
     cluster.start_node(lagging)
     cluster.wait_ready()
     assert len(cluster.client([lagging]).get_children("/")) == len(names)
 
 
-def test_a_leader_that_stood_still_finds_another_in_its_place(cluster: Cluster) -> None:
+def test_suspended_leader_is_replaced_and_becomes_follower(cluster: Cluster) -> None:
     old = cluster.leader()
     others = cluster.followers()
-    on_old = cluster.client([old], timeout_s=30)
-    on_old.create("/counted", b"")
+    old_leader_client = cluster.client([old], timeout_s=30)
+    old_leader_client.create("/counted", b"")
     holder = cluster.client(others, timeout_s=10)
     holder.create("/held", b"", ephemeral=True)
     acknowledged: list[int] = []
@@ -136,10 +136,10 @@ def test_a_leader_that_stood_still_finds_another_in_its_place(cluster: Cluster) 
     with running(write):
         eventually(lambda: len(acknowledged) > 20, "writes are acknowledged")
         old.suspend()
-        began_s = time.monotonic()
-        # The pause is given: three seconds, in which the others must not wait for the old leader.
+        started_s = time.monotonic()
+        # The pause lasts a fixed three seconds, during which the other nodes must not wait for the old leader.
         before = len(acknowledged)
-        pause(3 - (time.monotonic() - began_s))
+        pause(3 - (time.monotonic() - started_s))
         during = len(acknowledged) - before
         old.resume()
         new = eventually(
@@ -149,7 +149,7 @@ def test_a_leader_that_stood_still_finds_another_in_its_place(cluster: Cluster) 
             "the old leader follows the new one",
         )
     assert new is not old
-    assert during > 0, "writes went on while the old leader stood still"
+    assert during > 0, "writes must continue while the old leader is suspended"
     assert old.require_status().role == "follower"
     assert acknowledged == sorted(set(acknowledged)), "a version was acknowledged twice or out of order"
 
@@ -157,51 +157,53 @@ def test_a_leader_that_stood_still_finds_another_in_its_place(cluster: Cluster) 
     reader.sync("/counted")
     stat = reader.get("/counted")[1]
     assert stat.version >= acknowledged[-1]
-    # Both sessions outlived the pause: the one on the node that stood still, and the other.
-    assert on_old.retry(on_old.exists, "/held").ephemeralOwner == holder.client_id[0]
-    assert on_old.retry(on_old.set, "/counted", b"y").version > stat.version
+    # Both sessions survived the pause, including the one on the suspended node.
+    assert old_leader_client.retry(old_leader_client.exists, "/held").ephemeralOwner == holder.client_id[0]
+    assert old_leader_client.retry(old_leader_client.set, "/counted", b"y").version > stat.version
 
 
-def test_a_session_ends_on_time_though_the_leader_that_kept_its_time_is_killed(cluster: Cluster) -> None:
+def test_session_expires_on_time_after_leader_is_killed(cluster: Cluster) -> None:
     leader = cluster.leader()
     followers = cluster.followers()
-    living = cluster.client(followers, timeout_s=3)
-    living.create("/living", b"", ephemeral=True)
+    live_client = cluster.client(followers, timeout_s=3)
+    live_client.create("/living", b"", ephemeral=True)
     watcher = cluster.client(followers)
     expired = threading.Event()
-    with RawClient(followers[0].config.listen.zookeeper) as dying:
-        assert dying.open_session(3_000) == 3_000
-        assert dying.call(create_body(1, "/dying", b"", EPHEMERAL))[0] == 0
-        # A watch on a znode that is not there yet would fire when it appears.
+    with RawClient(followers[0].config.listen.zookeeper) as lost_client:
+        assert lost_client.open_session(3_000) == 3_000
+        assert lost_client.call(create_body(1, "/dying", b"", EPHEMERAL))[0] == 0
+        # Sync first, because a watch on a znode that this node does not have yet would fire on its creation.
         watcher.sync("/dying")
         assert watcher.exists("/dying", watch=lambda event: expired.set())
         leader.kill()
         killed_s = time.monotonic()
-    # A client that vanishes says nothing: its connection ends, its session does not.
-    assert expired.wait(60), "nobody ended the session of a client that is gone"
-    took_s = time.monotonic() - killed_s
-    assert took_s > 2.5, f"the session of 3 s ended after {took_s:.1f} s"
+    # The client disconnects without closing its session, as if it had crashed.
+    assert expired.wait(60), "the session of the disconnected client did not expire"
+    elapsed_s = time.monotonic() - killed_s
+    assert elapsed_s > 2.5, f"the session of 3 s ended after {elapsed_s:.1f} s"
     assert watcher.retry(watcher.exists, "/dying") is None
     assert watcher.retry(watcher.exists, "/living") is not None
 
     cluster.start_node(leader)
     cluster.wait_ready()
-    late = cluster.client([leader])
-    assert late.exists("/dying") is None
-    assert late.exists("/living") is not None
-    with RawClient(leader.config.listen.zookeeper) as again:
-        assert again.open_session(3_000, dying.session, dying.password) == 0, "timeout 0 says that it has expired"
+    reader = cluster.client([leader])
+    assert reader.exists("/dying") is None
+    assert reader.exists("/living") is not None
+    with RawClient(leader.config.listen.zookeeper) as reconnected:
+        assert reconnected.open_session(3_000, lost_client.session, lost_client.password) == 0, (
+            "a timeout of 0 means that the session has expired"
+        )
 
 
-def test_a_session_moves_to_another_node_with_its_password_only(cluster: Cluster) -> None:
+def test_session_moves_to_another_node_only_with_its_password(cluster: Cluster) -> None:
     first, second, third = (node.config.listen.zookeeper for node in cluster.nodes)
-    with RawClient(first) as before, RawClient(second) as thief, RawClient(third) as after:
+    with RawClient(first) as before, RawClient(second) as impostor, RawClient(third) as after:
         before.open_session(10_000)
         assert before.call(create_body(1, "/mine", b"", EPHEMERAL))[0] == 0
-        assert thief.open_session(10_000, before.session, b"x" * 16) == 0
+        assert impostor.open_session(10_000, before.session, b"x" * 16) == 0
         assert after.open_session(10_000, before.session, before.password) == 10_000
         assert after.call(get_data_body(1, "/mine"))[0] == 0
-        # The former connection learns that it is not the session's any more, and is closed.
+        # The old connection is notified that the session has moved, and is closed.
         try:
             code, _ = before.call(create_body(2, "/too-late", b""))
         except (EOFError, ConnectionError):

@@ -1,4 +1,4 @@
-"""Real nodes on disks that take 200 to 500 ms for every sync, as a cloud volume out of credit does."""
+"""Tests for real nodes on disks that take 200 to 500 ms per sync, like a cloud volume that is out of burst credits."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ int fdatasync(int descriptor) {
 
 
 @pytest.fixture
-def slow_while(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """While this file exists, syncs are slow in all processes that the test starts."""
+def slow_sync_flag(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return the path of a flag file. While it exists, syncs are slow in all processes that the test starts."""
     compiler = shutil.which("cc")
     if compiler is None or sys.platform != "linux":
         pytest.skip("SLOW DISKS ARE NOT TESTED: that needs Linux and a C compiler (Debian: apt install gcc libc6-dev)")
@@ -45,16 +45,14 @@ def slow_while(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return flag
 
 
-def test_writes_are_taken_on_slow_disks_also_after_a_leader_is_lost(
-    make_cluster: MakeCluster, slow_while: Path
-) -> None:
+def test_writes_succeed_on_slow_disks_across_leader_failure(make_cluster: MakeCluster, slow_sync_flag: Path) -> None:
     cluster = make_cluster().start()
     client = cluster.client()
     client.create("/counted", b"0")
-    slow_while.touch()
+    slow_sync_flag.touch()
     for number in range(8):
         if number == 4:
             cluster.leader().kill()
         client.retry(client.set, "/counted", str(number).encode())
     assert client.retry(client.get, "/counted")[0] == b"7"
-    slow_while.unlink()
+    slow_sync_flag.unlink()

@@ -1,7 +1,7 @@
-"""A cluster under load goes to the next release node by node, and back again for as long as docs/upgrades.md says.
+"""Tests a rolling upgrade under load, and a rollback for as long as docs/upgrades.md allows one.
 
-The next release is made here, out of the source of this one.  `CHANGES` are all that it takes to change what `apply`
-does and how a snapshot is written, without two nodes of different releases ever differing.
+The next release is generated from the current source. `CHANGES` contains everything that is needed to change the
+behavior of `apply` and the snapshot format without letting nodes of different releases diverge.
 """
 
 from __future__ import annotations
@@ -28,19 +28,20 @@ NEXT = NEWEST + 1
 CHANGES = {
     "runtime/format_version.py": {f"NEWEST: Final = {NEWEST}": f"NEWEST: Final = {NEXT}"},
     "services/zookeeper/store/store.py": {
-        # From the next format on, the store's time goes in whole seconds: clients see it in each znode's Stat.
+        # From the next format on, the store's time has a resolution of one second, which clients see in each znode's
+        # Stat.
         "self.time_ms = time_ms\n": (
-            f"self.time_ms = time_ms if self.common_format < {NEXT} else time_ms // 1000 * 1000\n"
+            f"self.time_ms = time_ms if self.cluster_format < {NEXT} else time_ms // 1000 * 1000\n"
         ),
-        "self.zxid, self.time_ms)\n": f"self.zxid, self.time_ms, 2 if self.common_format < {NEXT} else 3)\n",
+        "self.zxid, self.time_ms)\n": f"self.zxid, self.time_ms, 2 if self.cluster_format < {NEXT} else 3)\n",
     },
     "services/zookeeper/store/snapshot.py": {
         "zxid: int, time_ms: int) -> None:": "zxid: int, time_ms: int, version: int) -> None:",
-        "Head(FORMAT_VERSION, ": "Head(version, ",
+        "HeaderChunk(FORMAT_VERSION, ": "HeaderChunk(version, ",
         "READABLE_VERSIONS: Final = (1, 2)": "READABLE_VERSIONS: Final = (1, 2, 3)",
     },
 }
-"""File -> what stands there now -> what stands there in the next release."""
+"""For each file, maps text in the current source to its replacement in the next release."""
 
 
 @pytest.fixture
@@ -56,7 +57,7 @@ def next_release(tmp_path: Path) -> Path:
 
 
 class Writer:
-    """Creates one znode after another; each that was acknowledged must stay."""
+    """Creates znodes one after another, and records the acknowledged ones, which must never be lost."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.client = cluster.client()
@@ -83,38 +84,40 @@ def formats_of(cluster: Cluster) -> list[int]:
 
 
 def stats_on(cluster: Cluster, node: Node) -> dict[str, Any]:
-    """Path -> Stat of all that the writer made, as this node has it."""
+    """Return the Stat of every znode that the writer created, by path, as stored on this node."""
     client = cluster.client([node])
     client.sync("/made")
     reads = {f"/made/{name}": client.exists_async(f"/made/{name}") for name in client.get_children("/made")}
     return {path: read.get() for path, read in reads.items()}
 
 
-def files_in(folder: Path) -> dict[Path, bytes]:
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+def files_in(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
 @pytest.mark.thorough
-def test_a_cluster_goes_to_the_next_release_under_load(make_cluster: MakeCluster, next_release: Path) -> None:
+def test_rolling_upgrade_under_load_allows_rollback_until_complete(
+    make_cluster: MakeCluster, next_release: Path
+) -> None:
     cluster = make_cluster(settings=SMALL_STORAGE).start()
     first, second, third = cluster.nodes
     writer = Writer(cluster)
     with running(writer.write):
         restart(cluster, first, next_release)
         restart(cluster, second, next_release)
-        restart(cluster, second, None)  # there is a way back ...
+        restart(cluster, second, None)  # A rollback is possible ...
         restart(cluster, second, next_release)
         assert formats_of(cluster) == [NEWEST] * 3
         restart(cluster, third, next_release)
         eventually(lambda: formats_of(cluster) == [NEXT] * 3, "every node writes the next format")
         written = len(writer.acknowledged)
-        eventually(lambda: len(writer.acknowledged) > written + 100, "the client goes on writing")
+        eventually(lambda: len(writer.acknowledged) > written + 100, "the client continues writing")
         assert third.stop(signal.SIGTERM) == 0
         third.source, before = None, files_in(third.data)
         cluster.start_node(third)
-        assert third.exit_code() == EXIT_BAD_CONFIG  # ... until all nodes have gone it
+        assert third.exit_code() == EXIT_BAD_CONFIG  # ... until all nodes have been upgraded.
         assert files_in(third.data) == before
-        third.wait_for_log(f"cannot start: identity.json has format {NEXT}, and Quorate {quorate.__version__} reads")
+        third.wait_for_log(f"cannot start: identity.json has format {NEXT}, but Quorate {quorate.__version__} reads")
         third.source = next_release
         cluster.start_node(third)
         cluster.wait_ready()
@@ -123,9 +126,13 @@ def test_a_cluster_goes_to_the_next_release_under_load(make_cluster: MakeCluster
     assert stats[0] == stats[1] == stats[2], "the nodes differ"
     assert {*writer.acknowledged} <= stats[0].keys(), "a write is lost"
     in_seconds = [stat.ctime % 1000 == 0 for stat in sorted(stats[0].values(), key=lambda stat: stat.czxid)]
-    after = len([*takewhile(bool, reversed(in_seconds))])
-    before_that = in_seconds[:-after]
-    # One time in a thousand is one of whole seconds by chance.
-    assert after > 100 and sum(before_that) < len(before_that) / 20, "the rule did not change once, for all at once"
+    after_switch = len([*takewhile(bool, reversed(in_seconds))])
+    before_switch = in_seconds[:-after_switch]
+    # One timestamp in a thousand falls on a whole second anyway.
+    assert after_switch > 100 and sum(before_switch) < len(before_switch) / 20, (
+        "the behavior must change exactly once, on all nodes together"
+    )
     for node in cluster.nodes:
-        assert "Traceback" not in node.log_text() and "damaged" not in node.log_text()
+        assert "Traceback" not in node.log_text() and not any(
+            word in node.log_text() for word in ("corrupt", "damaged")
+        )

@@ -1,4 +1,4 @@
-"""What may be compiled: rules that mypyc does not check, read off the source."""
+"""Tests that the source follows the rules for compiled modules that mypyc does not check."""
 
 from __future__ import annotations
 
@@ -8,16 +8,18 @@ from collections.abc import Iterator
 from quorate.compilation.modules import MODULE_GROUPS, SOURCE_PATHS
 from tests.project.test_architecture import MODULES, Module, imports_of
 
-COMPILED = {module for modules in MODULE_GROUPS.values() for module in modules}
+COMPILED_MODULES = {module for modules in MODULE_GROUPS.values() for module in modules}
 
 
 def classes_of(module: Module) -> list[ast.ClassDef]:
     return [node for node in module.tree.body if isinstance(node, ast.ClassDef)]
 
 
-def bases_from_compiled(module: Module) -> Iterator[str]:
-    """Classes here whose base is a compiled one: Python makes them, and then refuses to make objects of them."""
-    home = {
+def subclasses_of_compiled_classes(module: Module) -> Iterator[str]:
+    """Yield the classes in `module` that have a compiled base class. Python can define them but not instantiate
+    them.
+    """
+    imported_from = {
         alias.asname or alias.name: node.module
         for node in module.tree.body
         if isinstance(node, ast.ImportFrom)
@@ -26,29 +28,33 @@ def bases_from_compiled(module: Module) -> Iterator[str]:
     for node in classes_of(module):
         for base in node.bases:
             name = ast.unparse(base).partition("[")[0]
-            if home.get(name) in COMPILED:
+            if imported_from.get(name) in COMPILED_MODULES:
                 yield f"{module.name}.{node.name}({name})"
 
 
-def test_no_class_outside_has_a_base_inside() -> None:
-    assert [found for name in MODULES.keys() - COMPILED for found in bases_from_compiled(MODULES[name])] == []
+def test_no_interpreted_class_inherits_from_a_compiled_class() -> None:
+    assert [
+        subclass
+        for name in MODULES.keys() - COMPILED_MODULES
+        for subclass in subclasses_of_compiled_classes(MODULES[name])
+    ] == []
 
 
-def test_such_a_class_would_be_found() -> None:
+def test_subclass_of_a_compiled_class_is_detected() -> None:
     text = "from quorate.node.replication.group import ReplicatedGroup\nclass Own(ReplicatedGroup): ..."
-    assert list(bases_from_compiled(Module("quorate.own", text))) == ["quorate.own.Own(ReplicatedGroup)"]
+    assert list(subclasses_of_compiled_classes(Module("quorate.own", text))) == ["quorate.own.Own(ReplicatedGroup)"]
 
 
-def test_no_object_is_made_without_its_init() -> None:
-    assert [name for name in COMPILED if ".__new__(" in MODULES[name].text] == []
+def test_compiled_modules_do_not_call_new_directly() -> None:
+    assert [name for name in COMPILED_MODULES if ".__new__(" in MODULES[name].text] == []
 
 
-def test_the_digest_covers_all_that_is_imported() -> None:
-    parts = {part.removesuffix(".py") for part in SOURCE_PATHS}
-    waiting, seen = list(COMPILED), set(COMPILED)
-    while waiting:
-        for target, _ in imports_of(MODULES[waiting.pop()]):
+def test_source_digest_covers_all_imports_of_compiled_modules() -> None:
+    covered = {path.removesuffix(".py") for path in SOURCE_PATHS}
+    pending, seen = list(COMPILED_MODULES), set(COMPILED_MODULES)
+    while pending:
+        for target, _ in imports_of(MODULES[pending.pop()]):
             if target in MODULES and target not in seen:
                 seen.add(target)
-                waiting.append(target)
-    assert {name.split(".")[1] for name in seen if "." in name} <= parts
+                pending.append(target)
+    assert {name.split(".")[1] for name in seen if "." in name} <= covered

@@ -1,6 +1,6 @@
-"""Prometheus and systemd take the files of deploy/ as they are, and alerts fire when they should.
+"""Tests that Prometheus and systemd accept the files in `deploy/`, and that the alerts fire when they should.
 
-That nodes have the metrics which these files name is seen in tests/e2e/test_deployment.py.
+`tests/e2e/test_deployment.py` checks that nodes export the metrics that these files use.
 """
 
 from __future__ import annotations
@@ -15,25 +15,27 @@ import pytest
 
 from tests.support.deploy_metrics import DEPLOY
 
-TESTS = Path(__file__).with_name("alerts.yml")
-DEBIAN = "is not here; scripts/install-peers.sh installs it"
-needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason=f"promtool {DEBIAN}")
-needs_systemd = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not here")
+ALERT_TESTS = Path(__file__).with_name("alerts.yml")
+INSTALL_HINT = "is not installed; run scripts/install-peers.sh"
+needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason=f"promtool {INSTALL_HINT}")
+needs_systemd = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
 
 
 def promtool(*arguments: str | Path) -> None:
-    said = subprocess.run(["promtool", *arguments], capture_output=True, text=True)
-    assert said.returncode == 0, said.stdout + said.stderr
+    result = subprocess.run(["promtool", *arguments], capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @needs_promtool
-def test_alerts_fire_when_they_should() -> None:
-    promtool("test", "rules", TESTS)
+def test_every_alert_fires_in_its_rule_test() -> None:
+    promtool("test", "rules", ALERT_TESTS)
     alerts = re.findall(r"alert: (\w+)", (DEPLOY / "alerts.yml").read_text())
-    assert {*alerts} == {*re.findall(r"\bQuorate\w+", TESTS.read_text())}, "each of them has been seen to fire"
+    assert {*alerts} == {*re.findall(r"\bQuorate\w+", ALERT_TESTS.read_text())}, (
+        "every alert needs a test in which it fires"
+    )
 
 
-def test_alerts_say_where_to_read_on() -> None:
+def test_alert_runbook_links_point_to_existing_headings() -> None:
     for page, anchor in re.findall(r"runbook: (\S+)#(\S+)", (DEPLOY / "alerts.yml").read_text()):
         headings = re.findall(r"^#+ (.*)", (DEPLOY.parent / page).read_text(encoding="utf-8"), re.MULTILINE)
         assert anchor in {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}, page
@@ -41,7 +43,7 @@ def test_alerts_say_where_to_read_on() -> None:
 
 @needs_promtool
 @pytest.mark.parametrize("name", ["prometheus.yml", "prometheus-up.yml"])
-def test_prometheus_takes_the_configuration(tmp_path: Path, name: str) -> None:
+def test_prometheus_configuration_is_valid(tmp_path: Path, name: str) -> None:
     shutil.copytree(DEPLOY, tmp_path / "deploy")
     for file in re.findall(r"^[^#\n]*_file: ([^}\n]+)", (DEPLOY / name).read_text(), re.MULTILINE):
         (tmp_path / "deploy" / file).parent.mkdir(exist_ok=True)
@@ -50,22 +52,24 @@ def test_prometheus_takes_the_configuration(tmp_path: Path, name: str) -> None:
 
 
 @needs_promtool
-def test_the_dashboard_asks_what_prometheus_understands(tmp_path: Path) -> None:
+def test_dashboard_queries_are_valid_promql(tmp_path: Path) -> None:
     panels = json.loads((DEPLOY / "grafana.json").read_text())["panels"]
-    asked = [target["expr"] for panel in panels for target in panel["targets"]]
-    assert len(asked) > 10
-    plain = [expression.replace("$cluster", "shop").replace("$__rate_interval", "1m") for expression in asked]
-    rules = [{"record": f"asked:{number}", "expr": expression} for number, expression in enumerate(plain)]
+    queries = [target["expr"] for panel in panels for target in panel["targets"]]
+    assert len(queries) > 10
+    expanded_queries = [
+        expression.replace("$cluster", "shop").replace("$__rate_interval", "1m") for expression in queries
+    ]
+    rules = [{"record": f"asked:{number}", "expr": expression} for number, expression in enumerate(expanded_queries)]
     (tmp_path / "rules.yml").write_text(json.dumps({"groups": [{"name": "asked", "rules": rules}]}))
     promtool("check", "rules", tmp_path / "rules.yml")
 
 
 @needs_systemd
-def test_systemd_takes_the_unit(tmp_path: Path) -> None:
+def test_systemd_unit_is_valid(tmp_path: Path) -> None:
     unit = (DEPLOY / "quorate.service").read_text()
     assert "ExecStart=/opt/quorate/bin/quorate " in unit
     (tmp_path / "quorate.service").write_text(unit.replace("/opt/quorate/bin/quorate", "/bin/true"))
-    said = subprocess.run(
+    result = subprocess.run(
         ["systemd-analyze", "verify", "--man=no", tmp_path / "quorate.service"], capture_output=True, text=True
     )
-    assert (said.returncode, said.stdout + said.stderr) == (0, "")
+    assert (result.returncode, result.stdout + result.stderr) == (0, "")

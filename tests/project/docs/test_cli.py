@@ -1,4 +1,4 @@
-"""docs/cli.md shows what is so: each of its sessions runs, in a terminal."""
+"""Tests that run the console examples in `docs/cli.md` in a terminal and compare their output."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from tests.support.paths import DOCS
 PAGE = DOCS / "cli.md"
 
 
-def test_the_sessions_on_the_page() -> None:
+def test_console_examples_print_the_documented_output() -> None:
     session = "".join(re.findall(r"```console\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL))
     steps = re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", session, re.MULTILINE)
-    # Behind each command, a mark that leaves its exit code as it is.
+    # Print a NUL separator after each command, preserving the command's exit code.
     script = "".join(f"{command}\nlast=$?; printf '\\0'; (exit $last)\n" for command, _ in steps)
     with quorate.Server() as server:
         environment = {
@@ -28,12 +28,12 @@ def test_the_sessions_on_the_page() -> None:
         }
         terminal = Terminal(["bash", "-c", script], environment)
         terminal.wait()
-    printed = terminal.output.split("\0")
-    found = [(command, output) for (command, _), output in zip(steps, printed, strict=False)]
-    assert [*map(without_revisions, found)] == [*map(without_revisions, steps)]
+    outputs = terminal.output.split("\0")
+    actual_steps = [(command, output) for (command, _), output in zip(steps, outputs, strict=False)]
+    assert [*map(mask_numbers, actual_steps)] == [*map(mask_numbers, steps)]
 
 
-def without_revisions(step: tuple[str, str]) -> tuple[str, str]:
-    """They depend on how many sessions were opened before."""
+def mask_numbers(step: tuple[str, str]) -> tuple[str, str]:
+    """Mask all numbers except exit codes, because revisions depend on how many sessions were opened earlier."""
     command, output = step
     return command, output if command == "echo $?" else re.sub(r" *\d+", " N", output)

@@ -1,4 +1,4 @@
-"""The pages for users of `quorate.Client` say what is so: every program on them runs."""
+"""Tests that run every example in the `quorate.Client` guide and the recipe pages."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ pytest_plugins = ["pytester"]
 
 GUIDE = Page("client.md")
 RECIPES = [Page(f"recipes/{path.name}") for path in sorted((DOCS / "recipes").glob("*.md"))]
-ENDLESS = {"worker.py": "resizing cat.jpg", "planner.py": "planning deliveries in term"}
-"""Programs that end with a signal -> what they print at first."""
+LONG_RUNNING_PROGRAMS = {"worker.py": "resizing cat.jpg", "planner.py": "planning deliveries in term"}
+"""Maps each program that runs until it receives a signal to the start of its output."""
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, quorate_server: quorate.Server) -> Path:
-    """It holds all files of the pages, and programs that run there find a server."""
+def examples_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, quorate_server: quorate.Server) -> Path:
+    """A working directory with the example files of all recipe pages. `QUORATE_URL` points to a running server."""
     for page in RECIPES:
         for name, code in page.files().items():
-            assert not (tmp_path / name).exists(), f"two pages have a {name}"
+            assert not (tmp_path / name).exists(), f"two pages define {name}"
             (tmp_path / name).write_text(code, encoding="utf-8")
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
@@ -41,16 +41,16 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, quorate_server: quor
     return tmp_path
 
 
-def test_the_guide_runs_and_prints_what_it_says(folder: Path) -> None:
+def test_guide_examples_print_the_documented_output(examples_dir: Path) -> None:
     GUIDE.run()
 
 
 @pytest.mark.parametrize("name", ["from_redis_py", "from_kazoo", "from_python_etcd3"])
-def test_the_new_side_of_a_comparison_runs(folder: Path, name: str) -> None:
+def test_quorate_examples_in_migration_guides_run(examples_dir: Path, name: str) -> None:
     Page(f"recipes/{name}.md").run()
 
 
-def test_kazoo_runs_against_our_server(quorate_server: quorate.Server) -> None:
+def test_kazoo_examples_run_against_quorate(quorate_server: quorate.Server) -> None:
     page = Page("recipes/from_kazoo.md")
     try:
         page.run("kazoo", {"127.0.0.1:2181": quorate_server.zookeeper})
@@ -58,10 +58,10 @@ def test_kazoo_runs_against_our_server(quorate_server: quorate.Server) -> None:
         page.names["zk"].stop()
 
 
-def test_redis_py_runs(tmp_path: Path) -> None:
-    pytest.importorskip("redis", reason="THE PROGRAMS FOR REDIS ARE NOT RUN: pip install redis")
+def test_redis_py_examples_run_against_redis(tmp_path: Path) -> None:
+    pytest.importorskip("redis", reason="REDIS EXAMPLES NOT TESTED: pip install redis")
     if shutil.which("redis-server") is None:
-        pytest.skip("THE PROGRAMS FOR REDIS ARE NOT RUN: install redis-server")
+        pytest.skip("REDIS EXAMPLES NOT TESTED: install redis-server")
     ports = PortReservation()
     (port,) = ports.take(1)
     command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", str(tmp_path)]
@@ -75,26 +75,28 @@ def test_redis_py_runs(tmp_path: Path) -> None:
             ports.release()
 
 
-@pytest.mark.skipif(not os.environ.get("PYTHON_ETCD3"), reason="needs an environment of its own: PYTHON_ETCD3=1")
-def test_python_etcd3_runs_against_our_server(quorate_server: quorate.Server) -> None:
+@pytest.mark.skipif(not os.environ.get("PYTHON_ETCD3"), reason="needs a separate environment: set PYTHON_ETCD3=1")
+def test_python_etcd3_examples_run_against_quorate(quorate_server: quorate.Server) -> None:
     suite, python = prepare()
     port = quorate_server.address.rpartition(":")[2]
     program: list[str | Path] = [python, doc_examples.__file__, "recipes/from_python_etcd3.md", "etcd3", f"2379={port}"]
     subprocess.run(program, env={**os.environ, "PYTHONPATH": str(suite)}, check=True, timeout=TIMEOUT_S)
 
 
-def test_each_name_is_explained() -> None:
-    of_clients = [name for name in vars(quorate.Client) if not name.startswith("_") and name not in ("portal", "close")]
-    assert [name for name in of_clients if f"client.{name}(" not in GUIDE.text] == []
+def test_every_public_name_is_documented() -> None:
+    client_methods = [
+        name for name in vars(quorate.Client) if not name.startswith("_") and name not in ("portal", "close")
+    ]
+    assert [name for name in client_methods if f"client.{name}(" not in GUIDE.text] == []
     pages = ("testing.md", "own_state_machine.md", "objects.md", "consistency.md")
     texts = GUIDE.text + "".join(Page(name).text for name in pages)
     assert [name for name in quorate.__all__ if not re.search(rf"\b{name}\b", texts)] == []
 
 
-def test_links_lead_somewhere() -> None:
+def test_relative_links_and_anchors_resolve() -> None:
     def headings(path: Path) -> set[str]:
-        found = re.findall(r"^#+ (.*)$", path.read_text(encoding="utf-8"), re.MULTILINE)
-        return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in found}
+        titles = re.findall(r"^#+ (.*)$", path.read_text(encoding="utf-8"), re.MULTILINE)
+        return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in titles}
 
     for page in (GUIDE, *RECIPES):
         for link, anchor in re.findall(r"\]\(([^)#:]*)(?:#([^)]*))?\)", page.text):
@@ -103,30 +105,30 @@ def test_links_lead_somewhere() -> None:
             assert not anchor or anchor in headings(target), f"{page.path.name}: {link}#{anchor}"
 
 
-def test_each_kind_of_key_is_explained() -> None:
+def test_every_recipe_key_prefix_is_documented() -> None:
     source = "".join(path.read_text(encoding="utf-8") for path in Path(quorate.__file__).parent.glob("client/**/*.py"))
-    kinds = {"sessions", *re.findall(r'(?:line_of|key_of)\("([\w-]+)"', source)}
-    assert len(kinds) > 10
-    assert [kind for kind in sorted(kinds) if f"`quorate/{kind}/" not in GUIDE.text] == []
+    recipe_types = {"sessions", *re.findall(r'(?:recipe_prefix|recipe_key)\("([\w-]+)"', source)}
+    assert len(recipe_types) > 10
+    assert [recipe_type for recipe_type in sorted(recipe_types) if f"`quorate/{recipe_type}/" not in GUIDE.text] == []
 
 
-def test_the_tests_on_the_pages_pass(folder: Path, pytester: pytest.Pytester) -> None:
-    result = pytester.runpytest_inprocess("-p", "no:cacheprovider", "--rootdir", str(folder), str(folder))
-    tests = sum(page.text.count("\ndef test_") for page in RECIPES)
-    assert tests
-    result.assert_outcomes(passed=tests)
+def test_example_tests_in_recipe_pages_pass(examples_dir: Path, pytester: pytest.Pytester) -> None:
+    result = pytester.runpytest_inprocess("-p", "no:cacheprovider", "--rootdir", str(examples_dir), str(examples_dir))
+    test_count = sum(page.text.count("\ndef test_") for page in RECIPES)
+    assert test_count
+    result.assert_outcomes(passed=test_count)
 
 
-def test_each_program_runs(folder: Path, quorate_server: quorate.Server) -> None:
-    for file in sorted(folder.glob("*.py")):
-        if not file.name.startswith("test_") and file.name not in ENDLESS:
+def test_example_programs_in_recipe_pages_run(examples_dir: Path, quorate_server: quorate.Server) -> None:
+    for file in sorted(examples_dir.glob("*.py")):
+        if not file.name.startswith("test_") and file.name not in LONG_RUNNING_PROGRAMS:
             runpy.run_path(str(file), run_name="__main__")
     with quorate.Client(quorate_server.address) as client:
         client.queue("pictures").put({"file": "cat.jpg"})
-        for name, first in ENDLESS.items():
+        for name, first_output in LONG_RUNNING_PROGRAMS.items():
             with subprocess.Popen([sys.executable, name], stdout=subprocess.PIPE, text=True, env=os.environ) as process:
                 assert process.stdout is not None
-                assert process.stdout.readline().startswith(first)
+                assert process.stdout.readline().startswith(first_output)
                 process.send_signal(signal.SIGTERM)
             assert process.returncode == 0
         assert client.election("planner").leader() is None

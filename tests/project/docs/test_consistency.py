@@ -1,4 +1,4 @@
-"""The runs that docs/consistency.md shows are what happens."""
+"""Tests that the diagrams in `docs/consistency.md` match simulated runs."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ PAGE = DOCS / "consistency.md"
 WIDTH = 100
 
 
-class Story:
-    """Ann and Bob count apples, and what they say and hear is drawn."""
+class Scenario:
+    """A simulated cluster in which two clients, Ann and Bob, count apples. Their requests and responses are traced."""
 
     def __init__(self) -> None:
         self.cluster = Cluster()
@@ -27,30 +27,32 @@ class Story:
         self.cluster.add(self.leader, APPLES, 1)
         self.cluster.simulation.run_until(self.cluster.simulation.now_s + 1)
         self.trace = Trace()
-        self._began_s = self.cluster.simulation.now_s
+        self._started_s = self.cluster.simulation.now_s
         self.token = 0
-        """Of the last answer."""
+        """The session token of the last response."""
 
     def _now_s(self) -> float:
-        return self.cluster.simulation.now_s - self._began_s
+        return self.cluster.simulation.now_s - self._started_s
 
-    def ask(self, who: str, node: int, text: str, freshness: ReadOptions | None = None) -> None:
-        """Without a `freshness`, one is added."""
-        place = "leader" if node == self.leader else "follower"
-        self.trace.receive(place, self._now_s(), self.trace.send(who, self._now_s(), place, text))
-        door = self.cluster.door(node)
-        method, arguments = ("add", b'{"n":1}') if freshness is None else ("count", b"{}")
-        call = door.call(APPLES, method, arguments, read_options=freshness)
-        asked = self.cluster.simulation.start(self.cluster.nodes.machine(node), call)
+    def send_request(self, client: str, node: int, text: str, read_options: ReadOptions | None = None) -> None:
+        """Start a read of the count with `read_options`, or add one apple if no options are given."""
+        node_role = "leader" if node == self.leader else "follower"
+        self.trace.receive(node_role, self._now_s(), self.trace.send(client, self._now_s(), node_role, text))
+        frontend = self.cluster.frontend(node)
+        method, arguments = ("add", b'{"n":1}') if read_options is None else ("count", b"{}")
+        call = frontend.call(APPLES, method, arguments, read_options=read_options)
+        task = self.cluster.simulation.start(self.cluster.nodes.machine(node), call)
 
-        def answer() -> None:
-            outcome = asked.result()
-            self.token = outcome.token
-            told = outcome.value.decode()
-            age = "" if freshness is None or outcome.age_ms is None else f", {outcome.age_ms} ms old"
-            self.trace.receive(who, self._now_s(), self.trace.send(place, self._now_s(), who, f"{told}{age}"))
+        def record_response() -> None:
+            result = task.result()
+            self.token = result.token
+            value = result.value.decode()
+            age = "" if read_options is None or result.age_ms is None else f", {result.age_ms} ms old"
+            self.trace.receive(
+                client, self._now_s(), self.trace.send(node_role, self._now_s(), client, f"{value}{age}")
+            )
 
-        asked.add_done_callback(lambda _: answer())
+        task.add_done_callback(lambda _: record_response())
 
     def wait(self, seconds: float) -> None:
         self.cluster.simulation.run_until(self.cluster.simulation.now_s + seconds)
@@ -59,48 +61,56 @@ class Story:
         return render_text(self.trace.events, WIDTH)
 
 
-def a_node_behind() -> str:
-    """Ann writes at the leader, and reads at another node, at once."""
-    story = Story()
-    story.ask("ann", story.leader, "add 1")
-    while not story.token:
-        story.wait(0.0001)
-    story.ask("ann", story.follower, "eventual", ReadOptions(ConsistencyLevel.EVENTUAL))
-    story.ask("ann", story.follower, "session", ReadOptions(ConsistencyLevel.SESSION, token=story.token))
-    story.wait(0.1)
-    return story.draw()
+def draw_lagging_follower() -> str:
+    """Ann writes at the leader and immediately reads from a follower."""
+    scenario = Scenario()
+    scenario.send_request("ann", scenario.leader, "add 1")
+    while not scenario.token:
+        scenario.wait(0.0001)
+    scenario.send_request("ann", scenario.follower, "eventual", ReadOptions(ConsistencyLevel.EVENTUAL))
+    scenario.send_request(
+        "ann", scenario.follower, "session", ReadOptions(ConsistencyLevel.SESSION, token=scenario.token)
+    )
+    scenario.wait(0.1)
+    return scenario.draw()
 
 
-def a_node_cut_off() -> str:
-    """Nothing reaches the follower any more, and it does not know that."""
-    story = Story()
-    network = story.cluster.simulation.network
-    others = [node_host(node) for node in range(3) if node != story.follower]
-    story.ask("bob", story.follower, "strong", ReadOptions())
-    story.wait(0.1)
+def draw_partitioned_follower() -> str:
+    """A follower is partitioned from the other nodes and has not noticed yet."""
+    scenario = Scenario()
+    network = scenario.cluster.simulation.network
+    others = [node_host(node) for node in range(3) if node != scenario.follower]
+    scenario.send_request("bob", scenario.follower, "strong", ReadOptions())
+    scenario.wait(0.1)
     for other in others:
-        network.cut(other, node_host(story.follower))
-    story.trace.note("follower", story._now_s(), "fault", "cut off")
-    story.ask("ann", story.leader, "add 1")
-    story.wait(0.1)
-    story.ask("bob", story.follower, "eventual", ReadOptions(ConsistencyLevel.EVENTUAL))
-    story.ask("bob", story.follower, "at most 1 s old", ReadOptions(ConsistencyLevel.BOUNDED, max_age_ms=1000))
-    story.wait(1)
-    story.ask("bob", story.follower, "at most 1 s old", ReadOptions(ConsistencyLevel.BOUNDED, max_age_ms=1000))
-    story.wait(1)
+        network.cut(other, node_host(scenario.follower))
+    scenario.trace.note("follower", scenario._now_s(), "fault", "cut off")
+    scenario.send_request("ann", scenario.leader, "add 1")
+    scenario.wait(0.1)
+    scenario.send_request("bob", scenario.follower, "eventual", ReadOptions(ConsistencyLevel.EVENTUAL))
+    scenario.send_request(
+        "bob", scenario.follower, "at most 1 s old", ReadOptions(ConsistencyLevel.BOUNDED, max_age_ms=1000)
+    )
+    scenario.wait(1)
+    scenario.send_request(
+        "bob", scenario.follower, "at most 1 s old", ReadOptions(ConsistencyLevel.BOUNDED, max_age_ms=1000)
+    )
+    scenario.wait(1)
     for other in others:
-        network.heal(other, node_host(story.follower))
-    story.trace.note("follower", story._now_s(), "fault", "is back")
-    story.wait(5)
-    return story.draw()
+        network.heal(other, node_host(scenario.follower))
+    scenario.trace.note("follower", scenario._now_s(), "fault", "is back")
+    scenario.wait(5)
+    return scenario.draw()
 
 
-def timeless(drawing: str) -> str:
-    """How long each step takes depends on what the nodes draw by chance, so it changes with every part of them."""
-    return re.sub(r"(?m)^\d+\.\d+ |\d+ ms old", "", drawing)
+def strip_timing(diagram: str) -> str:
+    """Remove timestamps and ages. They depend on the nodes' random numbers, so almost any code change affects them."""
+    return re.sub(r"(?m)^\d+\.\d+ |\d+ ms old", "", diagram)
 
 
-@pytest.mark.parametrize("draw", [a_node_behind, a_node_cut_off])
-def test_the_page_shows(draw: Callable[[], str]) -> None:
-    drawing = draw()
-    assert timeless(drawing) in timeless(PAGE.read_text(encoding="utf-8")), f"this belongs on the page:\n{drawing}"
+@pytest.mark.parametrize("draw", [draw_lagging_follower, draw_partitioned_follower])
+def test_documented_diagram_matches_the_run(draw: Callable[[], str]) -> None:
+    diagram = draw()
+    assert strip_timing(diagram) in strip_timing(PAGE.read_text(encoding="utf-8")), (
+        f"the page should contain this diagram:\n{diagram}"
+    )

@@ -1,4 +1,4 @@
-"""docs/testing.md says what is so: its tests pass, in a pytest of their own."""
+"""Tests that run the examples in `docs/testing.md` in a separate pytest process."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ PAGE = DOCS / "testing.md"
 
 
 @pytest.mark.processes
-def test_every_program_on_the_page_runs(pytester: pytest.Pytester) -> None:
+def test_example_tests_and_program_pass(pytester: pytest.Pytester) -> None:
     for block in re.findall(r"```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL):
         name, _, code = block.partition("\n")
         pytester.makepyfile(**{name.removeprefix("# ").removesuffix(".py"): code})

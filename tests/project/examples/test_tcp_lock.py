@@ -1,4 +1,4 @@
-"""The locks of examples/tcp_lock: their rules one by one, and the simulator's faults."""
+"""Tests for the lock service in `examples/tcp_lock`, both rule by rule and under simulated faults."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from quorate.simulation.user import ClientWorld, CommandClient, Simulate
 HOUR_MS = 3_600_000
 
 
-def locks_with(*sessions: str, lease_ms: int = HOUR_MS) -> Locks:
+def locks_with_sessions(*sessions: str, lease_ms: int = HOUR_MS) -> Locks:
     locks = Locks()
     for session in sessions:
         locks.open(session, lease_ms)
@@ -29,26 +29,26 @@ def holder(locks: Locks, name: str = "door") -> tuple[str, int]:
     return (queue[0] if queue else "", token)
 
 
-def test_a_lock_goes_to_whoever_asked_first() -> None:
-    locks = locks_with("a", "b", "c")
+def test_lock_is_granted_in_fifo_order() -> None:
+    locks = locks_with_sessions("a", "b", "c")
     assert [locks.lock(session, "door") for session in "bca"] == [0, 1, 2]
-    seen = [holder(locks)]
+    holders = [holder(locks)]
     for session in "bca":
         locks.unlock(session, "door")
-        seen.append(holder(locks))
-    assert seen == [("b", 1), ("c", 2), ("a", 3), ("", 0)]
+        holders.append(holder(locks))
+    assert holders == [("b", 1), ("c", 2), ("a", 3), ("", 0)]
 
 
-def test_who_leaves_the_queue_takes_nothing_from_the_holder() -> None:
-    locks = locks_with("a", "b", "c")
+def test_waiter_leaving_the_queue_does_not_affect_the_holder() -> None:
+    locks = locks_with_sessions("a", "b", "c")
     for session in "abc":
         locks.lock(session, "door")
     locks.unlock("b", "door")
     assert (holder(locks), locks.queues["door"]) == (("a", 1), ["a", "c"])
 
 
-def test_tokens_grow_over_all_locks_and_all_time() -> None:
-    locks = locks_with("a", "b")
+def test_fencing_tokens_increase_across_all_locks() -> None:
+    locks = locks_with_sessions("a", "b")
     tokens = []
     for name in ("door", "gate", "door"):
         locks.lock("a", name)
@@ -66,8 +66,8 @@ def test_tokens_grow_over_all_locks_and_all_time() -> None:
         (lambda locks: locks.unlock("a", "gate"), NotRequestedError),
     ],
 )
-def test_what_cannot_be_done_changes_nothing(command: Callable[[Locks], Any], error: type[Exception]) -> None:
-    locks = locks_with("a", "b")
+def test_rejected_command_leaves_the_state_unchanged(command: Callable[[Locks], Any], error: type[Exception]) -> None:
+    locks = locks_with_sessions("a", "b")
     locks.lock("a", "door")
     before = str(vars(locks))
     with pytest.raises(error):
@@ -75,8 +75,8 @@ def test_what_cannot_be_done_changes_nothing(command: Callable[[Locks], Any], er
     assert str(vars(locks)) == before
 
 
-def test_a_session_that_nobody_renews_ends_by_replicated_time() -> None:
-    locks = locks_with("a", "b", lease_ms=1_000)
+def test_unrenewed_session_expires_by_replicated_time() -> None:
+    locks = locks_with_sessions("a", "b", lease_ms=1_000)
     locks.lock("a", "door")
     locks.lock("b", "door")
     locks.now_ms = 900
@@ -91,20 +91,20 @@ def test_a_session_that_nobody_renews_ends_by_replicated_time() -> None:
         locks.lock("a", "door")
 
 
-# --- simulated -------------------------------------------------------------------------------
+# --- simulation ----------------------------------------------------------------------------------------
 
 
-async def until_known(work: Callable[[], Any]) -> Any:
-    """Of what may be done twice."""
+async def retry_until_success(operation: Callable[[], Any]) -> Any:
+    """Retry an idempotent operation until it succeeds."""
     while True:
         try:
-            return await work()
+            return await operation()
         except (quorate.Refused, quorate.OutcomeUnknown):
             await asyncio.sleep(0.1)
 
 
 async def use_lock(world: ClientWorld) -> None:
-    """As a server and its client: a session for each time, which ends, whatever is known of the rest."""
+    """Act as a lock server and its client. Each attempt uses a new session, which is closed whatever the outcome."""
     async with CommandClient(Locks, world) as locks:
         number = 0
         while not world.stopping:
@@ -114,11 +114,11 @@ async def use_lock(world: ClientWorld) -> None:
                 await locks.submit(Locks.open, session, HOUR_MS)
                 with world.history.operation("acquire") as operation:
                     await locks.submit(Locks.lock, session, "door")
-                    while (places := await locks.query(Locks.get_queues, ["door"]))["door"][0][0] != session:
+                    while (queues := await locks.query(Locks.get_queues, ["door"]))["door"][0][0] != session:
                         world.coverage["waited"] += 1
                         await asyncio.sleep(world.random.uniform(0.0, 0.1))
                     operation.ok()
-                token = places["door"][1]
+                token = queues["door"][1]
                 await asyncio.sleep(world.random.uniform(0.0, 0.1))
                 with world.history.operation("release") as operation:
                     await locks.submit(Locks.unlock, session, "door")
@@ -126,37 +126,37 @@ async def use_lock(world: ClientWorld) -> None:
                 assert token > 0
             except (quorate.Refused, quorate.OutcomeUnknown):
                 world.coverage["given up"] += 1
-            await until_known(lambda: locks.submit(Locks.close, session))  # noqa: B023 - awaited here
+            await retry_until_success(lambda: locks.submit(Locks.close, session))  # noqa: B023 - awaited here
 
 
 @pytest.mark.thorough
-def test_the_lock_is_held_by_one_at_a_time_under_all_faults_on_paxos(simulate: Simulate) -> None:
+def test_mutual_exclusion_holds_under_all_faults_on_paxos(simulate: Simulate) -> None:
     coverage = simulate(
         client=use_lock, model="lock", state_machine=Locks, protocol="paxos", seeds=[3, 4], duration_s=8, clients=3
     )
     assert coverage["acquire"] and coverage["release"] and coverage["waited"] and coverage["given up"]
 
 
-def test_a_client_has_tcp_watch_a_server_whose_machine_may_vanish() -> None:
-    """A server that says nothing is waited for, since the queue may be long: only TCP can tell that nobody is there."""
+def test_client_enables_tcp_keepalive_and_user_timeout() -> None:
+    """The client waits for a silent server, because the queue may be long. Only TCP can detect a dead machine."""
 
-    async def ask() -> None:
-        asked = asyncio.Event()
+    async def check_socket_options() -> None:
+        request_received = asyncio.Event()
 
-        async def say_nothing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def never_respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             assert await reader.readline() == b"LOCK door\n"
-            asked.set()
+            request_received.set()
 
-        server = await asyncio.start_server(say_nothing, "127.0.0.1", 0)
+        server = await asyncio.start_server(never_respond, "127.0.0.1", 0)
         client = LockClient([f"127.0.0.1:{server.sockets[0].getsockname()[1]}"])
-        waiting = asyncio.create_task(client.lock("door").__aenter__())
-        await asyncio.wait_for(asked.wait(), 10)
+        acquire_task = asyncio.create_task(client.lock("door").__aenter__())
+        await asyncio.wait_for(request_received.wait(), 10)
         assert client._writer is not None
         connection = client._writer.get_extra_info("socket")
         assert connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
         assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 15_000
-        waiting.cancel()
-        await asyncio.wait([waiting])
+        acquire_task.cancel()
+        await asyncio.wait([acquire_task])
         server.close()
 
-    asyncio.run(ask())
+    asyncio.run(check_socket_options())

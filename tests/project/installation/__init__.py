@@ -1,1 +1,1 @@
-"""Quorate as it is installed: beside other versions of libraries, on other systems, from a wheel."""
+"""Tests of installed Quorate: with other library versions, on other systems, from a wheel and in a container."""

@@ -1,4 +1,4 @@
-"""The steps of deploy/Containerfile make a root in which a node serves."""
+"""Tests that `deploy/Containerfile` builds an image in which a node serves requests."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ import pytest
 
 import quorate
 from tests.support.e2e.cluster import PortReservation
-from tests.support.installation.container_builder import build
+from tests.support.installation.container_builder import build_image
 from tests.support.paths import ROOT
 
-SETTINGS = """
+CONFIG_TEMPLATE = """
 cluster = "contained"
 node = 0
 data = "/var/lib/quorate"
@@ -30,23 +30,23 @@ etcd = "127.0.0.1:{}"
 @pytest.mark.thorough
 @pytest.mark.processes
 @pytest.mark.timeout(3000)
-def test_a_node_serves_from_the_image(tmp_path: Path) -> None:
+def test_node_serves_requests_from_the_image(tmp_path: Path) -> None:
     if shutil.which("mmdebstrap") is None or os.geteuid() != 0:
-        pytest.skip("this needs root, and Debian's mmdebstrap, which scripts/install-peers.sh installs")
+        pytest.skip("requires root and Debian's mmdebstrap, which scripts/install-peers.sh installs")
     base = tmp_path / "base"
     subprocess.run(["mmdebstrap", "--variant=minbase", "bookworm", base], check=True)
-    image = build(ROOT / "deploy" / "Containerfile", ROOT, base, tmp_path)
+    image = build_image(ROOT / "deploy" / "Containerfile", ROOT, base, tmp_path)
     ports = PortReservation()
     peer, admin, etcd = ports.take(3)
     (image.root / "etc/quorate").mkdir()
-    (image.root / "etc/quorate/node.toml").write_text(SETTINGS.format(peer, admin, etcd))
-    node = subprocess.Popen(image.within([*image.entry, *image.command]))
+    (image.root / "etc/quorate/node.toml").write_text(CONFIG_TEMPLATE.format(peer, admin, etcd))
+    node = subprocess.Popen(image.wrap_command([*image.entrypoint, *image.command]))
     try:
         with quorate.Client(f"127.0.0.1:{etcd}", timeout=60) as client:
             client.put("greeting", "hello")
             assert client.get("greeting") is not None
     finally:
         node.terminate()
-        ended = node.wait(60)
+        exit_code = node.wait(60)
         ports.release()
-    assert ended == 0
+    assert exit_code == 0

@@ -1,6 +1,7 @@
-"""A node, a write and a watch with other versions of the libraries than the newest.
+"""Tests that a node serves a write and a watch with older versions of its dependencies.
 
-`make thorough` tries the oldest that pyproject.toml allows.  QUORATE_PROTOBUF="4.25.9 5.29.6" tries these too.
+`make thorough` tests the oldest versions that `pyproject.toml` allows. Set `QUORATE_PROTOBUF="4.25.9 5.29.6"` to also
+test specific protobuf versions.
 """
 
 from __future__ import annotations
@@ -18,29 +19,31 @@ from tests.support.installation import smoke_check
 from tests.support.paths import ROOT
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-OLDEST = [re.sub(r">=([\d.]+).*", r"==\1", needed) for needed in PROJECT["dependencies"]]
+OLDEST_DEPENDENCIES = [re.sub(r">=([\d.]+).*", r"==\1", requirement) for requirement in PROJECT["dependencies"]]
 
 
-def write_with(packages: list[str], folder: Path) -> None:
-    """In this environment, with these packages in front of the ones that it has."""
+def run_smoke_check_with(packages: list[str], target_dir: Path) -> None:
+    """Run the smoke check in the current environment, with `packages` taking precedence over the installed versions."""
     install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--only-binary", ":all:", "--target"]
-    installed = subprocess.run([*install, folder, *packages], capture_output=True, text=True)
-    if "from versions: none" in installed.stderr:
-        pytest.skip(f"packages cannot be fetched: {installed.stderr[-500:]}")
-    assert installed.returncode == 0, installed.stderr
-    environment = {**os.environ, "PYTHONPATH": str(folder)}
-    done = subprocess.run([sys.executable, smoke_check.__file__], capture_output=True, text=True, env=environment)
-    assert done.returncode == 0, done.stderr
+    install_result = subprocess.run([*install, target_dir, *packages], capture_output=True, text=True)
+    if "from versions: none" in install_result.stderr:
+        pytest.skip(f"packages cannot be fetched: {install_result.stderr[-500:]}")
+    assert install_result.returncode == 0, install_result.stderr
+    environment = {**os.environ, "PYTHONPATH": str(target_dir)}
+    check_result = subprocess.run(
+        [sys.executable, smoke_check.__file__], capture_output=True, text=True, env=environment
+    )
+    assert check_result.returncode == 0, check_result.stderr
 
 
 @pytest.mark.processes
 @pytest.mark.thorough
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="the oldest versions have no wheels for newer Pythons")
-def test_the_oldest_versions_that_are_allowed(tmp_path: Path) -> None:
-    write_with(OLDEST, tmp_path)
+def test_smoke_check_passes_with_oldest_allowed_dependencies(tmp_path: Path) -> None:
+    run_smoke_check_with(OLDEST_DEPENDENCIES, tmp_path)
 
 
 @pytest.mark.processes
 @pytest.mark.parametrize("version", os.environ.get("QUORATE_PROTOBUF", "").split())
-def test_a_version_of_protobuf(version: str, tmp_path: Path) -> None:
-    write_with([f"protobuf=={version}"], tmp_path)
+def test_smoke_check_passes_with_protobuf_version(version: str, tmp_path: Path) -> None:
+    run_smoke_check_with([f"protobuf=={version}"], tmp_path)

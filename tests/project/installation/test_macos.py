@@ -1,4 +1,4 @@
-"""Nodes write durably where Python has neither fdatasync nor posix_fallocate, as on macOS."""
+"""Tests that nodes write durably when Python has neither `fdatasync` nor `posix_fallocate`, as on macOS."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from quorate.storage.disk import fsync
 from tests.support.installation import smoke_check
 
-LIKE_MACOS = """
+MACOS_EMULATION_SCRIPT = """
 import fcntl, os, sys
 del os.fdatasync, os.posix_fallocate
 real, fcntl.F_FULLFSYNC = fcntl.fcntl, 51
@@ -29,14 +29,14 @@ run()
 
 
 @pytest.mark.processes
-def test_a_node_writes_and_starts_again_on_macos() -> None:
-    command = [sys.executable, smoke_check.__file__, LIKE_MACOS]
-    done = subprocess.run(command, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    for synced in ("/log/0000000000000001.segment", "/log/0000000000000002.segment", "/log\n", "/identity.json"):
-        assert any(line.startswith("full sync of") and synced in f"{line}\n" for line in done.stderr.splitlines()), (
-            synced
-        )
+def test_node_uses_full_fsync_and_restarts_on_macos() -> None:
+    command = [sys.executable, smoke_check.__file__, MACOS_EMULATION_SCRIPT]
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    for synced_path in ("/log/0000000000000001.segment", "/log/0000000000000002.segment", "/log\n", "/identity.json"):
+        assert any(
+            line.startswith("full sync of") and synced_path in f"{line}\n" for line in result.stderr.splitlines()
+        ), synced_path
 
 
 @pytest.fixture
@@ -47,31 +47,31 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return file
 
 
-def test_space_is_taken_by_writing_zeros(file: Path) -> None:
-    with file.open("r+b") as opened:
-        fsync.preallocate(opened.fileno(), 3_000_000)
-        fsync.preallocate(opened.fileno(), 10)
+def test_preallocate_falls_back_to_writing_zeros(file: Path) -> None:
+    with file.open("r+b") as stream:
+        fsync.preallocate(stream.fileno(), 3_000_000)
+        fsync.preallocate(stream.fileno(), 10)
     assert file.read_bytes() == b"abc" + bytes(3_000_000 - 3)
     assert file.stat().st_blocks * 512 >= 3_000_000
 
 
-def test_a_large_snapshot_does_not_stop_the_loop_for_long(file: Path) -> None:
-    with file.open("r+b") as opened:
-        fsync.preallocate(opened.fileno(), 1 << 40)
+def test_preallocate_of_a_huge_file_writes_a_bounded_amount(file: Path) -> None:
+    with file.open("r+b") as stream:
+        fsync.preallocate(stream.fileno(), 1 << 40)
     assert file.stat().st_size == 1 << 40
     assert file.stat().st_blocks * 512 < 100 << 20
 
 
-def test_a_disk_that_is_full_leaves_the_file_as_it_was(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    write, room = os.pwrite, [2 << 20]
+def test_preallocate_on_a_full_disk_leaves_the_file_unchanged(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write, free_bytes = os.pwrite, [2 << 20]
 
-    def write_while_there_is_room(descriptor: int, data: bytes, offset: int) -> int:
-        if not room[0]:
+    def write_until_disk_is_full(descriptor: int, data: bytes, offset: int) -> int:
+        if not free_bytes[0]:
             raise OSError(errno.ENOSPC, "no space")
-        room[0] -= min(len(data), room[0])
+        free_bytes[0] -= min(len(data), free_bytes[0])
         return write(descriptor, data, offset)
 
-    monkeypatch.setattr(os, "pwrite", write_while_there_is_room)
-    with file.open("r+b") as opened, pytest.raises(OSError, match="no space"):
-        fsync.preallocate(opened.fileno(), 3_000_000)
+    monkeypatch.setattr(os, "pwrite", write_until_disk_is_full)
+    with file.open("r+b") as stream, pytest.raises(OSError, match="no space"):
+        fsync.preallocate(stream.fileno(), 3_000_000)
     assert file.read_bytes() == b"abc"

@@ -1,4 +1,4 @@
-"""The etcd API's messages: current, and beside whatever protobuf and messages an application has."""
+"""Tests that the generated etcd protobuf messages are up to date and do not conflict with an application's messages."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from pathlib import Path
 from quorate.wire.etcd import etcd_pb2
 from tests.support.paths import ROOT
 
-APPLICATION = """
+APPLICATION_SCRIPT = """
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
-# Another file of the same name, with messages of the same names.
-theirs = FileDescriptorProto(name="etcd.proto", package="quorate.etcd")
-theirs.message_type.add(name="PutRequest")
-descriptor_pool.Default().AddSerializedFile(theirs.SerializeToString())
+# Register a different file that uses the same file and message names.
+app_file = FileDescriptorProto(name="etcd.proto", package="quorate.etcd")
+app_file.message_type.add(name="PutRequest")
+descriptor_pool.Default().AddSerializedFile(app_file.SerializeToString())
 
 from quorate.wire.etcd.etcd_pb2 import PutRequest
 print(PutRequest(key=b"k").SerializeToString())
 """
 
 
-def test_the_messages_are_those_of_the_proto_file(tmp_path: Path) -> None:
+def test_generated_code_matches_the_proto_file(tmp_path: Path) -> None:
     script = ROOT / "scripts" / "generate-protobuf.sh"
     subprocess.run([script, tmp_path], check=True, env={**os.environ, "PYTHON": sys.executable})
     for name in ("etcd_pb2.py", "etcd_pb2.pyi"):
@@ -32,6 +32,6 @@ def test_the_messages_are_those_of_the_proto_file(tmp_path: Path) -> None:
         assert (tmp_path / name).read_text() == committed.read_text(), f"{name} is outdated: run {script}"
 
 
-def test_an_application_may_have_messages_of_the_same_names() -> None:
-    done = subprocess.run([sys.executable, "-c", APPLICATION], capture_output=True, text=True)
-    assert done.stdout == "b'\\n\\x01k'\n", done.stderr
+def test_application_messages_with_the_same_names_do_not_conflict() -> None:
+    result = subprocess.run([sys.executable, "-c", APPLICATION_SCRIPT], capture_output=True, text=True)
+    assert result.stdout == "b'\\n\\x01k'\n", result.stderr

@@ -153,11 +153,11 @@ def first_failed_check(explore: Callable[[int, int, int], object]) -> str | None
 def test_injected_multi_paxos_bug_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     patch, check = PAXOS_BUGS[name]
     monkeypatch.setattr(*patch)
-    assert first_failed_check(test_paxos_random_walk.explore) == check
+    assert first_failed_check(test_paxos_random_walk.run_walk) == check
 
 
 @pytest.mark.parametrize("name", ZAB_BUGS)
 def test_injected_zab_bug_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     patch, check = ZAB_BUGS[name]
     monkeypatch.setattr(*patch)
-    assert first_failed_check(test_zab_random_walk.explore) == check
+    assert first_failed_check(test_zab_random_walk.run_walk) == check

@@ -34,7 +34,7 @@ from quorate.consensus.registry import PROTOCOLS
 from quorate.simulation.invariants.raft import RaftInvariants
 from quorate.simulation.runtime.violation import Violation
 from tests.support.consensus.lab import Server
-from tests.support.consensus.random_walk import Walk
+from tests.support.consensus.random_walk import RandomWalk
 
 STEPS = 3000
 SEEDS = 20
@@ -274,14 +274,14 @@ def first_failed_check(raft_checks: bool) -> str | None:
 
 def failed_check(seed: int, raft_checks: bool) -> str | None:
     """Return the check that fails in one walk, with or without the Raft-specific invariants."""
-    walk = Walk(PROTOCOLS["raft"], 3, seed)
+    walk = RandomWalk(PROTOCOLS["raft"], 3, seed)
     raft = RaftInvariants(walk.invariants.group)
 
     def on_step(server: Server, event: Event, effects: Effects) -> None:
         raft.on_step(server.config.node_id, event, effects, server.running().status)
 
     if raft_checks:
-        walk.lab.watchers.append(on_step)
+        walk.cluster.step_observers.append(on_step)
     try:
         walk.run(STEPS)
     except Violation as violation:

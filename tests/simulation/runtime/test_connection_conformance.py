@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from tests.support.event_loops import (
-    LOCAL,
-    BuildLoop,
+    LOCALHOST,
+    LoopFactory,
     Recorder,
     connect,
     is_uvloop,
@@ -62,10 +62,10 @@ class SmallBufferProtocol(asyncio.BufferedProtocol):
 
 
 @on_every_loop
-def test_callbacks_are_ordered_and_connection_lost_is_called_once(build: BuildLoop) -> None:
+def test_callbacks_are_ordered_and_connection_lost_is_called_once(build: LoopFactory) -> None:
     async def main() -> None:
         pair = await connect()
-        assert pair.client.told == ["made"]
+        assert pair.client.events == ["made"]
         pair.client.transport.write(b"hello")
         await pair.accepted.until_received(5)
         pair.accepted.transport.write(b"you")
@@ -78,15 +78,15 @@ def test_callbacks_are_ordered_and_connection_lost_is_called_once(build: BuildLo
         pair.client.transport.close()
         pair.client.transport.abort()
         await asyncio.sleep(0.005)
-        assert pair.client.told == ["made", b"you", ("lost", None)]
-        assert pair.accepted.told == ["made", b"hello", "eof", ("lost", None)]
+        assert pair.client.events == ["made", b"you", ("lost", None)]
+        assert pair.accepted.events == ["made", b"hello", "eof", ("lost", None)]
         pair.close()
 
     run(build, main())
 
 
 @on_every_loop
-def test_buffered_protocol_receives_all_bytes(build: BuildLoop) -> None:
+def test_buffered_protocol_receives_all_bytes(build: LoopFactory) -> None:
     async def main() -> None:
         pair = await connect(SmallBufferProtocol)
         data = Random(1).randbytes(1000)
@@ -100,7 +100,7 @@ def test_buffered_protocol_receives_all_bytes(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_half_closed_connection_works_in_other_direction(build: BuildLoop) -> None:
+def test_half_closed_connection_works_in_other_direction(build: LoopFactory) -> None:
     async def main() -> None:
         pair = await connect()
         pair.accepted.stays_half_open = True
@@ -109,42 +109,42 @@ def test_half_closed_connection_works_in_other_direction(build: BuildLoop) -> No
         pair.client.transport.write_eof()
         with pytest.raises(RuntimeError, match="write_eof"):
             pair.client.transport.write(b"too late")
-        await pair.accepted.until(lambda: "eof" in pair.accepted.told)
-        assert pair.accepted.told == ["made", b"question", "eof"]
+        await pair.accepted.until(lambda: "eof" in pair.accepted.events)
+        assert pair.accepted.events == ["made", b"question", "eof"]
         assert not pair.client.transport.is_closing()
         pair.accepted.transport.write(b"answer")
         await pair.client.until_received(6)
         pair.accepted.transport.close()
         await pair.client.until_lost()
         await pair.accepted.until_lost()
-        assert pair.client.told == ["made", b"answer", "eof", ("lost", None)]
-        assert pair.accepted.told == ["made", b"question", "eof", ("lost", None)]
+        assert pair.client.events == ["made", b"answer", "eof", ("lost", None)]
+        assert pair.accepted.events == ["made", b"question", "eof", ("lost", None)]
         pair.close()
 
     run(build, main())
 
 
 @on_every_loop
-def test_set_protocol_replaces_protocol(build: BuildLoop) -> None:
+def test_set_protocol_replaces_protocol(build: LoopFactory) -> None:
     async def main() -> None:
         pair = await connect()
         first, second = pair.accepted, Recorder()
         assert first.transport.get_protocol() is first
         first.transport.set_protocol(second)
-        second.told.append("replaced")
+        second.events.append("replaced")
         pair.client.transport.write(b"hello")
         await second.until_received(5)
         pair.client.transport.close()
         await second.until_lost()
-        assert first.told == ["made"]
-        assert second.told == ["replaced", b"hello", "eof", ("lost", None)]
+        assert first.events == ["made"]
+        assert second.events == ["replaced", b"hello", "eof", ("lost", None)]
         pair.close()
 
     run(build, main())
 
 
 @on_every_loop
-def test_protocol_error_closes_connection_and_is_reported(build: BuildLoop) -> None:
+def test_protocol_error_closes_connection_and_is_reported(build: LoopFactory) -> None:
     class FailingRecorder(Recorder):
         """A recorder that raises an exception when it receives data."""
 
@@ -159,7 +159,7 @@ def test_protocol_error_closes_connection_and_is_reported(build: BuildLoop) -> N
         pair.client.transport.write(b"hello")
         await pair.accepted.until_lost()
         await pair.client.until_lost()
-        assert pair.accepted.told == ["made", b"hello", ("lost", LookupError)]
+        assert pair.accepted.events == ["made", b"hello", ("lost", LookupError)]
         assert [type(context["exception"]) for context in contexts] == [LookupError]
         pair.close()
 
@@ -167,7 +167,7 @@ def test_protocol_error_closes_connection_and_is_reported(build: BuildLoop) -> N
 
 
 @on_every_loop
-def test_protocols_run_in_context_of_server_or_connecting_task(build: BuildLoop) -> None:
+def test_protocols_run_in_context_of_server_or_connecting_task(build: LoopFactory) -> None:
     seen = list[tuple[str, str]]()
 
     class ContextRecorder(Recorder):
@@ -198,9 +198,9 @@ def test_protocols_run_in_context_of_server_or_connecting_task(build: BuildLoop)
             created.set_result(protocol)
             return protocol
 
-        server = await loop.create_server(accept, LOCAL, 0)
+        server = await loop.create_server(accept, LOCALHOST, 0)
         VARIABLE.set("client")
-        _, client = await loop.create_connection(lambda: ContextRecorder("client"), LOCAL, port_of(server))
+        _, client = await loop.create_connection(lambda: ContextRecorder("client"), LOCALHOST, port_of(server))
         assert VARIABLE.get() == "client", "a protocol's context must not leak to the caller"
         VARIABLE.set("later")
         client.transport.write(b"hello")
@@ -221,7 +221,7 @@ def test_protocols_run_in_context_of_server_or_connecting_task(build: BuildLoop)
 
 
 @on_every_loop
-def test_close_flushes_buffered_data(build: BuildLoop) -> None:
+def test_close_flushes_buffered_data(build: LoopFactory) -> None:
     async def main() -> None:
         pair = await connect()
         data = Random(2).randbytes(3_000_000)
@@ -230,15 +230,15 @@ def test_close_flushes_buffered_data(build: BuildLoop) -> None:
         await pair.accepted.until_lost()
         await pair.client.until_lost()
         assert pair.accepted.received == data
-        assert pair.accepted.told[-2:] == ["eof", ("lost", None)]
-        assert pair.client.told[-1] == ("lost", None)
+        assert pair.accepted.events[-2:] == ["eof", ("lost", None)]
+        assert pair.client.events[-1] == ("lost", None)
         pair.close()
 
     run(build, main())
 
 
 @on_every_loop
-def test_write_after_close_is_dropped(build: BuildLoop) -> None:
+def test_write_after_close_is_dropped(build: LoopFactory) -> None:
     async def main() -> None:
         pair = await connect()
         pair.client.transport.write(b"before")
@@ -252,7 +252,7 @@ def test_write_after_close_is_dropped(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_closing_transport_delivers_no_more_data(build: BuildLoop) -> None:
+def test_closing_transport_delivers_no_more_data(build: LoopFactory) -> None:
     async def main() -> None:
         pair = await connect()
         pair.accepted.transport.pause_reading()
@@ -263,15 +263,15 @@ def test_closing_transport_delivers_no_more_data(build: BuildLoop) -> None:
         await pair.accepted.until_lost()
         # The kernel sends a reset if unread data remains. On the simulated loop, the reset follows the EOF.
         await pair.client.until_lost()
-        assert pair.accepted.told == ["made", ("lost", None)]
-        assert pair.client.told[-1] == ("lost", ConnectionResetError)
+        assert pair.accepted.events == ["made", ("lost", None)]
+        assert pair.client.events[-1] == ("lost", ConnectionResetError)
         pair.close()
 
     run(build, main())
 
 
 @on_every_loop
-def test_abort_resets_connection(build: BuildLoop) -> None:
+def test_abort_resets_connection(build: LoopFactory) -> None:
     async def main() -> None:
         pair = await connect()
         pair.accepted.transport.pause_reading()
@@ -281,26 +281,26 @@ def test_abort_resets_connection(build: BuildLoop) -> None:
         assert not pair.accepted.lost, "connection_lost must run in a later iteration"
         await pair.accepted.until_lost()
         await pair.client.until_lost()
-        assert pair.accepted.told == ["made", ("lost", None)]
+        assert pair.accepted.events == ["made", ("lost", None)]
         # Without unread data, Linux would close gracefully instead. The simulated loop always sends a reset.
-        assert pair.client.told == ["made", ("lost", ConnectionResetError)]
+        assert pair.client.events == ["made", ("lost", ConnectionResetError)]
         pair.close()
 
     run(build, main())
 
 
 @on_every_loop
-def test_write_to_closed_peer_causes_reset(build: BuildLoop) -> None:
+def test_write_to_closed_peer_causes_reset(build: LoopFactory) -> None:
     async def main() -> None:
         pair = await connect()
         pair.accepted.stays_half_open = True
         pair.client.transport.close()
-        await pair.accepted.until(lambda: "eof" in pair.accepted.told)
+        await pair.accepted.until(lambda: "eof" in pair.accepted.events)
         await pair.client.until_lost()
         while not pair.accepted.lost:
             pair.accepted.transport.write(b"anyone?")
             await asyncio.sleep(0.001)
-        (_, error) = pair.accepted.told[-1]
+        (_, error) = pair.accepted.events[-1]
         assert error in RESET_ERRORS
         pair.close()
 
@@ -311,7 +311,7 @@ def test_write_to_closed_peer_causes_reset(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_paused_reader_receives_all_data_after_resume(build: BuildLoop) -> None:
+def test_paused_reader_receives_all_data_after_resume(build: LoopFactory) -> None:
     async def main() -> None:
         pair = await connect()
         transport = pair.accepted.transport
@@ -320,24 +320,24 @@ def test_paused_reader_receives_all_data_after_resume(build: BuildLoop) -> None:
         assert not transport.is_reading()
         pair.client.transport.write(b"held")
         await asyncio.sleep(0.01)
-        assert pair.accepted.told == ["made"]
+        assert pair.accepted.events == ["made"]
         transport.resume_reading()
         await pair.accepted.until_received(4)
         transport.pause_reading()
         pair.client.transport.write(b" back")
         pair.client.transport.close()
         await asyncio.sleep(0.01)
-        assert pair.accepted.told == ["made", b"held"]
+        assert pair.accepted.events == ["made", b"held"]
         transport.resume_reading()
         await pair.accepted.until_lost()
-        assert pair.accepted.told == ["made", b"held back", "eof", ("lost", None)]
+        assert pair.accepted.events == ["made", b"held back", "eof", ("lost", None)]
         pair.close()
 
     run(build, main())
 
 
 @on_every_loop
-def test_stalled_reader_pauses_writer(build: BuildLoop) -> None:
+def test_stalled_reader_pauses_writer(build: LoopFactory) -> None:
     async def main() -> None:
         pair = await connect()
         writer, reader = pair.client, pair.accepted
@@ -346,7 +346,7 @@ def test_stalled_reader_pauses_writer(build: BuildLoop) -> None:
         reader.transport.pause_reading()
         data = Random(3).randbytes(100_000)
         sent = bytearray()
-        while writer.told[-1] != "pause":
+        while writer.events[-1] != "pause":
             # Data in the kernel buffers does not count toward the limit, regardless of its size.
             writer.transport.write(data)
             sent += data
@@ -354,11 +354,11 @@ def test_stalled_reader_pauses_writer(build: BuildLoop) -> None:
         assert writer.transport.get_write_buffer_size() > 50_000
         writer.transport.close()
         await asyncio.sleep(0.01)
-        assert writer.told == ["made", "pause"], "close must wait for buffered data"
+        assert writer.events == ["made", "pause"], "close must wait for buffered data"
         reader.transport.resume_reading()
         await writer.until_lost()
         await reader.until_lost()
-        assert writer.told == ["made", "pause", "resume", ("lost", None)]
+        assert writer.events == ["made", "pause", "resume", ("lost", None)]
         assert writer.resumed_at_bytes[0] <= 10_000
         assert reader.received == sent
         pair.close()
@@ -367,7 +367,7 @@ def test_stalled_reader_pauses_writer(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_large_transfer_alternates_pause_and_resume_without_loss(build: BuildLoop) -> None:
+def test_large_transfer_alternates_pause_and_resume_without_loss(build: LoopFactory) -> None:
     async def main() -> None:
         pair = await connect()
         data = Random(4).randbytes(10_000_000)
@@ -376,12 +376,12 @@ def test_large_transfer_alternates_pause_and_resume_without_loss(build: BuildLoo
             size = min(len(data) - offset, 60_000)
             writer.transport.write(memoryview(data)[offset : offset + size])
             offset += size
-            await writer.until(lambda: writer.told[-1] != "pause")
+            await writer.until(lambda: writer.events[-1] != "pause")
         writer.transport.close()
         await pair.accepted.until_lost()
         await writer.until_lost()
         assert pair.accepted.received == data
-        flow = [event for event in writer.told if event in ("pause", "resume")]
+        flow = [event for event in writer.events if event in ("pause", "resume")]
         assert max(writer.resumed_at_bytes) <= 16_384
         assert flow and flow == ["pause", "resume"] * (len(flow) // 2)
         pair.close()
@@ -390,16 +390,16 @@ def test_large_transfer_alternates_pause_and_resume_without_loss(build: BuildLoo
 
 
 @on_every_loop
-def test_zero_write_limit_pauses_writer_when_kernel_buffer_is_full(build: BuildLoop) -> None:
+def test_zero_write_limit_pauses_writer_when_kernel_buffer_is_full(build: LoopFactory) -> None:
     async def main() -> None:
         pair = await connect()
         pair.client.transport.set_write_buffer_limits(high=0)
         pair.accepted.transport.pause_reading()
-        while pair.client.told[-1] != "pause":
+        while pair.client.events[-1] != "pause":
             pair.client.transport.write(bytes(40_000))
             await asyncio.sleep(0)
         pair.accepted.transport.resume_reading()
-        await pair.client.until(lambda: pair.client.told[-1] == "resume")
+        await pair.client.until(lambda: pair.client.events[-1] == "resume")
         with pytest.raises(ValueError, match="high"):
             pair.client.transport.set_write_buffer_limits(high=1, low=2)
         pair.close()
@@ -408,7 +408,7 @@ def test_zero_write_limit_pauses_writer_when_kernel_buffer_is_full(build: BuildL
 
 
 @on_every_loop
-def test_buffer_can_be_modified_after_write(build: BuildLoop) -> None:
+def test_buffer_can_be_modified_after_write(build: LoopFactory) -> None:
     async def main() -> None:
         pair = await connect()
         data = bytearray(b"hello")
@@ -430,7 +430,7 @@ def test_buffer_can_be_modified_after_write(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_sockname_and_peername_match_between_ends(build: BuildLoop) -> None:
+def test_sockname_and_peername_match_between_ends(build: LoopFactory) -> None:
     async def main() -> None:
         pair = await connect()
         client, accepted = pair.client.transport, pair.accepted.transport
@@ -446,19 +446,19 @@ def test_sockname_and_peername_match_between_ends(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_port_zero_allocates_unique_port(build: BuildLoop) -> None:
+def test_port_zero_allocates_unique_port(build: LoopFactory) -> None:
     async def main() -> None:
         loop = asyncio.get_running_loop()
-        servers = [await loop.create_server(Recorder, LOCAL, 0) for _ in range(3)]
+        servers = [await loop.create_server(Recorder, LOCALHOST, 0) for _ in range(3)]
         ports = {port_of(server) for server in servers}
         assert len(ports) == 3 and 0 not in ports
         with pytest.raises(OSError) as caught:
-            await loop.create_server(Recorder, LOCAL, port_of(servers[0]))
+            await loop.create_server(Recorder, LOCALHOST, port_of(servers[0]))
         assert caught.value.errno == errno.EADDRINUSE
         servers[0].close()
         await servers[0].wait_closed()
         with pytest.raises(OSError):
-            await loop.create_server(Recorder, LOCAL, port_of(servers[1]))
+            await loop.create_server(Recorder, LOCALHOST, port_of(servers[1]))
         for server in servers:
             server.close()
 
@@ -466,24 +466,24 @@ def test_port_zero_allocates_unique_port(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_connection_is_refused_without_listener(build: BuildLoop) -> None:
+def test_connection_is_refused_without_listener(build: LoopFactory) -> None:
     async def main() -> None:
         loop = asyncio.get_running_loop()
-        server = await loop.create_server(Recorder, LOCAL, 0)
+        server = await loop.create_server(Recorder, LOCALHOST, 0)
         port = port_of(server)
         server.close()
         await server.wait_closed()
         with pytest.raises(ConnectionRefusedError) as caught:
-            await loop.create_connection(Recorder, LOCAL, port)
+            await loop.create_connection(Recorder, LOCALHOST, port)
         assert caught.value.errno == errno.ECONNREFUSED
         with pytest.raises(OSError):
-            await asyncio.open_connection(LOCAL, port)
+            await asyncio.open_connection(LOCALHOST, port)
 
     run(build, main())
 
 
 @on_every_loop
-def test_server_accepts_only_between_start_serving_and_close(build: BuildLoop) -> None:
+def test_server_accepts_only_between_start_serving_and_close(build: LoopFactory) -> None:
     async def main() -> None:
         loop = asyncio.get_running_loop()
         created = list[Recorder]()
@@ -492,15 +492,15 @@ def test_server_accepts_only_between_start_serving_and_close(build: BuildLoop) -
             created.append(Recorder())
             return created[-1]
 
-        server = await loop.create_server(accept, LOCAL, 0, start_serving=False)
+        server = await loop.create_server(accept, LOCALHOST, 0, start_serving=False)
         port = port_of(server)
         assert not server.is_serving() and server.get_loop() is loop
         with pytest.raises(ConnectionRefusedError):
-            await loop.create_connection(Recorder, LOCAL, port)
+            await loop.create_connection(Recorder, LOCALHOST, port)
         await server.start_serving()
         await server.start_serving()
         assert server.is_serving()
-        _, client = await loop.create_connection(Recorder, LOCAL, port)
+        _, client = await loop.create_connection(Recorder, LOCALHOST, port)
         client.transport.write(b"hello")
         while not created or created[0].transport is None:  # noqa: ASYNC110 (a turn or two)
             await asyncio.sleep(0)
@@ -509,7 +509,7 @@ def test_server_accepts_only_between_start_serving_and_close(build: BuildLoop) -
         assert not server.is_serving()
         assert list(server.sockets) == []
         with pytest.raises(ConnectionRefusedError):
-            await loop.create_connection(Recorder, LOCAL, port)
+            await loop.create_connection(Recorder, LOCALHOST, port)
         await created[0].until_received(5)
         created[0].transport.write(b"goes on")
         await client.until_received(7)
@@ -520,10 +520,10 @@ def test_server_accepts_only_between_start_serving_and_close(build: BuildLoop) -
 
 
 @on_every_loop
-def test_cancelling_serve_forever_stops_server(build: BuildLoop) -> None:
+def test_cancelling_serve_forever_stops_server(build: LoopFactory) -> None:
     async def main() -> None:
         loop = asyncio.get_running_loop()
-        server = await loop.create_server(Recorder, LOCAL, 0, start_serving=False)
+        server = await loop.create_server(Recorder, LOCALHOST, 0, start_serving=False)
         serving = asyncio.create_task(server.serve_forever())
         await asyncio.sleep(0.002)
         assert server.is_serving()
@@ -532,19 +532,19 @@ def test_cancelling_serve_forever_stops_server(build: BuildLoop) -> None:
             await serving
         assert not server.is_serving()
 
-        async with await loop.create_server(Recorder, LOCAL, 0) as another:
+        async with await loop.create_server(Recorder, LOCALHOST, 0) as another:
             port = port_of(another)
         with pytest.raises(ConnectionRefusedError):
-            await loop.create_connection(Recorder, LOCAL, port)
+            await loop.create_connection(Recorder, LOCALHOST, port)
 
     run(build, main())
 
 
 @on_every_loop
-def test_cancelled_connect_does_not_leak_connection(build: BuildLoop) -> None:
+def test_cancelled_connect_does_not_leak_connection(build: LoopFactory) -> None:
     async def main() -> None:
         loop = asyncio.get_running_loop()
-        server = await loop.create_server(Recorder, LOCAL, 0)
+        server = await loop.create_server(Recorder, LOCALHOST, 0)
         created = list[Recorder]()
 
         def build_protocol() -> Recorder:
@@ -554,7 +554,7 @@ def test_cancelled_connect_does_not_leak_connection(build: BuildLoop) -> None:
         cancelled_count = 0
         for iterations in range(60):
             created.clear()
-            connecting = asyncio.create_task(loop.create_connection(build_protocol, LOCAL, port_of(server)))
+            connecting = asyncio.create_task(loop.create_connection(build_protocol, LOCALHOST, port_of(server)))
             for _ in range(iterations):
                 await asyncio.sleep(0)
             connecting.cancel()
@@ -567,7 +567,7 @@ def test_cancelled_connect_does_not_leak_connection(build: BuildLoop) -> None:
             await asyncio.sleep(0.002)
             # uvloop leaks a connection that is cancelled in the same iteration in which it is established.
             if not is_uvloop():
-                assert all(protocol.told in ([], ["made", ("lost", None)]) for protocol in created)
+                assert all(protocol.events in ([], ["made", ("lost", None)]) for protocol in created)
         assert 0 < cancelled_count < 60
         server.close()
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from tests.support.event_loops import BuildLoop, is_simulated, is_uvloop, on_every_loop, run
+from tests.support.event_loops import LoopFactory, is_simulated, is_uvloop, on_every_loop, run
 
 VARIABLE: contextvars.ContextVar[str] = contextvars.ContextVar("variable", default="default")
 
@@ -30,7 +30,7 @@ async def run_iterations(count: int) -> None:
 
 
 @on_every_loop
-def test_callbacks_run_in_order_and_nested_ones_in_next_iteration(build: BuildLoop) -> None:
+def test_callbacks_run_in_order_and_nested_ones_in_next_iteration(build: LoopFactory) -> None:
     async def main() -> None:
         loop, order = asyncio.get_running_loop(), list[str]()
 
@@ -51,7 +51,7 @@ def test_callbacks_run_in_order_and_nested_ones_in_next_iteration(build: BuildLo
 
 
 @on_every_loop
-def test_tasks_are_scheduled_round_robin(build: BuildLoop) -> None:
+def test_tasks_are_scheduled_round_robin(build: LoopFactory) -> None:
     async def main() -> None:
         order = list[str]()
 
@@ -67,7 +67,7 @@ def test_tasks_are_scheduled_round_robin(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_timers_run_in_deadline_order_unless_cancelled(build: BuildLoop) -> None:
+def test_timers_run_in_deadline_order_unless_cancelled(build: LoopFactory) -> None:
     async def main() -> None:
         loop, order = asyncio.get_running_loop(), list[str]()
         now = loop.time()
@@ -86,7 +86,7 @@ def test_timers_run_in_deadline_order_unless_cancelled(build: BuildLoop) -> None
 
 
 @on_every_loop
-def test_timer_can_cancel_another_due_timer(build: BuildLoop) -> None:
+def test_timer_can_cancel_another_due_timer(build: LoopFactory) -> None:
     async def main() -> None:
         loop, order = asyncio.get_running_loop(), list[str]()
         other = loop.call_later(0.004, order.append, "cancelled")
@@ -98,7 +98,7 @@ def test_timer_can_cancel_another_due_timer(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_timers_with_same_deadline_all_run(build: BuildLoop) -> None:
+def test_timers_with_same_deadline_all_run(build: LoopFactory) -> None:
     async def main() -> None:
         loop, order = asyncio.get_running_loop(), list[int]()
         when = loop.time() + 0.002
@@ -114,7 +114,7 @@ def test_timers_with_same_deadline_all_run(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_zero_delay_timer_does_not_run_synchronously(build: BuildLoop) -> None:
+def test_zero_delay_timer_does_not_run_synchronously(build: LoopFactory) -> None:
     async def main() -> None:
         loop, order = asyncio.get_running_loop(), list[str]()
         loop.call_later(0, order.append, "timer")
@@ -131,7 +131,7 @@ def test_zero_delay_timer_does_not_run_synchronously(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_time_is_monotonic_and_timers_are_never_early(build: BuildLoop) -> None:
+def test_time_is_monotonic_and_timers_are_never_early(build: LoopFactory) -> None:
     async def main() -> None:
         loop, early = asyncio.get_running_loop(), list[float]()
         # uvloop rounds times to whole milliseconds.
@@ -155,7 +155,7 @@ def test_time_is_monotonic_and_timers_are_never_early(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_spinning_task_does_not_starve_timers(build: BuildLoop) -> None:
+def test_spinning_task_does_not_starve_timers(build: LoopFactory) -> None:
     async def main() -> None:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.005):
@@ -169,7 +169,7 @@ def test_spinning_task_does_not_starve_timers(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_callbacks_timers_and_tasks_keep_their_creation_context(build: BuildLoop) -> None:
+def test_callbacks_timers_and_tasks_keep_their_creation_context(build: LoopFactory) -> None:
     async def main() -> None:
         loop, seen = asyncio.get_running_loop(), list[tuple[str, str]]()
 
@@ -210,7 +210,7 @@ def test_callbacks_timers_and_tasks_keep_their_creation_context(build: BuildLoop
 
 
 @on_every_loop
-def test_cancellation_is_raised_at_await_and_can_be_suppressed(build: BuildLoop) -> None:
+def test_cancellation_is_raised_at_await_and_can_be_suppressed(build: LoopFactory) -> None:
     async def main() -> None:
         events = list[str]()
 
@@ -239,7 +239,7 @@ def test_cancellation_is_raised_at_await_and_can_be_suppressed(build: BuildLoop)
 
 
 @on_every_loop
-def test_wait_for_and_timeout_cancel_slow_operations(build: BuildLoop) -> None:
+def test_wait_for_and_timeout_cancel_slow_operations(build: LoopFactory) -> None:
     async def main() -> None:
         loop, ended = asyncio.get_running_loop(), list[str]()
 
@@ -266,7 +266,7 @@ def test_wait_for_and_timeout_cancel_slow_operations(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_shielded_task_outlives_its_waiter(build: BuildLoop) -> None:
+def test_shielded_task_outlives_its_waiter(build: LoopFactory) -> None:
     async def main() -> None:
         release = asyncio.Event()
         inner = asyncio.create_task(release.wait())
@@ -280,7 +280,7 @@ def test_shielded_task_outlives_its_waiter(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_task_group_gather_and_wait(build: BuildLoop) -> None:
+def test_task_group_gather_and_wait(build: LoopFactory) -> None:
     async def main() -> None:
         ended = list[str]()
 
@@ -315,7 +315,7 @@ def test_task_group_gather_and_wait(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_queues_semaphores_and_conditions_wake_waiters_in_fifo_order(build: BuildLoop) -> None:
+def test_queues_semaphores_and_conditions_wake_waiters_in_fifo_order(build: LoopFactory) -> None:
     async def main() -> None:
         order = list[object]()
         queue: asyncio.Queue[int] = asyncio.Queue(1)
@@ -356,7 +356,7 @@ def test_queues_semaphores_and_conditions_wake_waiters_in_fifo_order(build: Buil
 
 
 @on_every_loop
-def test_unhandled_exceptions_go_to_exception_handler(build: BuildLoop) -> None:
+def test_unhandled_exceptions_go_to_exception_handler(build: LoopFactory) -> None:
     async def main() -> None:
         loop, contexts = asyncio.get_running_loop(), list[dict[str, Any]]()
         loop.set_exception_handler(lambda _, context: contexts.append(context))
@@ -389,7 +389,7 @@ def test_unhandled_exceptions_go_to_exception_handler(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_executor_returns_results_and_errors(build: BuildLoop) -> None:
+def test_executor_returns_results_and_errors(build: LoopFactory) -> None:
     async def main() -> None:
         loop = asyncio.get_running_loop()
         assert await loop.run_in_executor(None, divmod, 7, 2) == (3, 1)
@@ -403,7 +403,7 @@ def test_executor_returns_results_and_errors(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_executor_function_runs_outside_the_loop(build: BuildLoop) -> None:
+def test_executor_function_runs_outside_the_loop(build: LoopFactory) -> None:
     async def main() -> None:
         ran = list[str]()
         future = asyncio.get_running_loop().run_in_executor(None, ran.append, "aside")
@@ -418,7 +418,7 @@ def test_executor_function_runs_outside_the_loop(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_result_of_cancelled_executor_call_is_dropped(build: BuildLoop) -> None:
+def test_result_of_cancelled_executor_call_is_dropped(build: LoopFactory) -> None:
     async def main() -> None:
         release = threading.Event()
         if is_simulated():
@@ -437,7 +437,7 @@ def test_result_of_cancelled_executor_call_is_dropped(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_pending_tasks_continue_when_loop_runs_again(build: BuildLoop) -> None:
+def test_pending_tasks_continue_when_loop_runs_again(build: LoopFactory) -> None:
     with asyncio.Runner(loop_factory=build) as runner:
         loop = runner.get_loop()
         assert not loop.is_running() and not loop.is_closed()
@@ -460,7 +460,7 @@ async def raise_later(error: Exception) -> None:
 
 
 @on_every_loop
-def test_stop_finishes_current_iteration(build: BuildLoop) -> None:
+def test_stop_finishes_current_iteration(build: LoopFactory) -> None:
     with asyncio.Runner(loop_factory=build) as runner:
         loop, order = runner.get_loop(), list[str]()
 
@@ -484,7 +484,7 @@ def test_stop_finishes_current_iteration(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_closing_runner_cancels_remaining_tasks(build: BuildLoop) -> None:
+def test_closing_runner_cancels_remaining_tasks(build: LoopFactory) -> None:
     ended = list[str]()
 
     async def wait() -> None:
@@ -506,7 +506,7 @@ def test_closing_runner_cancels_remaining_tasks(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_running_loop_cannot_be_reentered_or_closed(build: BuildLoop) -> None:
+def test_running_loop_cannot_be_reentered_or_closed(build: LoopFactory) -> None:
     async def main() -> None:
         loop, waiting = asyncio.get_running_loop(), asyncio.sleep(0)
         with pytest.raises(RuntimeError, match="running"):
@@ -519,7 +519,7 @@ def test_running_loop_cannot_be_reentered_or_closed(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_closed_loop_rejects_new_work(build: BuildLoop) -> None:
+def test_closed_loop_rejects_new_work(build: LoopFactory) -> None:
     loop = build()
     ran = list[str]()
     loop.call_soon(ran.append, "never")

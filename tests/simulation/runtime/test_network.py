@@ -161,11 +161,11 @@ def test_paused_machine_buffers_data_then_applies_backpressure() -> None:
     for _ in range(10):
         connection.write_to_server(bytes(20_000))
     connection.advance(1)
-    assert connection.client.told == ["made", "pause"]
+    assert connection.client.events == ["made", "pause"]
     assert connection.client.transport.get_write_buffer_size() == 200_000 - SOCKET_BUFFER_BYTES
     connection.simulation.machines[SERVER].resume()
     connection.advance(1)
-    assert connection.client.told == ["made", "pause", "resume"]
+    assert connection.client.events == ["made", "pause", "resume"]
     assert len(connection.server.received) == 200_000
 
 
@@ -256,7 +256,7 @@ def test_cut_blocks_one_direction_until_healed() -> None:
     connection.write_to_server(b", and later")
     connection.advance(0.01)
     assert connection.server.received == b"held, in order, and later"
-    assert connection.client.told[-1] == b"not held", "the connection must stay open"
+    assert connection.client.events[-1] == b"not held", "the connection must stay open"
 
 
 def test_cut_also_blocks_data_in_flight() -> None:
@@ -290,7 +290,7 @@ def test_cut_does_not_affect_other_hosts() -> None:
     connection.simulation.network.cut(CLIENT, SERVER)
     connection.simulation.network.cut(SERVER, CLIENT)
     other = connect(connection.simulation, OTHER)
-    assert other.told == ["made"]
+    assert other.events == ["made"]
 
 
 def test_cut_delays_eof() -> None:
@@ -299,10 +299,10 @@ def test_cut_delays_eof() -> None:
     connection.write_to_server(b"last words")
     connection.client.transport.close()
     connection.advance(60)
-    assert connection.server.told == ["made"]
+    assert connection.server.events == ["made"]
     connection.simulation.network.heal(CLIENT, SERVER)
     connection.advance(0.1)
-    assert connection.server.told == ["made", b"last words", "eof", ("lost", None)]
+    assert connection.server.events == ["made", b"last words", "eof", ("lost", None)]
 
 
 # --- resets ----------------------------------------------------------------------------------
@@ -317,10 +317,10 @@ def test_reset_closes_all_connections_between_two_hosts() -> None:
     connection.write_to_server(b"under way")
     assert network.reset(CLIENT, SERVER) == 2
     connection.advance(0.1)
-    assert connection.client.told == ["made", ("lost", ConnectionResetError)]
-    assert connection.server.told == ["made", ("lost", ConnectionResetError)], "data in flight must be lost"
-    assert second.told == ["made", ("lost", ConnectionResetError)]
-    assert other.told == ["made"]
+    assert connection.client.events == ["made", ("lost", ConnectionResetError)]
+    assert connection.server.events == ["made", ("lost", ConnectionResetError)], "data in flight must be lost"
+    assert second.events == ["made", ("lost", ConnectionResetError)]
+    assert other.events == ["made"]
     assert network.connections_reset == 2
     assert network.reset(CLIENT, SERVER) == network.reset("10.0.9.9", SERVER) == 0
 
@@ -330,11 +330,11 @@ def test_data_sent_to_closed_peer_causes_reset() -> None:
     connection.server.stays_half_open = True
     connection.client.transport.close()
     connection.advance(1)
-    assert connection.server.told == ["made", "eof"]
+    assert connection.server.events == ["made", "eof"]
     connection.server.transport.write(b"too late")
     connection.advance(1)
-    assert connection.server.told[-1] == ("lost", ConnectionResetError)
-    assert connection.client.told == ["made", ("lost", None)]
+    assert connection.server.events[-1] == ("lost", ConnectionResetError)
+    assert connection.client.events == ["made", ("lost", None)]
 
 
 def test_data_in_flight_to_closing_peer_causes_reset() -> None:
@@ -344,8 +344,8 @@ def test_data_in_flight_to_closing_peer_causes_reset() -> None:
     connection.server.transport.write(b"good-bye")
     connection.server.transport.close()
     connection.advance(1)
-    assert connection.server.told == ["made", ("lost", None)]
-    assert connection.client.told == ["made", b"good-bye", "eof", ("lost", ConnectionResetError)]
+    assert connection.server.events == ["made", ("lost", None)]
+    assert connection.client.events == ["made", b"good-bye", "eof", ("lost", ConnectionResetError)]
 
 
 def test_abort_resets_peer_and_drops_data_in_flight() -> None:
@@ -353,8 +353,8 @@ def test_abort_resets_peer_and_drops_data_in_flight() -> None:
     connection.write_to_server(b"under way")
     connection.client.transport.abort()
     connection.advance(1)
-    assert connection.client.told == ["made", ("lost", None)]
-    assert connection.server.told == ["made", ("lost", ConnectionResetError)]
+    assert connection.client.events == ["made", ("lost", None)]
+    assert connection.server.events == ["made", ("lost", ConnectionResetError)]
 
 
 # --- crashes as seen by the peer -----------------------------------------------------------------------
@@ -368,8 +368,8 @@ def test_killed_process_delivers_sent_data_then_resets() -> None:
     dead_transport.write(b" of a ghost")
     dead_transport.abort()
     connection.advance(1)
-    assert connection.client.told == ["made", b"last words", ("lost", ConnectionResetError)]
-    assert connection.server.told == ["made"]
+    assert connection.client.events == ["made", b"last words", ("lost", ConnectionResetError)]
+    assert connection.server.events == ["made"]
     connection.client.transport.write(b"ignored")
     machine = connection.simulation.boot(SERVER)
     assert machine.transports == {}
@@ -384,7 +384,7 @@ def test_killed_process_loses_data_not_yet_in_kernel_buffer() -> None:
     connection.client.transport.resume_reading()
     connection.advance(1)
     assert len(connection.client.received) == 60_000
-    assert connection.client.told[-1] == ("lost", ConnectionResetError)
+    assert connection.client.events[-1] == ("lost", ConnectionResetError)
 
 
 def test_listeners_do_not_survive_restart() -> None:
@@ -394,7 +394,7 @@ def test_listeners_do_not_survive_restart() -> None:
     with pytest.raises(ConnectionRefusedError):
         connect(connection.simulation)
     listen(connection.simulation)
-    assert connect(connection.simulation).told == ["made"]
+    assert connect(connection.simulation).events == ["made"]
 
 
 def test_writer_with_paused_reading_detects_reset() -> None:
@@ -402,10 +402,10 @@ def test_writer_with_paused_reading_detects_reset() -> None:
     connection.client.transport.pause_reading()
     connection.simulation.kill(SERVER)
     connection.advance(1)
-    assert connection.client.told == ["made"]
+    assert connection.client.events == ["made"]
     connection.write_to_server(b"anyone?")
     connection.advance(1)
-    assert connection.client.told == ["made", ("lost", ConnectionResetError)]
+    assert connection.client.events == ["made", ("lost", ConnectionResetError)]
 
 
 def test_power_loss_is_undetected_until_data_reaches_rebooted_host() -> None:
@@ -413,13 +413,13 @@ def test_power_loss_is_undetected_until_data_reaches_rebooted_host() -> None:
     connection.server.transport.write(b"last words")
     connection.simulation.kill(SERVER, power_loss=True)
     connection.advance(600)
-    assert connection.client.told == ["made", b"last words"]
+    assert connection.client.events == ["made", b"last words"]
     connection.simulation.boot(SERVER)
     connection.advance(600)
-    assert connection.client.told == ["made", b"last words"], "no data has been sent to the host yet"
+    assert connection.client.events == ["made", b"last words"], "no data has been sent to the host yet"
     connection.write_to_server(b"anyone?")
     connection.advance(MAX_PROBE_DELAY_S + 0.01)
-    assert connection.client.told == ["made", b"last words", ("lost", ConnectionResetError)]
+    assert connection.client.events == ["made", b"last words", ("lost", ConnectionResetError)]
 
 
 def test_data_sent_to_powered_off_host_causes_reset_after_reboot() -> None:
@@ -427,10 +427,10 @@ def test_data_sent_to_powered_off_host_causes_reset_after_reboot() -> None:
     connection.simulation.kill(SERVER, power_loss=True)
     connection.write_to_server(b"anyone?")
     connection.advance(600)
-    assert connection.client.told == ["made"]
+    assert connection.client.events == ["made"]
     connection.simulation.boot(SERVER)
     connection.advance(MAX_PROBE_DELAY_S + 0.01)
-    assert connection.client.told == ["made", ("lost", ConnectionResetError)]
+    assert connection.client.events == ["made", ("lost", ConnectionResetError)]
 
 
 def test_power_loss_after_kill_has_no_further_effect() -> None:
@@ -440,7 +440,7 @@ def test_power_loss_after_kill_has_no_further_effect() -> None:
     connection.simulation.boot(SERVER)
     connection.simulation.kill(SERVER, power_loss=True)
     connection.advance(1)
-    assert connection.client.told == ["made", ("lost", ConnectionResetError)]
+    assert connection.client.events == ["made", ("lost", ConnectionResetError)]
 
 
 def test_reset_from_killed_process_waits_for_link_to_heal() -> None:
@@ -448,10 +448,10 @@ def test_reset_from_killed_process_waits_for_link_to_heal() -> None:
     connection.simulation.network.cut(SERVER, CLIENT)
     connection.simulation.kill(SERVER)
     connection.advance(60)
-    assert connection.client.told == ["made"]
+    assert connection.client.events == ["made"]
     connection.simulation.network.heal(SERVER, CLIENT)
     connection.advance(1)
-    assert connection.client.told == ["made", ("lost", ConnectionResetError)]
+    assert connection.client.events == ["made", ("lost", ConnectionResetError)]
 
 
 def test_hosts_reconnect_after_both_lose_power() -> None:
@@ -464,5 +464,5 @@ def test_hosts_reconnect_after_both_lose_power() -> None:
     connection.advance(5)
     reconnected = connect(connection.simulation)
     connection.advance(5)
-    assert reconnected.told == ["made"]
-    assert connection.client.told == connection.server.told == ["made"]
+    assert reconnected.events == ["made"]
+    assert connection.client.events == connection.server.events == ["made"]

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tests.support.event_loops import LOCAL, BuildLoop, is_simulated, on_every_loop, port_of, run
+from tests.support.event_loops import LOCALHOST, LoopFactory, is_simulated, on_every_loop, port_of, run
 
 
 async def echo_upper(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -19,10 +19,10 @@ async def echo_upper(reader: asyncio.StreamReader, writer: asyncio.StreamWriter)
 
 
 @on_every_loop
-def test_streams_echo_until_eof(build: BuildLoop) -> None:
+def test_streams_echo_until_eof(build: LoopFactory) -> None:
     async def main() -> None:
-        server = await asyncio.start_server(echo_upper, "localhost" if is_simulated() else LOCAL, 0)
-        reader, writer = await asyncio.open_connection(LOCAL, port_of(server))
+        server = await asyncio.start_server(echo_upper, "localhost" if is_simulated() else LOCALHOST, 0)
+        reader, writer = await asyncio.open_connection(LOCALHOST, port_of(server))
         assert writer.get_extra_info("peername") == server.sockets[0].getsockname()
         writer.writelines([b"hello\n", b"you\n"])
         await writer.drain()
@@ -41,10 +41,10 @@ def test_streams_echo_until_eof(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_streams_report_incomplete_read_and_limit_overrun(build: BuildLoop) -> None:
+def test_streams_report_incomplete_read_and_limit_overrun(build: LoopFactory) -> None:
     async def main() -> None:
-        server = await asyncio.start_server(echo_upper, LOCAL, 0, limit=100)
-        reader, writer = await asyncio.open_connection(LOCAL, port_of(server), limit=100)
+        server = await asyncio.start_server(echo_upper, LOCALHOST, 0, limit=100)
+        reader, writer = await asyncio.open_connection(LOCALHOST, port_of(server), limit=100)
         writer.write(b"some")
         writer.write_eof()
         with pytest.raises(asyncio.IncompleteReadError) as caught:
@@ -52,7 +52,7 @@ def test_streams_report_incomplete_read_and_limit_overrun(build: BuildLoop) -> N
         assert (caught.value.partial, caught.value.expected) == (b"SOME", 10)
         writer.close()
         await writer.wait_closed()
-        reader, writer = await asyncio.open_connection(LOCAL, port_of(server), limit=3)
+        reader, writer = await asyncio.open_connection(LOCALHOST, port_of(server), limit=3)
         writer.write(b"a long line\n")
         with pytest.raises(asyncio.LimitOverrunError):
             await reader.readuntil(b"\n")
@@ -66,7 +66,7 @@ def test_streams_report_incomplete_read_and_limit_overrun(build: BuildLoop) -> N
 
 
 @on_every_loop
-def test_drain_waits_for_slow_reader_and_fails_on_reset(build: BuildLoop) -> None:
+def test_drain_waits_for_slow_reader_and_fails_on_reset(build: LoopFactory) -> None:
     async def main() -> None:
         accepted: asyncio.Future[asyncio.StreamWriter] = asyncio.get_running_loop().create_future()
 
@@ -74,8 +74,8 @@ def test_drain_waits_for_slow_reader_and_fails_on_reset(build: BuildLoop) -> Non
             writer.transport.pause_reading()  # type: ignore[attr-defined]
             accepted.set_result(writer)
 
-        server = await asyncio.start_server(accept, LOCAL, 0)
-        _, writer = await asyncio.open_connection(LOCAL, port_of(server))
+        server = await asyncio.start_server(accept, LOCALHOST, 0)
+        _, writer = await asyncio.open_connection(LOCALHOST, port_of(server))
 
         async def write_forever() -> None:
             while True:

@@ -29,13 +29,13 @@ from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.runtime.violation import Violation
 from quorate.simulation.user.frontend import StateMachineFrontend
 from quorate.simulation.user.statemachine import ReplicaComparator, StateMachineStore
-from tests.support.fake_groups import NoFreshReads
+from tests.support.fake_groups import FakeGroupBase
 
 HOST, PORT = "10.0.0.1", 2181
 DEFAULT_CONFIG = FrontendConfig(HOST, PORT)
 
 
-class FakeGroup(NoFreshReads):
+class FakeGroup(FakeGroupBase):
     """A group that records submitted commands, so that the test can supply their outcomes."""
 
     node_id = 0

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
-from tests.support.e2e.cluster import READY_S, eventually
+from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually
 
 Process = subprocess.Popen[bytes]
 
@@ -30,7 +30,7 @@ def invoke_cli(url: str, *arguments: str, stdin: bytes = b"") -> Result:
 def run_cli(url: str, *arguments: str) -> subprocess.CompletedProcess[bytes]:
     """Run the command to completion in a subprocess."""
     return subprocess.run(
-        cli_argv(*arguments), env=cli_environment(url), capture_output=True, timeout=2 * READY_S, check=False
+        cli_argv(*arguments), env=cli_environment(url), capture_output=True, timeout=2 * READY_TIMEOUT_S, check=False
     )
 
 

@@ -1,4 +1,4 @@
-"""A laboratory whose runs the simulator's diagrams draw: who said what to whom, and what came of it."""
+"""A `SimCluster` that records its messages and state changes, so that a run can be rendered as a sequence diagram."""
 
 from __future__ import annotations
 
@@ -11,96 +11,96 @@ from quorate.consensus.api.replica import ConsensusProtocol, Effects, Event, Nod
 from quorate.simulation.tracing.diagram_text import render_text
 from quorate.simulation.tracing.labels import message_label, term_label
 from quorate.simulation.tracing.trace import Trace
-from tests.support.consensus.lab import InFlight, Lab, Server
+from tests.support.consensus.lab import Envelope, Server, SimCluster
 from tests.support.consensus.trace_script import EvenlySpread
 
-HOP_MS, WRITE_MS = 10, 2
-"""How long a message takes, and a write."""
+MESSAGE_DELAY_MS, WRITE_DELAY_MS = 10, 2
+"""The duration of a message delivery and of a disk write."""
 
 
-def place(node: NodeId) -> str:
+def process_name(node: NodeId) -> str:
     return f"node-{node}"
 
 
-class DrawnLab(Lab):
-    """Servers 1 to `nodes`."""
+class TracedCluster(SimCluster):
+    """A cluster of servers 1 to `nodes` that records a trace."""
 
     def __init__(self, protocol: ConsensusProtocol, nodes: int) -> None:
         self.trace = Trace()
-        self._under_way: deque[tuple[InFlight, int, int]] = deque()
-        """(message, its number in the trace, when it arrives)."""
-        self.loses: Callable[[InFlight], bool] = lambda flight: False
-        """Whether what is sent now gets lost."""
+        self._in_flight: deque[tuple[Envelope, int, int]] = deque()
+        """Tuples of (message, its id in the trace, arrival time)."""
+        self.should_drop: Callable[[Envelope], bool] = lambda envelope: False
+        """Decides whether a message that is being sent is lost."""
         voters = Configuration.make(1, dict.fromkeys(range(1, nodes + 1), ""))
         configs = [ReplicaConfig(node, voters) for node in voters.voters]
         super().__init__(protocol, configs, lambda node: EvenlySpread(node, nodes))
-        self.watchers.append(self._note)
+        self.step_observers.append(self._trace_step)
         for node in voters.voters:
-            self.trace.note(place(node), 0.0, "start", "")
+            self.trace.note(process_name(node), 0.0, "start", "")
 
-    # --- what is drawn -----------------------------------------------------------------------
+    # --- tracing -----------------------------------------------------------------------------
 
-    def _note(self, server: Server, event: Event, effects: Effects) -> None:
-        node, now_s = place(server.config.node_id), self.now_ms / 1000
+    def _trace_step(self, server: Server, event: Event, effects: Effects) -> None:
+        node, now_s = process_name(server.config.node_id), self.now_ms / 1000
         for record in effects.records:
             if isinstance(record, TruncateFrom):
                 self.trace.note(node, now_s, "truncate", f"from {record.index}")
         for entry in effects.committed:
-            generation = term_label(self.protocol.name, entry.term)
+            term = term_label(self.protocol.name, entry.term)
             content = entry.payload.decode() or "empty"
-            self.trace.note(node, now_s, "commit", f"{entry.index}, {content}, {generation}")
+            self.trace.note(node, now_s, "commit", f"{entry.index}, {content}, {term}")
         leadership = effects.leadership
         if leadership is not None and leadership.role is Role.LEADER:
-            generation = term_label(self.protocol.name, leadership.term)
-            self.trace.note(node, now_s, "role", f"leads {generation}{', ready' if leadership.ready else ''}")
+            term = term_label(self.protocol.name, leadership.term)
+            self.trace.note(node, now_s, "role", f"leads {term}{', ready' if leadership.ready else ''}")
 
-    def _post(self, server: Server, sends: Sequence[Send]) -> None:
+    def _send(self, server: Server, sends: Sequence[Send]) -> None:
         for send in sends:
-            super()._post(server, [send])
-            sender = place(server.config.node_id)
-            number = self.trace.send(sender, self.now_ms / 1000, place(send.to), message_label(send.message))
-            if self.loses(self.network[-1]):
+            super()._send(server, [send])
+            sender = process_name(server.config.node_id)
+            message_id = self.trace.send(sender, self.now_ms / 1000, process_name(send.to), message_label(send.message))
+            if self.should_drop(self.network[-1]):
                 self.network.pop()
             else:
-                self._under_way.append((self.network[-1], number, self.now_ms + HOP_MS))
+                self._in_flight.append((self.network[-1], message_id, self.now_ms + MESSAGE_DELAY_MS))
 
     def crash(self, node: NodeId, surviving_records: int = 0) -> None:
         super().crash(node, surviving_records)
-        self.trace.note(place(node), self.now_ms / 1000, "crash", "")
+        self.trace.note(process_name(node), self.now_ms / 1000, "crash", "")
 
-    def start_again(self, node: NodeId) -> None:
+    def restart_and_trace(self, node: NodeId) -> None:
         self.restart(node)
-        self.trace.note(place(node), self.now_ms / 1000, "start", "")
+        self.trace.note(process_name(node), self.now_ms / 1000, "start", "")
 
-    # --- what happens ------------------------------------------------------------------------
+    # --- running -----------------------------------------------------------------------------
 
     def run(self, until_ms: int) -> None:
-        """Messages arrive and writes end, in the order of their times.  For ticks the caller sees."""
+        """Deliver messages and complete writes in chronological order. The caller is responsible for ticks."""
         writes: dict[NodeId, int] = {}
         while True:
-            for node in self.up():
+            for node in self.live_nodes():
                 if self.servers[node].unsynced:
-                    writes.setdefault(node, self.now_ms + WRITE_MS)
-            times = [*(due for _, _, due in self._under_way), *writes.values()]
+                    writes.setdefault(node, self.now_ms + WRITE_DELAY_MS)
+            times = [*(due_ms for _, _, due_ms in self._in_flight), *writes.values()]
             if not times or min(times) > until_ms:
                 self.now_ms = max(self.now_ms, until_ms)
                 return
             self.now_ms = max(self.now_ms, min(times))
-            written = [node for node, due in writes.items() if due <= self.now_ms]
+            written = [node for node, due_ms in writes.items() if due_ms <= self.now_ms]
             for node in written:
                 del writes[node]
-                while node in self.up() and self.servers[node].unsynced:
+                while node in self.live_nodes() and self.servers[node].unsynced:
                     self.persist(node)
             if not written:
-                self._arrive()
+                self._deliver_oldest()
 
-    def _arrive(self) -> None:
-        """The oldest message: all of them take equally long."""
-        flight, number, _ = self._under_way.popleft()
-        self.network.remove(flight)
-        if self.servers[flight.to].replica is not None:
-            self.trace.receive(place(flight.to), self.now_ms / 1000, number)
-            self.deliver(flight)
+    def _deliver_oldest(self) -> None:
+        """Deliver the oldest message, which is the next one due because all messages have the same delay."""
+        envelope, message_id, _ = self._in_flight.popleft()
+        self.network.remove(envelope)
+        if self.servers[envelope.to].replica is not None:
+            self.trace.receive(process_name(envelope.to), self.now_ms / 1000, message_id)
+            self.deliver(envelope)
 
-    def drawing(self, width: int, first_s: float = 0.0) -> str:
+    def render_diagram(self, width: int, first_s: float = 0.0) -> str:
         return render_text([event for event in self.trace.events if event.time_s >= first_s], width)

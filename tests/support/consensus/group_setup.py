@@ -1,4 +1,4 @@
-"""Groups of servers in the laboratory, brought to where a test begins; and events at random that all must bear."""
+"""Helpers that set up a `SimCluster` for a test, and Hypothesis strategies for fuzzing a replica with events."""
 
 from __future__ import annotations
 
@@ -27,42 +27,50 @@ from quorate.consensus.api.replica import (
     Tick,
     TransferLeadership,
 )
-from tests.support.consensus.lab import InFlight, Lab
+from tests.support.consensus.lab import Envelope, SimCluster
 
-# --- groups ------------------------------------------------------------------------------
+# --- cluster setup -----------------------------------------------------------------------
 
 
-def group(protocol: ConsensusProtocol, nodes: int, learners: tuple[NodeId, ...] = (), **limits: Any) -> Lab:
-    """Voters 1 ... `nodes`, none of which leads."""
+def make_cluster(
+    protocol: ConsensusProtocol, nodes: int, learners: tuple[NodeId, ...] = (), **limits: Any
+) -> SimCluster:
+    """Return a cluster with voters 1 to `nodes` and no leader."""
     voters = tuple(range(1, nodes + 1))
     initial = Configuration.make(1, dict.fromkeys(voters, ""), dict.fromkeys(learners, ""))
     configs = [ReplicaConfig(node, initial, **limits) for node in (*voters, *learners)]
-    return Lab(protocol, configs, Random)
+    return SimCluster(protocol, configs, Random)
 
 
-def settle(lab: Lab, accepts: Callable[[InFlight], bool] = lambda flight: True) -> None:
-    """Persist and deliver until nothing moves; what is not accepted is lost."""
-    while lab.network or any(lab.servers[node].unsynced for node in lab.up()):
-        for node in lab.up():
-            while lab.servers[node].unsynced:
-                lab.persist(node)
-        while lab.network:
-            flight = lab.network.pop(0)
-            if accepts(flight):
-                lab.deliver(flight)
+def settle(cluster: SimCluster, should_deliver: Callable[[Envelope], bool] = lambda envelope: True) -> None:
+    """Persist records and deliver messages until the cluster is idle, dropping messages that `should_deliver`
+    rejects.
+    """
+    while cluster.network or any(cluster.servers[node].unsynced for node in cluster.live_nodes()):
+        for node in cluster.live_nodes():
+            while cluster.servers[node].unsynced:
+                cluster.persist(node)
+        while cluster.network:
+            envelope = cluster.network.pop(0)
+            if should_deliver(envelope):
+                cluster.deliver(envelope)
 
 
-def elect(lab: Lab, node: NodeId) -> None:
-    """Of equal histories ZAB elects that of the highest id, the others whoever stands first."""
-    lab.tick(node)
-    settle(lab)
-    assert lab.leaders() == [node]
+def elect(cluster: SimCluster, node: NodeId) -> None:
+    """Make `node` the leader.
+
+    If all logs are equal, ZAB elects the node with the highest id. The other protocols elect the first node to
+    campaign.
+    """
+    cluster.tick(node)
+    settle(cluster)
+    assert cluster.leaders() == [node]
 
 
-# --- events at random ----------------------------------------------------------------------
+# --- random events -------------------------------------------------------------------------
 
-LIMITS = st.sampled_from([(1 << 62) - 1, 1 << 62, (1 << 63) - 1, (1 << 64) - 1, -(1 << 63)])
-NUMBERS: st.SearchStrategy[int] = st.integers(-1, 6) | LIMITS
+BOUNDARY_NUMBERS = st.sampled_from([(1 << 62) - 1, 1 << 62, (1 << 63) - 1, (1 << 64) - 1, -(1 << 63)])
+NUMBERS: st.SearchStrategy[int] = st.integers(-1, 6) | BOUNDARY_NUMBERS
 CONFIGURATIONS = st.sampled_from(
     [
         b"",
@@ -73,7 +81,7 @@ CONFIGURATIONS = st.sampled_from(
         Configuration(3, {2: ""}, {2: ""}).encode(),
     ]
 )
-GOALS = st.sampled_from(
+TARGET_CONFIGURATIONS = st.sampled_from(
     [
         NO_CONFIGURATION,
         Configuration.make(2, {1: "", 2: ""}, {4: ""}),
@@ -84,12 +92,12 @@ GOALS = st.sampled_from(
 PEERS = st.integers(0, 4)
 
 
-def entries_of(numbers: st.SearchStrategy[int]) -> st.SearchStrategy[Entry]:
+def entry_strategy(numbers: st.SearchStrategy[int]) -> st.SearchStrategy[Entry]:
     return st.builds(Entry, numbers, numbers, st.binary(max_size=2) | CONFIGURATIONS)
 
 
-def events_of(messages: st.SearchStrategy[Message], numbers: st.SearchStrategy[int]) -> st.SearchStrategy[Event]:
-    """Whatever may happen to a replica, and what may not."""
+def event_strategy(messages: st.SearchStrategy[Message], numbers: st.SearchStrategy[int]) -> st.SearchStrategy[Event]:
+    """Return a strategy for arbitrary replica events, both valid and invalid."""
     return st.one_of(
         st.builds(Receive, PEERS, messages),
         st.builds(SnapshotReceived, PEERS, numbers, numbers, numbers, CONFIGURATIONS),
@@ -99,16 +107,16 @@ def events_of(messages: st.SearchStrategy[Message], numbers: st.SearchStrategy[i
         st.just(Propose(b"x")),
         st.just(ReadIndex(1)),
         st.builds(TransferLeadership, st.none() | PEERS, st.lists(PEERS, max_size=3).map(tuple)),
-        st.builds(ChangeMembers, GOALS),
+        st.builds(ChangeMembers, TARGET_CONFIGURATIONS),
     )
 
 
-def bear(lab: Lab, node: NodeId, events: Sequence[Event]) -> None:
-    """A server takes all of it, and what it says in return can be said over a network."""
-    replica = lab.servers[node].running()
+def assert_handles_events(cluster: SimCluster, node: NodeId, events: Sequence[Event]) -> None:
+    """Check that a server handles `events` without raising, and that every message it sends can be serialized."""
+    replica = cluster.servers[node].running()
     for event in events:
-        effects = replica.step(event, lab.now_ms + 30)
+        effects = replica.step(event, cluster.now_ms + 30)
         for send in (*effects.messages, *effects.messages_after_persist):
-            decoded = msgspec.msgpack.decode(msgspec.msgpack.encode(send.message), type=lab.protocol.message_type)
+            decoded = msgspec.msgpack.decode(msgspec.msgpack.encode(send.message), type=cluster.protocol.message_type)
             assert decoded == send.message
         replica.status()

@@ -1,7 +1,7 @@
-"""The simulator's invariants, watching a lab.
+"""Checks the simulator's invariants on a `SimCluster`.
 
-A lab has every server at hand, so that more can be asked here than of nodes: what a replica
-knows to be committed after every step, and what exactly a snapshot stands for.
+A `SimCluster` exposes the internals of every server, so it allows stricter checks than a simulation of whole nodes:
+each replica's commit index after every step, and the exact contents of each snapshot.
 """
 
 from __future__ import annotations
@@ -11,99 +11,118 @@ from quorate.consensus.api.records import Entry, RecoveredState, SaveEntry
 from quorate.consensus.api.replica import Effects, Event, Leadership, NodeId, Role
 from quorate.simulation.invariants.common import GroupInvariants
 from quorate.simulation.runtime.violation import Violation
-from tests.support.consensus.lab import Lab, Server
+from tests.support.consensus.lab import Server, SimCluster
 
 
-def require(holds: bool, what: str) -> None:
-    if not holds:
-        raise Violation("lab", what)
+def require(condition: bool, message: str) -> None:
+    if not condition:
+        raise Violation("lab", message)
 
 
-class Invariants:
-    """Watches a lab that has just been built."""
+class InvariantChecker:
+    """Checks the protocol-independent invariants after every step. Attach it to a newly created cluster."""
 
-    def __init__(self, lab: Lab) -> None:
-        self.lab = lab
-        # All servers go by one clock, so what they say of time is exact.
-        first = [node for node, server in lab.servers.items() if server.config.initial_configuration.voters]
-        self.group = self.watch_group(first)
+    def __init__(self, cluster: SimCluster) -> None:
+        self.cluster = cluster
+        # All servers share one clock, so the times that they report are exact.
+        initial_voters = [
+            node for node, server in cluster.servers.items() if server.config.initial_configuration.voters
+        ]
+        self.group = self.make_group_invariants(initial_voters)
         self._announced: dict[NodeId, Leadership] = {}
-        self._told: dict[NodeId, tuple[Configuration, int]] = {}
-        """The latest configuration that a server told of, and its version where that was settled then."""
-        for server in lab.servers.values():
-            self._built(server, server.durable.recover())
-        lab.build_watchers.append(self._built)
-        lab.watchers.append(self._check)
+        self._reported_configs: dict[NodeId, tuple[Configuration, int]] = {}
+        """The last configuration that each server reported, and its version if it was committed and final then
+        (otherwise -1).
+        """
+        for server in cluster.servers.values():
+            self._on_restart(server, server.durable.recover())
+        cluster.restart_observers.append(self._on_restart)
+        cluster.step_observers.append(self._on_step)
 
-    def watch_group(self, voters: list[NodeId]) -> GroupInvariants:
-        """Those of the protocol: by default of one whose log has no holes."""
+    def make_group_invariants(self, voters: list[NodeId]) -> GroupInvariants:
+        """Create the group invariants for the protocol. The default assumes a log without holes."""
         return GroupInvariants(voters, clock_slack_s=0)
 
     @property
     def committed(self) -> list[Entry]:
-        """Every entry that any replica ever took for committed, from position 1 on."""
+        """Every entry that any replica has ever considered committed, starting at index 1."""
         return self.group.committed
 
     @property
-    def leaderships(self) -> int:
+    def elections(self) -> int:
         return self.group.counts.elections
 
     @property
-    def barriers_passed(self) -> int:
+    def reads_confirmed(self) -> int:
         return self.group.counts.barriers_passed
 
     @property
-    def changes(self) -> int:
-        """Configurations that were committed."""
+    def config_changes(self) -> int:
+        """The number of committed configuration entries."""
         return sum(is_configuration(entry.payload) for entry in self.committed)
 
-    def _check_configuration(self, server: Server, effects: Effects, commit_position: int) -> None:
-        """Changes one after another, by steps of which any two quorums share a node (thesis, section 4.3)."""
+    def _check_configuration(self, server: Server, effects: Effects, commit_index: int) -> None:
+        """Check that membership changes happen one at a time, and that consecutive quorums intersect (Raft thesis,
+        section 4.3).
+        """
         node, replica = server.config.node_id, server.running()
         view = self.group.views[node]
         latest = replica.configuration()
-        require(latest == view.configuration, f"server {node} goes by {latest}, its log says {view.configuration}")
-        committed = not view.config_changes or view.config_changes[-1][0] <= commit_position
-        settled = latest.version if committed and not latest.is_joint else -1
         require(
-            replica.committed_config_version() == settled,
-            f"server {node} is settled at {replica.committed_config_version()}",
+            latest == view.configuration,
+            f"server {node} uses the configuration {latest}, but its log contains {view.configuration}",
         )
-        told = self._told.get(node)
+        committed = not view.config_changes or view.config_changes[-1][0] <= commit_index
+        committed_version = latest.version if committed and not latest.is_joint else -1
+        require(
+            replica.committed_config_version() == committed_version,
+            f"server {node} reports the wrong committed configuration version: {replica.committed_config_version()}",
+        )
+        reported = self._reported_configs.get(node)
         if effects.configuration is not None:
-            require(effects.configuration == latest, f"server {node} tells of {effects.configuration}")
-            self._told[node] = (latest, settled)
-        elif told is not None and settled >= 0:
-            require(told == (latest, settled), f"server {node} told of {told}, but is at {latest}, {settled}")
-        appends = any(isinstance(r, SaveEntry) and is_configuration(r.entry.payload) for r in effects.records)
-        # What a new leader takes over with its election (Paxos) was appended by others.
+            require(
+                effects.configuration == latest,
+                f"server {node} reported a configuration that is not its latest: {effects.configuration}",
+            )
+            self._reported_configs[node] = (latest, committed_version)
+        elif reported is not None and committed_version >= 0:
+            require(
+                reported == (latest, committed_version),
+                f"server {node} last reported {reported}, but is at {latest}, {committed_version}",
+            )
+        appends_config = any(isinstance(r, SaveEntry) and is_configuration(r.entry.payload) for r in effects.records)
+        # In Paxos, the entries that a new leader adopts during its election were appended by earlier leaders.
         is_elected = effects.leadership is not None and not effects.leadership.ready
-        if appends and view.leadership.role is Role.LEADER and not is_elected:
-            before = view.config_changes[-2][0] if len(view.config_changes) > 1 else 0
-            require(before <= commit_position, f"leader {node} appends {latest} before {before} is committed")
-            former = view.quorum_configuration
-            if former.is_joint:
-                follows = not latest.is_joint and latest.voters == former.voters
+        if appends_config and view.leadership.role is Role.LEADER and not is_elected:
+            previous_index = view.config_changes[-2][0] if len(view.config_changes) > 1 else 0
+            require(
+                previous_index <= commit_index,
+                f"leader {node} appended {latest} before the configuration at index {previous_index} was committed",
+            )
+            previous = view.quorum_configuration
+            if previous.is_joint:
+                is_valid_successor = not latest.is_joint and latest.voters == previous.voters
             else:
-                follows = former.voters == (latest.old_voters or latest.voters)
-            require(follows, f"leader {node} appends {latest} after {former}")
+                is_valid_successor = previous.voters == (latest.old_voters or latest.voters)
+            require(is_valid_successor, f"leader {node} appended {latest}, which may not follow {previous}")
 
-    def _built(self, server: Server, recovered: RecoveredState) -> None:
+    def _on_restart(self, server: Server, recovered: RecoveredState) -> None:
         config = server.config
         self.group.on_start(
-            config.node_id, recovered, self.lab.now_ms, config.initial_configuration, config.incarnation
+            config.node_id, recovered, self.cluster.now_ms, config.initial_configuration, config.incarnation
         )
         self._announced.pop(server.config.node_id, None)
-        self._told.pop(server.config.node_id, None)
+        self._reported_configs.pop(server.config.node_id, None)
 
-    def _check(self, server: Server, event: Event, effects: Effects) -> None:
+    def _on_step(self, server: Server, event: Event, effects: Effects) -> None:
         node = server.config.node_id
         if effects.install is not None:
-            position = effects.install.index
+            index = effects.install.index
             require(
-                list(server.snapshots[position]) == self.committed[:position], f"the snapshot of {position} differs"
+                list(server.snapshots[index]) == self.committed[:index],
+                f"the snapshot at index {index} differs from the committed log",
             )
-        self.group.on_step(node, event, effects, self.lab.now_ms, self.lab.now_ms / 1000)
+        self.group.on_step(node, event, effects, self.cluster.now_ms, self.cluster.now_ms / 1000)
         status = server.running().status()
         self.group.learn_commit(node, status.commit_index)
         self.group.check_contact(node, server.running().quorum_contact_ms())

@@ -1,9 +1,9 @@
-"""A laboratory for replicas: servers with a disk that can lose what was not synced, and a network in one's hand.
+"""An in-memory cluster of replicas in which the test controls the network, the disks and the clock.
 
-Nothing happens by itself here.  Messages lie in `network` until they are delivered or
-dropped, records lie in a server's `unsynced` until they are persisted or lost in a crash,
-and the clock stands until it is moved.  Every step of every replica is shown to the
-`watchers`, which check it or write it down.  Nothing here knows any one protocol.
+Nothing happens automatically. Messages stay in `network` until they are delivered or dropped. Records stay in a
+server's `unsynced` queue until they are persisted or lost in a crash. The clock moves only when the test advances it.
+Every step of every replica is passed to the `step_observers`, which check or record it. This module works with any
+consensus protocol.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ from quorate.simulation.invariants.durable_log import LogModel
 
 
 @dataclass(frozen=True, slots=True)
-class Unsynced:
-    """One step's records and the messages that wait for them."""
+class PendingWrite:
+    """The records of one step, and the messages that may be sent only once those records are durable."""
 
     ticket: int
     records: tuple[Record, ...]
@@ -46,61 +46,61 @@ class Unsynced:
 
 
 @dataclass(frozen=True, slots=True)
-class InFlight:
-    """A message on its way."""
+class Envelope:
+    """A message in flight."""
 
     sender: NodeId
     to: NodeId
     message: Message
     incarnation: str
-    """Of the sender, when it said this."""
+    """The sender's incarnation when it sent the message."""
 
 
 @dataclass(frozen=True, slots=True)
-class Transfer:
-    """A snapshot on its way."""
+class SnapshotTransfer:
+    """A snapshot in flight."""
 
     sender: NodeId
     to: NodeId
-    generation: int
+    term: int
     compacted: CompactedThrough
 
 
 @dataclass
 class Server:
-    """One node: a replica while it runs, and what outlives it."""
+    """One node: its replica while it is running, and the state that survives a crash."""
 
     config: ReplicaConfig
     random: RandomSource
     durable: LogModel
     written: LogModel
-    """The log as it will be when everything unsynced is durable."""
+    """The log as it will be once all unsynced records are durable."""
     snapshots: dict[int, tuple[Entry, ...]]
-    """By position: the applied entries that a snapshot stands for."""
+    """The applied entries that each snapshot covers, by snapshot index."""
     replica: Replica | None = None
-    unsynced: deque[Unsynced] = field(default_factory=deque)
+    unsynced: deque[PendingWrite] = field(default_factory=deque)
     applied: list[Entry] = field(default_factory=list)
-    """The store: every entry from position 1 on."""
+    """The state machine, modeled as the list of all applied entries, starting at index 1."""
 
     def running(self) -> Replica:
         assert self.replica is not None, f"server {self.config.node_id} is down"
         return self.replica
 
 
-Watcher: TypeAlias = Callable[[Server, Event, Effects], None]
-"""Called after each step, before its effects are carried out."""
+StepObserver: TypeAlias = Callable[[Server, Event, Effects], None]
+"""Called after each step, before its effects are executed."""
 
 
-SendWatcher: TypeAlias = Callable[[Server, Send], None]
-"""Called when a message really leaves its server."""
+SendObserver: TypeAlias = Callable[[Server, Send], None]
+"""Called when a message actually leaves its server."""
 
 
-BuildWatcher: TypeAlias = Callable[[Server, RecoveredState], None]
-"""Called when a server starts again, before it does anything."""
+RestartObserver: TypeAlias = Callable[[Server, RecoveredState], None]
+"""Called when a server restarts, before its first step."""
 
 
-class Lab:
-    """A group of servers on one clock."""
+class SimCluster:
+    """A group of servers that share one clock."""
 
     def __init__(
         self,
@@ -111,63 +111,63 @@ class Lab:
     ) -> None:
         self.protocol = protocol
         self.now_ms = 0
-        self.network: list[InFlight] = []
-        self.transfers: list[Transfer] = []
-        self.watchers: list[Watcher] = []
-        self.send_watchers: list[SendWatcher] = []
-        self.build_watchers: list[BuildWatcher] = []
+        self.network: list[Envelope] = []
+        self.transfers: list[SnapshotTransfer] = []
+        self.step_observers: list[StepObserver] = []
+        self.send_observers: list[SendObserver] = []
+        self.restart_observers: list[RestartObserver] = []
         self.servers: dict[NodeId, Server] = {}
         for config in configs:
-            start = (recovered or {}).get(config.node_id, RecoveredState())
+            initial_state = (recovered or {}).get(config.node_id, RecoveredState())
             self.servers[config.node_id] = Server(
                 config=config,
                 random=random_for(config.node_id),
-                durable=LogModel(start),
-                written=LogModel(start),
+                durable=LogModel(initial_state),
+                written=LogModel(initial_state),
                 snapshots={0: ()},
             )
             self.restart(config.node_id)
 
-    # --- one server ----------------------------------------------------------------------
+    # --- operations on one server --------------------------------------------------------
 
     def step(self, node: NodeId, event: Event) -> Effects:
-        """Let a running server take an event, and carry out what needs no waiting."""
+        """Pass an event to a running server, and execute the effects that do not wait for the disk."""
         server = self.servers[node]
         effects = server.running().step(event, self.now_ms)
         for record in effects.records:
             server.written.write(record)
-        for watcher in self.watchers:
-            watcher(server, event, effects)
-        self._post(server, effects.messages)
+        for observer in self.step_observers:
+            observer(server, event, effects)
+        self._send(server, effects.messages)
         if effects.ticket:
             server.unsynced.append(
-                Unsynced(effects.ticket, tuple(effects.records), tuple(effects.messages_after_persist))
+                PendingWrite(effects.ticket, tuple(effects.records), tuple(effects.messages_after_persist))
             )
         if effects.install is not None:
             server.applied = list(server.snapshots[effects.install.index])
         server.applied.extend(effects.committed)
-        for wanted in effects.snapshots:
-            self.transfers.append(Transfer(node, wanted.to, wanted.term, server.written.compacted))
+        for request in effects.snapshots:
+            self.transfers.append(SnapshotTransfer(node, request.to, request.term, server.written.compacted))
         return effects
 
-    def _post(self, server: Server, sends: Sequence[Send]) -> None:
+    def _send(self, server: Server, sends: Sequence[Send]) -> None:
         for send in sends:
-            for watcher in self.send_watchers:
-                watcher(server, send)
+            for observer in self.send_observers:
+                observer(server, send)
             config = server.config
-            self.network.append(InFlight(config.node_id, send.to, send.message, config.incarnation))
+            self.network.append(Envelope(config.node_id, send.to, send.message, config.incarnation))
 
     def persist(self, node: NodeId) -> None:
-        """The oldest unsynced step of a server becomes durable."""
+        """Make the server's oldest pending write durable."""
         server = self.servers[node]
         batch = server.unsynced.popleft()
         for record in batch.records:
             server.durable.write(record)
-        self._post(server, batch.messages)
+        self._send(server, batch.messages)
         self.step(node, Persisted(batch.ticket))
 
     def crash(self, node: NodeId, surviving_records: int = 0) -> None:
-        """Stop a server at once.  Of its unsynced records the first few may have reached the disk all the same."""
+        """Stop a server immediately. Only its first `surviving_records` unsynced records reach the disk."""
         server = self.servers[node]
         assert server.replica is not None
         unsynced = [record for batch in server.unsynced for record in batch.records]
@@ -178,24 +178,24 @@ class Lab:
         self.transfers = [transfer for transfer in self.transfers if transfer.sender != node]
 
     def restart(self, node: NodeId) -> None:
-        """Start a server from what is durable."""
+        """Start a server from its durable state."""
         server = self.servers[node]
         assert server.replica is None
         recovered = server.durable.recover()
-        for watcher in self.build_watchers:
-            watcher(server, recovered)
+        for observer in self.restart_observers:
+            observer(server, recovered)
         server.written = LogModel(recovered)
         server.applied = list(server.snapshots[recovered.compacted.index])
         server.replica = self.protocol.build(server.config, recovered, server.random, self.now_ms)
 
     def wipe(self, node: NodeId) -> None:
-        """The folder of a stopped server is lost: it comes back knowing nothing, under its next incarnation.
+        """Erase the data directory of a stopped server, so that it restarts empty and with a new incarnation.
 
-        What was on its way to the former one does not reach it.  What that one said may still arrive.
+        Messages in flight to the old incarnation are dropped. Messages that it sent may still arrive.
         """
         server = self.servers[node]
         assert server.replica is None
-        self.network = [flight for flight in self.network if flight.to != node]
+        self.network = [envelope for envelope in self.network if envelope.to != node]
         self.transfers = [transfer for transfer in self.transfers if transfer.to != node]
         server.config = replace(
             server.config, initial_configuration=NO_CONFIGURATION, incarnation=server.config.incarnation + "'"
@@ -203,50 +203,48 @@ class Lab:
         server.durable = LogModel(RecoveredState())
         server.snapshots = {0: ()}
 
-    def compact(self, node: NodeId, position: int) -> None:
-        """A server makes a snapshot of what its store was at `position`."""
+    def compact(self, node: NodeId, index: int) -> None:
+        """Make a server take a snapshot of its state machine as of `index`."""
         server = self.servers[node]
-        assert position <= len(server.applied), (position, len(server.applied))
-        server.snapshots[position] = tuple(server.applied[:position])
-        self.step(node, Compacted(position))
+        assert index <= len(server.applied), (index, len(server.applied))
+        server.snapshots[index] = tuple(server.applied[:index])
+        self.step(node, Compacted(index))
 
-    # --- between servers -----------------------------------------------------------------
+    # --- message and snapshot delivery ---------------------------------------------------
 
-    def deliver(self, flight: InFlight) -> None:
-        """Hand over a message; it is up to the caller to take it off `network`, or to deliver it twice."""
-        if self.servers[flight.to].replica is not None:
-            self.step(flight.to, Receive(flight.sender, flight.message, flight.incarnation))
+    def deliver(self, envelope: Envelope) -> None:
+        """Deliver a message without removing it from `network`. The caller removes it, or delivers it again."""
+        if self.servers[envelope.to].replica is not None:
+            self.step(envelope.to, Receive(envelope.sender, envelope.message, envelope.incarnation))
 
-    def finish_transfer(self, transfer: Transfer, arrives: bool = True) -> None:
-        """A snapshot arrives, or its transfer fails; its sender learns which."""
+    def finish_transfer(self, transfer: SnapshotTransfer, arrives: bool = True) -> None:
+        """Complete a snapshot transfer or let it fail, and report the result to the sender."""
         self.transfers.remove(transfer)
         receiver = self.servers[transfer.to]
         arrives = arrives and receiver.replica is not None
-        position = transfer.compacted.index
+        index = transfer.compacted.index
         if arrives:
-            receiver.snapshots[position] = self.servers[transfer.sender].snapshots[position]
+            receiver.snapshots[index] = self.servers[transfer.sender].snapshots[index]
             compacted = transfer.compacted
-            event = SnapshotReceived(
-                transfer.sender, transfer.generation, position, compacted.term, compacted.configuration
-            )
+            event = SnapshotReceived(transfer.sender, transfer.term, index, compacted.term, compacted.configuration)
             self.step(transfer.to, event)
-        self.step(transfer.sender, SnapshotSent(transfer.to, position if arrives else None))
+        self.step(transfer.sender, SnapshotSent(transfer.to, index if arrives else None))
 
     def tick(self, node: NodeId) -> None:
-        """Move the clock to a server's deadline, if that is still to come, and let the server know."""
+        """Advance the clock to the server's deadline, if that is in the future, and send the server a `Tick`."""
         self.now_ms = max(self.now_ms, self.servers[node].running().deadline_ms())
         self.step(node, Tick())
 
-    # --- questions -----------------------------------------------------------------------
+    # --- queries -------------------------------------------------------------------------
 
-    def up(self) -> list[NodeId]:
+    def live_nodes(self) -> list[NodeId]:
         return [node for node, server in self.servers.items() if server.replica is not None]
 
     def leaders(self) -> list[NodeId]:
-        """Ready leaders, the newest generation last."""
-        found: list[tuple[int, NodeId]] = []
-        for node in self.up():
+        """Return the leaders that are ready, in ascending order of term."""
+        ready_leaders: list[tuple[int, NodeId]] = []
+        for node in self.live_nodes():
             status = self.servers[node].running().status()
             if status.role is Role.LEADER and status.ready:
-                found.append((status.term, node))
-        return [node for _, node in sorted(found)]
+                ready_leaders.append((status.term, node))
+        return [node for _, node in sorted(ready_leaders)]

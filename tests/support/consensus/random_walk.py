@@ -1,6 +1,6 @@
-"""A seeded walk through everything that may happen to a group, with the invariants watching.
+"""A seeded random walk that applies requests and faults to a `SimCluster` while checking its invariants.
 
-The same seed walks the same way, so a failing seed is a reproduction.
+The walk is deterministic, so a seed is enough to reproduce a failure.
 """
 
 from __future__ import annotations
@@ -21,13 +21,19 @@ from quorate.consensus.api.replica import (
     Role,
     TransferLeadership,
 )
-from tests.support.consensus.invariants import Invariants, require
-from tests.support.consensus.lab import InFlight, Lab
+from tests.support.consensus.invariants import InvariantChecker, require
+from tests.support.consensus.lab import Envelope, SimCluster
 
 
 @dataclass(frozen=True, slots=True)
-class Climate:
-    """How often what happens, relative to one another."""
+class FaultProfile:
+    """The relative weights of the actions in a random walk.
+
+    Each field selects the `RandomWalk` method of the same name with a leading underscore. `barrier` requests a read
+    index, `transfer` ends a snapshot transfer, and `hand_over` transfers leadership. `coup` isolates and freezes the
+    leader. `full` fills a disk and `room` frees all disks. `wish` picks a new target membership, and `change` requests
+    it from the leader.
+    """
 
     deliver: int = 600
     persist: int = 250
@@ -52,70 +58,75 @@ class Climate:
     wipe: int = 0
 
 
-CLIMATES = (
-    Climate(),
-    Climate(drop=120, duplicate=60, tick=40),
-    Climate(crash=12, restart=30, tick=50, persist=120),
-    Climate(persist=60, propose=120),
-    Climate(tick=60, partition=8, heal=10),
-    Climate(compact=30, crash=6, restart=12, partition=6, transfer=20),
-    Climate(tick=60, peer_lost=15, propose=120, crash=4, restart=16),
-    Climate(tick=60, coup=20, heal=20, propose=40, barrier=60),
-    Climate(barrier=120, crash=12, restart=60, duplicate=60, tick=40),
-    Climate(full=20, room=30, tick=60, propose=120, compact=10),
-    Climate(change=60, wish=6, tick=50, barrier=5),
-    Climate(change=60, wish=12, tick=60, crash=8, restart=24, hand_over=30),
-    Climate(change=80, wish=12, tick=60, partition=8, heal=12, persist=120),
-    Climate(change=60, wish=12, tick=60, coup=10, heal=20, hand_over=20, peer_lost=6),
-    Climate(change=60, wish=10, tick=50, compact=30, transfer=30, crash=4, restart=12, hand_over=20),
-    Climate(hand_over=20, tick=60, drop=30, coup=4, heal=12),
+FAULT_PROFILES = (
+    FaultProfile(),
+    FaultProfile(drop=120, duplicate=60, tick=40),
+    FaultProfile(crash=12, restart=30, tick=50, persist=120),
+    FaultProfile(persist=60, propose=120),
+    FaultProfile(tick=60, partition=8, heal=10),
+    FaultProfile(compact=30, crash=6, restart=12, partition=6, transfer=20),
+    FaultProfile(tick=60, peer_lost=15, propose=120, crash=4, restart=16),
+    FaultProfile(tick=60, coup=20, heal=20, propose=40, barrier=60),
+    FaultProfile(barrier=120, crash=12, restart=60, duplicate=60, tick=40),
+    FaultProfile(full=20, room=30, tick=60, propose=120, compact=10),
+    FaultProfile(change=60, wish=6, tick=50, barrier=5),
+    FaultProfile(change=60, wish=12, tick=60, crash=8, restart=24, hand_over=30),
+    FaultProfile(change=80, wish=12, tick=60, partition=8, heal=12, persist=120),
+    FaultProfile(change=60, wish=12, tick=60, coup=10, heal=20, hand_over=20, peer_lost=6),
+    FaultProfile(change=60, wish=10, tick=50, compact=30, transfer=30, crash=4, restart=12, hand_over=20),
+    FaultProfile(hand_over=20, tick=60, drop=30, coup=4, heal=12),
 )
 
-LOSING_FOLDERS = (
-    Climate(change=60, wish=8, wipe=6, tick=50, crash=6, restart=24),
-    Climate(change=60, wish=12, wipe=10, tick=80, partition=8, heal=12, restart=30, drop=60),
-    Climate(change=60, wish=10, wipe=6, tick=50, compact=20, transfer=30, coup=8, heal=20, hand_over=10, restart=24),
+DATA_LOSS_PROFILES = (
+    FaultProfile(change=60, wish=8, wipe=6, tick=50, crash=6, restart=24),
+    FaultProfile(change=60, wish=12, wipe=10, tick=80, partition=8, heal=12, restart=30, drop=60),
+    FaultProfile(
+        change=60, wish=10, wipe=6, tick=50, compact=20, transfer=30, coup=8, heal=20, hand_over=10, restart=24
+    ),
 )
-"""Climates in which servers also come back with empty folders."""
+"""Profiles in which servers also restart with empty data directories."""
 
 
-def walk_until_passed(walks: Iterable[Mapping[str, int]], wanted: Mapping[str, int], *, at_least: int) -> None:
-    """Walks until all that is wanted was passed: a walk that elects nobody and commits nothing checks nothing.
+def walk_until_covered(walks: Iterable[Mapping[str, int]], required: Mapping[str, int], *, at_least: int) -> None:
+    """Run at least `at_least` walks, and continue until their total coverage reaches `required`.
 
-    `walks` runs one after the other and gives how often each came by what.  Which seed passes a rare place changes with
-    every change of a protocol.
+    A walk that elects no leader and commits nothing checks nothing. No fixed set of seeds is used, because every change
+    to a protocol changes which seeds reach a rare case.
+
+    Args:
+        walks: Lazily runs one walk after another, and yields the coverage counts of each.
     """
-    passed: Counter[str] = Counter()
-    missing: dict[str, int] = dict(wanted)
-    for number, places in enumerate(walks, start=1):
-        passed.update(places)
-        missing = {place: count - passed[place] for place, count in wanted.items() if passed[place] < count}
+    totals: Counter[str] = Counter()
+    missing: dict[str, int] = dict(required)
+    for number, coverage in enumerate(walks, start=1):
+        totals.update(coverage)
+        missing = {name: count - totals[name] for name, count in required.items() if totals[name] < count}
         if number >= at_least and not missing:
             return
-    raise AssertionError(f"these were passed too rarely, by so much: {missing}")
+    raise AssertionError(f"the walks did not reach the required coverage; still missing: {missing}")
 
 
-class Walk:
-    """One seeded walk."""
+class RandomWalk:
+    """One random walk, determined by its seed."""
 
     def __init__(
         self,
         protocol: ConsensusProtocol,
         nodes: int,
         seed: int,
-        invariants: Callable[[Lab], Invariants] = Invariants,
-        climates: Sequence[Climate] = CLIMATES,
-        first: int | None = None,
+        invariants: Callable[[SimCluster], InvariantChecker] = InvariantChecker,
+        profiles: Sequence[FaultProfile] = FAULT_PROFILES,
+        initial_voters: int | None = None,
     ) -> None:
-        """`first`: how many servers are members from the beginning, if that is not left to chance."""
+        """Create the cluster, with `initial_voters` voters if given. Otherwise the profile and the seed decide."""
         self.random = Random(seed)
-        self.climate = climates[seed % len(climates)]
-        everybody = tuple(range(1, nodes + 1))
-        # Where members change, some or all of them are there from the beginning.
-        if first is None:
-            first = self.random.randint(1, nodes) if self.climate.change else nodes
-        initial = Configuration.make(1, dict.fromkeys(everybody[:first], ""))
-        self._goals = [initial]
+        self.profile = profiles[seed % len(profiles)]
+        all_nodes = tuple(range(1, nodes + 1))
+        # If the profile changes the membership, start with a random number of voters.
+        if initial_voters is None:
+            initial_voters = self.random.randint(1, nodes) if self.profile.change else nodes
+        initial = Configuration.make(1, dict.fromkeys(all_nodes[:initial_voters], ""))
+        self._targets = [initial]
         configs = [
             ReplicaConfig(
                 node,
@@ -125,314 +136,342 @@ class Walk:
                 max_uncommitted_bytes=512,
                 max_log_cache_bytes=self.random.choice((0, 40, 1000)),
             )
-            for node in everybody
+            for node in all_nodes
         ]
-        self.lab = Lab(protocol, configs, lambda node: Random(seed * 100 + node))
-        self.invariants = invariants(self.lab)
-        self.cut: set[tuple[int, int]] = set()
+        self.cluster = SimCluster(protocol, configs, lambda node: Random(seed * 100 + node))
+        self.invariants = invariants(self.cluster)
+        self.cut_links: set[tuple[int, int]] = set()
         self.frozen: set[int] = set()
-        """Servers that no tick reaches, as if their process were stopped."""
-        self.full: set[int] = set()
-        """Servers whose disk is full: they lose what carries entries."""
-        self.in_order = self.random.random()
+        """Servers that receive no ticks, as if their process were suspended."""
+        self.full_disks: set[int] = set()
+        """Servers whose disk is full. They drop messages that carry entries."""
+        self.in_order_probability = self.random.random()
         self.proposals = 0
-        self.lost_folders = 0
-        self.barriers = dict.fromkeys(everybody, 0)
+        self.lost_data_dirs = 0
+        self.last_read_ids = dict.fromkeys(all_nodes, 0)
         self._actions: list[Callable[[], None]] = []
         self._weights: list[int] = []
-        for name in Climate.__dataclass_fields__:
+        for name in FaultProfile.__dataclass_fields__:
             self._actions.append(getattr(self, f"_{name}"))
-            self._weights.append(getattr(self.climate, name))
+            self._weights.append(getattr(self.profile, name))
 
     @property
-    def goal(self) -> Configuration:
-        """The members that are wanted now."""
-        return self._goals[-1]
+    def target(self) -> Configuration:
+        """The membership that the cluster should currently move to."""
+        return self._targets[-1]
 
     @property
-    def passed(self) -> dict[str, int]:
-        """How often the walk came by what a test may want to see."""
+    def coverage(self) -> dict[str, int]:
+        """How often the walk reached each of the cases that a test may require."""
         return {
-            "leaderships": self.invariants.leaderships,
+            "elections": self.invariants.elections,
             "commits": len(self.invariants.committed),
-            "barriers": self.invariants.barriers_passed,
-            "changes": self.invariants.changes,
+            "reads": self.invariants.reads_confirmed,
+            "changes": self.invariants.config_changes,
         }
 
     def run(self, steps: int) -> None:
-        self.stroll(steps)
+        self.run_random_steps(steps)
         self.recover()
 
-    def stroll(self, steps: int) -> None:
+    def run_random_steps(self, steps: int) -> None:
         for action in self.random.choices(self._actions, self._weights, k=steps):
             action()
 
-    def sleep_through_a_change(self) -> None:
-        """A voter is away while others come to vote.  It is back when one of them lost its folder and nobody leads."""
-        lab, members = self.lab, self.goal.members
-        self._reach_goal()
-        leader = lab.leaders()[-1]
-        asleep = self.random.choice([node for node in members if node != leader])
-        lab.crash(asleep)
-        self._want(list(lab.servers), [])
-        self._reach_goal()
-        self.stroll(self.random.randrange(60))
-        self._lose_folder(self.random.choice([node for node in lab.servers if node not in members]))
-        for node in lab.leaders():
-            lab.crash(node)
-        for node in lab.servers:
-            if node not in lab.up() and node != leader:
+    def make_voter_miss_change(self) -> None:
+        """Keep a voter down while new voters join, then restart it when one of them has lost its data and there is no
+        leader.
+        """
+        cluster, members = self.cluster, self.target.members
+        self._reach_target()
+        leader = cluster.leaders()[-1]
+        absent = self.random.choice([node for node in members if node != leader])
+        cluster.crash(absent)
+        self._set_target(list(cluster.servers), [])
+        self._reach_target()
+        self.run_random_steps(self.random.randrange(60))
+        self._lose_data_dir(self.random.choice([node for node in cluster.servers if node not in members]))
+        for node in cluster.leaders():
+            cluster.crash(node)
+        for node in cluster.servers:
+            if node not in cluster.live_nodes() and node != leader:
                 self._start(node)
-        lab.network.clear()
-        lab.now_ms += 5_000
-        lab.tick(asleep)
+        cluster.network.clear()
+        cluster.now_ms += 5_000
+        cluster.tick(absent)
 
-    def _reach_goal(self) -> None:
-        """With nothing in the way, the group comes to the members that are wanted."""
-        lab = self.lab
+    def _reach_target(self) -> None:
+        """Run the cluster without faults until the target membership is committed."""
+        cluster = self.cluster
         while (
-            not lab.leaders()
-            or lab.servers[lab.leaders()[-1]].running().committed_config_version() != self.goal.version
+            not cluster.leaders()
+            or cluster.servers[cluster.leaders()[-1]].running().committed_config_version() != self.target.version
         ):
             self._settle()
             self._change()
-            lab.tick(min(lab.up(), key=lambda node: lab.servers[node].running().deadline_ms()))
+            cluster.tick(min(cluster.live_nodes(), key=lambda node: cluster.servers[node].running().deadline_ms()))
 
-    def elect_by_a_quorum(self, limit_ms: int) -> int:
-        """Those who decide are up, without one too many, and somebody leads within this time; how long it took."""
-        lab = self.lab
+    def elect_with_minimal_quorum(self, limit_ms: int) -> int:
+        """Keep only a minimal quorum running, and require it to elect a leader within `limit_ms`. Return the time
+        taken.
+        """
+        cluster = self.cluster
         self._heal()
-        self.full.clear()
+        self.full_disks.clear()
         self._settle()
         configurations = self.invariants.group.active_configurations()
-        up = list(lab.servers)
+        up = list(cluster.servers)
         for node in self.random.sample(up, len(up)):
             rest = [other for other in up if other != node]
             if all(self._is_quorum(configuration, rest) for configuration in configurations):
                 up = rest
-        for node in lab.servers:
-            if node not in up and node in lab.up():
-                lab.crash(node)
-            elif node in up and node not in lab.up():
+        for node in cluster.servers:
+            if node not in up and node in cluster.live_nodes():
+                cluster.crash(node)
+            elif node in up and node not in cluster.live_nodes():
                 self._start(node)
-        began_ms = lab.now_ms
-        while not lab.leaders():
-            require(lab.now_ms - began_ms < limit_ms, f"{up} are a quorum, and nobody leads after {limit_ms} ms")
+        start_ms = cluster.now_ms
+        while not cluster.leaders():
+            require(
+                cluster.now_ms - start_ms < limit_ms, f"the quorum {up} did not elect a leader within {limit_ms} ms"
+            )
             self._settle()
-            lab.tick(min(lab.up(), key=lambda node: lab.servers[node].running().deadline_ms()))
-        return lab.now_ms - began_ms
+            cluster.tick(min(cluster.live_nodes(), key=lambda node: cluster.servers[node].running().deadline_ms()))
+        return cluster.now_ms - start_ms
 
     def _is_quorum(self, configuration: Configuration, nodes: Sequence[int]) -> bool:
-        """Counted under their present incarnations."""
-        servers = self.lab.servers
-        sound = [node for node in nodes if configuration.voter_incarnation(node) == servers[node].config.incarnation]
-        return configuration.quorum().is_quorum(sound)
+        """Return whether `nodes` form a quorum, counting only those whose current incarnation is a voter."""
+        servers = self.cluster.servers
+        valid_voters = [
+            node for node in nodes if configuration.voter_incarnation(node) == servers[node].config.incarnation
+        ]
+        return configuration.quorum().is_quorum(valid_voters)
 
     def recover(self) -> None:
-        """With everybody up and the network whole, all members come to one history, and to who is wanted as such."""
-        lab = self.lab
-        self.cut.clear()
-        self.full.clear()
-        for node in lab.servers:
-            if node not in lab.up():
-                lab.restart(node)
+        """Restart all servers and heal the network, then require the cluster to converge on one log and the target
+        membership.
+        """
+        cluster = self.cluster
+        self.cut_links.clear()
+        self.full_disks.clear()
+        for node in cluster.servers:
+            if node not in cluster.live_nodes():
+                cluster.restart(node)
         marker = b"the end"
         for _ in range(3000):
             self._settle()
             if any(entry.payload == marker for entry in self.invariants.committed):
-                leader = lab.leaders()[-1] if lab.leaders() else None
-                if leader is not None and self._is_settled(leader):
+                leader = cluster.leaders()[-1] if cluster.leaders() else None
+                if leader is not None and self._has_converged(leader):
                     return
                 self._change()
-            elif lab.leaders():
-                lab.step(lab.leaders()[-1], Propose(marker))
-            lab.tick(min(lab.up(), key=lambda node: lab.servers[node].running().deadline_ms()))
+            elif cluster.leaders():
+                cluster.step(cluster.leaders()[-1], Propose(marker))
+            cluster.tick(min(cluster.live_nodes(), key=lambda node: cluster.servers[node].running().deadline_ms()))
         require(False, "the group did not recover")
 
-    def _is_settled(self, leader: int) -> bool:
-        """The members are those that were wanted last, and hold all that was ever committed."""
-        servers, replica = self.lab.servers, self.lab.servers[leader].running()
-        settled = replica.committed_config_version() == self.goal.version and replica.configuration() == self.goal
-        return settled and all(servers[node].applied == self.invariants.committed for node in self.goal.members)
+    def _has_converged(self, leader: int) -> bool:
+        """Return whether the target membership is committed and every member has applied all committed entries."""
+        servers, replica = self.cluster.servers, self.cluster.servers[leader].running()
+        settled = replica.committed_config_version() == self.target.version and replica.configuration() == self.target
+        return settled and all(servers[node].applied == self.invariants.committed for node in self.target.members)
 
     def _settle(self) -> None:
-        """Persist and deliver until nothing is under way."""
-        lab = self.lab
-        while lab.network or lab.transfers or any(server.unsynced for server in lab.servers.values()):
-            for node in lab.up():
-                while lab.servers[node].unsynced:
-                    lab.persist(node)
-            for transfer in list(lab.transfers):
-                lab.finish_transfer(transfer)
-            if lab.network:
-                lab.deliver(lab.network.pop(0))
+        """Persist records and deliver messages and snapshots until nothing is in flight."""
+        cluster = self.cluster
+        while cluster.network or cluster.transfers or any(server.unsynced for server in cluster.servers.values()):
+            for node in cluster.live_nodes():
+                while cluster.servers[node].unsynced:
+                    cluster.persist(node)
+            for transfer in list(cluster.transfers):
+                cluster.finish_transfer(transfer)
+            if cluster.network:
+                cluster.deliver(cluster.network.pop(0))
 
-    # --- what may happen -----------------------------------------------------------------
+    # --- actions -------------------------------------------------------------------------
 
-    def _pick(self) -> InFlight | None:
-        """A message to handle next: often the oldest, sometimes any."""
-        network = self.lab.network
+    def _pop_message(self) -> Envelope | None:
+        """Remove and return the next message to handle: either the oldest or a random one."""
+        network = self.cluster.network
         if not network:
             return None
-        return network.pop(0 if self.random.random() < self.in_order else self.random.randrange(len(network)))
+        return network.pop(
+            0 if self.random.random() < self.in_order_probability else self.random.randrange(len(network))
+        )
 
     def _deliver(self) -> None:
-        flight = self._pick()
-        if flight is None or (flight.sender, flight.to) in self.cut:
+        envelope = self._pop_message()
+        if envelope is None or (envelope.sender, envelope.to) in self.cut_links:
             return
-        if flight.to not in self.full or flight.message.payload_bytes() == 0:
-            self.lab.deliver(flight)
+        if envelope.to not in self.full_disks or envelope.message.payload_bytes() == 0:
+            self.cluster.deliver(envelope)
 
     def _drop(self) -> None:
-        self._pick()
+        self._pop_message()
 
     def _duplicate(self) -> None:
-        if self.lab.network:
-            self.lab.network.append(self.random.choice(self.lab.network))
+        if self.cluster.network:
+            self.cluster.network.append(self.random.choice(self.cluster.network))
 
     def _persist(self) -> None:
-        waiting = [node for node in self.lab.up() if self.lab.servers[node].unsynced]
+        waiting = [node for node in self.cluster.live_nodes() if self.cluster.servers[node].unsynced]
         if waiting:
-            self.lab.persist(self.random.choice(waiting))
+            self.cluster.persist(self.random.choice(waiting))
 
     def _propose(self) -> None:
-        for node in self.lab.up():
-            if self.lab.servers[node].running().status().role is Role.LEADER:
+        for node in self.cluster.live_nodes():
+            if self.cluster.servers[node].running().status().role is Role.LEADER:
                 self.proposals += 1
-                self.lab.step(node, Propose(b"%d" % self.proposals + bytes(self.random.randrange(20))))
+                self.cluster.step(node, Propose(b"%d" % self.proposals + bytes(self.random.randrange(20))))
 
     def _tick(self) -> None:
-        awake = [node for node in self.lab.up() if node not in self.frozen]
-        if awake:
+        unfrozen = [node for node in self.cluster.live_nodes() if node not in self.frozen]
+        if unfrozen:
             if self.random.random() < 0.7:
-                node = min(awake, key=lambda node: self.lab.servers[node].running().deadline_ms())
+                node = min(unfrozen, key=lambda node: self.cluster.servers[node].running().deadline_ms())
             else:
-                node = self.random.choice(awake)
-            self.lab.tick(node)
+                node = self.random.choice(unfrozen)
+            self.cluster.tick(node)
 
     def _barrier(self) -> None:
-        if self.lab.up():
-            node = self.random.choice(self.lab.up())
-            self.barriers[node] += 1
-            self.lab.step(node, ReadIndex(self.barriers[node]))
+        if self.cluster.live_nodes():
+            node = self.random.choice(self.cluster.live_nodes())
+            self.last_read_ids[node] += 1
+            self.cluster.step(node, ReadIndex(self.last_read_ids[node]))
 
     def _crash(self) -> None:
-        if self.lab.up():
-            node = self.random.choice(self.lab.up())
-            unsynced = sum(len(batch.records) for batch in self.lab.servers[node].unsynced)
-            self.lab.crash(node, self.random.choice((0, self.random.randint(0, unsynced))))
+        if self.cluster.live_nodes():
+            node = self.random.choice(self.cluster.live_nodes())
+            unsynced = sum(len(batch.records) for batch in self.cluster.servers[node].unsynced)
+            self.cluster.crash(node, self.random.choice((0, self.random.randint(0, unsynced))))
             if self.random.random() < 0.5:
-                for other in self.lab.up():
-                    self.lab.step(other, PeerDisconnected(node))
+                for other in self.cluster.live_nodes():
+                    self.cluster.step(other, PeerDisconnected(node))
 
     def _restart(self) -> None:
-        down = [node for node in self.lab.servers if node not in self.lab.up()]
+        down = [node for node in self.cluster.servers if node not in self.cluster.live_nodes()]
         if down:
             self._start(self.random.choice(down))
 
     def _start(self, node: int) -> None:
-        self.lab.restart(node)
-        self.barriers[node] = 0
+        self.cluster.restart(node)
+        self.last_read_ids[node] = 0
 
     def _compact(self) -> None:
-        if self.lab.up():
-            node = self.random.choice(self.lab.up())
-            applied = len(self.lab.servers[node].applied)
+        if self.cluster.live_nodes():
+            node = self.random.choice(self.cluster.live_nodes())
+            applied = len(self.cluster.servers[node].applied)
             if applied:
-                self.lab.compact(node, self.random.randint(1, applied))
+                self.cluster.compact(node, self.random.randint(1, applied))
 
     def _transfer(self) -> None:
-        if self.lab.transfers:
-            transfer = self.random.choice(self.lab.transfers)
-            self.lab.finish_transfer(transfer, arrives=self.random.random() < 0.8)
+        if self.cluster.transfers:
+            transfer = self.random.choice(self.cluster.transfers)
+            self.cluster.finish_transfer(transfer, arrives=self.random.random() < 0.8)
 
     def _peer_lost(self) -> None:
-        if self.lab.up():
-            self.lab.step(
-                self.random.choice(self.lab.up()), PeerDisconnected(self.random.choice(list(self.lab.servers)))
+        if self.cluster.live_nodes():
+            self.cluster.step(
+                self.random.choice(self.cluster.live_nodes()),
+                PeerDisconnected(self.random.choice(list(self.cluster.servers))),
             )
 
     def _partition(self) -> None:
-        """Cut a random group off, in both directions or in one."""
-        nodes = list(self.lab.servers)
+        """Cut off a random subset of the servers, in one direction or in both."""
+        nodes = list(self.cluster.servers)
         inside = self.random.sample(nodes, self.random.randint(1, len(nodes) - 1))
         outside = [node for node in nodes if node not in inside]
-        self.cut = {(a, b) for a in inside for b in outside}
+        self.cut_links = {(a, b) for a in inside for b in outside}
         if self.random.random() < 0.7:
-            self.cut |= {(b, a) for a, b in self.cut}
+            self.cut_links |= {(b, a) for a, b in self.cut_links}
 
     def _coup(self) -> None:
-        """Cut the newest leader off, in the middle of whatever it does, and let it sleep: it does not know."""
+        """Isolate the newest leader and freeze it, so that it does not notice that it is being replaced."""
         leaders = [
             (status.term, node)
-            for node, status in [(node, self.lab.servers[node].running().status()) for node in self.lab.up()]
+            for node, status in [
+                (node, self.cluster.servers[node].running().status()) for node in self.cluster.live_nodes()
+            ]
             if status.role is Role.LEADER
         ]
         if leaders:
             _, leader = max(leaders)
-            self.cut = {(leader, other) for other in self.lab.servers} | {(other, leader) for other in self.lab.servers}
+            self.cut_links = {(leader, other) for other in self.cluster.servers} | {
+                (other, leader) for other in self.cluster.servers
+            }
             self.frozen = {leader}
-            for other in self.lab.up():
+            for other in self.cluster.live_nodes():
                 if other != leader:
-                    self.lab.step(other, PeerDisconnected(leader))
+                    self.cluster.step(other, PeerDisconnected(leader))
 
     def _wish(self) -> None:
-        """Somebody decides on other members."""
-        nodes = list(self.lab.servers)
+        """Choose a random new target membership."""
+        nodes = list(self.cluster.servers)
         voters = self.random.sample(nodes, self.random.randint(1, len(nodes)))
         learners = [node for node in nodes if node not in voters and self.random.random() < 0.5]
-        self._want(voters, learners)
+        self._set_target(voters, learners)
 
-    def _want(self, voters: Sequence[int], learners: Sequence[int]) -> None:
-        """Of who lost its folder the former incarnation must stop voting before the present one may."""
-        present = {node: server.config.incarnation for node, server in self.lab.servers.items()}
-        counting = self.invariants.group.active_configurations()
-        ready = [node for node in voters if all(c.voter_incarnation(node) in (None, present[node]) for c in counting)]
+    def _set_target(self, voters: Sequence[int], learners: Sequence[int]) -> None:
+        """Set the target membership.
+
+        A server that lost its data can become a voter only after its old incarnation has stopped being one. Until then
+        it is a learner.
+        """
+        incarnations = {node: server.config.incarnation for node, server in self.cluster.servers.items()}
+        active_configs = self.invariants.group.active_configurations()
+        ready = [
+            node
+            for node in voters
+            if all(c.voter_incarnation(node) in (None, incarnations[node]) for c in active_configs)
+        ]
         if ready:
             others = [node for node in (*voters, *learners) if node not in ready]
-            version = self.goal.version + 1
-            voters_now, learners_now = ({node: present[node] for node in nodes} for nodes in (ready, others))
-            self._goals.append(Configuration.make(version, voters_now, learners_now))
+            version = self.target.version + 1
+            voters_now, learners_now = ({node: incarnations[node] for node in nodes} for nodes in (ready, others))
+            self._targets.append(Configuration.make(version, voters_now, learners_now))
 
     def _wipe(self) -> None:
-        self._lose_folder(self.random.choice(list(self.lab.servers)))
+        self._lose_data_dir(self.random.choice(list(self.cluster.servers)))
 
-    def _lose_folder(self, lost: int) -> None:
-        """A server loses its folder, where the others are a quorum of everything that may still decide."""
-        lab = self.lab
-        others = [node for node in lab.servers if node != lost]
+    def _lose_data_dir(self, victim: int) -> None:
+        """Erase a server's data directory, but only if the other servers form a quorum of every configuration that may
+        still apply.
+        """
+        cluster = self.cluster
+        others = [node for node in cluster.servers if node != victim]
         group = self.invariants.group
-        # What was wanted once may be on its way to a log.
-        wanted = [goal for goal in self._goals if goal.version >= group.history.latest.version]
+        # An earlier target may still be on its way into a log.
+        pending_targets = [target for target in self._targets if target.version >= group.history.latest.version]
         if not all(
-            self._is_quorum(configuration, others) for configuration in [*group.active_configurations(), *wanted]
+            self._is_quorum(configuration, others)
+            for configuration in [*group.active_configurations(), *pending_targets]
         ):
             return
-        if lost in lab.up():
-            lab.crash(lost)
-        lab.wipe(lost)
-        self.lost_folders += 1
-        self.invariants.group.on_data_lost(lost)
-        self._want(list(self.goal.voters), list(self.goal.learners))
+        if victim in cluster.live_nodes():
+            cluster.crash(victim)
+        cluster.wipe(victim)
+        self.lost_data_dirs += 1
+        self.invariants.group.on_data_lost(victim)
+        self._set_target(list(self.target.voters), list(self.target.learners))
 
     def _change(self) -> None:
-        """Whoever leads is asked for a step towards that."""
-        for node in self.lab.up():
-            if self.lab.servers[node].running().status().role is Role.LEADER:
-                self.lab.step(node, ChangeMembers(self.goal))
+        """Ask every leader to take the next step towards the target membership."""
+        for node in self.cluster.live_nodes():
+            if self.cluster.servers[node].running().status().role is Role.LEADER:
+                self.cluster.step(node, ChangeMembers(self.target))
 
     def _hand_over(self) -> None:
-        for node in self.lab.up():
-            if self.lab.servers[node].running().status().role is Role.LEADER:
-                target = self.random.choice([None, *self.lab.servers])
-                self.lab.step(node, TransferLeadership(target))
+        for node in self.cluster.live_nodes():
+            if self.cluster.servers[node].running().status().role is Role.LEADER:
+                target = self.random.choice([None, *self.cluster.servers])
+                self.cluster.step(node, TransferLeadership(target))
 
     def _full(self) -> None:
-        self.full.add(self.random.choice(list(self.lab.servers)))
+        self.full_disks.add(self.random.choice(list(self.cluster.servers)))
 
     def _room(self) -> None:
-        self.full.clear()
+        self.full_disks.clear()
 
     def _heal(self) -> None:
-        self.cut = set()
+        self.cut_links = set()
         self.frozen = set()

@@ -1,39 +1,40 @@
-"""A small language for situations: commands in, everything that the replicas did out.
+"""An interpreter for golden traces: scripts that drive a `SimCluster` and record everything that the replicas do.
 
-A trace file holds commands (lines that begin with `>`), comments (`#`), and below each
-command what it printed.  Nothing in the language belongs to one protocol.
+A trace file contains commands (lines that start with `>`), comments (`#`), and the output of each command below it. The
+language is the same for all protocols.
 
-    start N [key=value ...]     build servers 1 ... N; keys are the integers of ReplicaConfig, and
-                                equal_timeouts=1, which lets all servers draw the same
-    spare N,...                 before `start`: servers that are no members yet
-    recover N generation=G log=G,G,...
-                                before `start`: server N comes up with this log (one generation an entry, - for a hole)
-    tick N                      move the clock to N's deadline and let it know
-    advance MS                  move the clock, ticking every server whose deadline comes
-    run MS                      the same, and let everything arrive after each tick
+    start N [key=value ...]     create servers 1 to N; the keys are integer fields of ReplicaConfig,
+                                or equal_timeouts=1, which gives all servers the same timeouts
+    spare N,...                 before `start`: add servers that are not members yet
+    recover N generation=T log=T,T,...
+                                before `start`: server N starts in term T with this log
+                                (the term of each entry, or - for a hole)
+    tick N                      advance the clock to N's deadline and tick N
+    advance MS                  advance the clock, ticking every server whose deadline is reached
+    run MS                      like `advance`, but settle after each tick
     propose N TEXT              ask N to append a batch
-    barrier N ID                ask N for a read barrier
+    barrier N ID                ask N for a read index
     change N V VOTERS [LEARNERS]
-                                ask N for a step towards version V, with members 1,2,3'; each ' stands for
-                                another incarnation
-    handover N [TARGET]         ask N to hand the leadership over
-    wipe N                      before `restart`: N comes back with an empty folder and its next incarnation
-    persist N                   everything that N has not synced becomes durable
-    deliver [A->B]              hand over what is in the network now (on one link)
-    drop [A->B]                 lose what is in the network now (on one link)
-    duplicate [A->B]            put what is in the network there a second time
-    settle                      persist and deliver until nothing moves
-    partition A,B | C,...       messages between the two sides are lost from now on
-    heal                        no more partition
-    full N                      N's disk is full: it loses what carries entries with a payload
-    room N                      it has room again
+                                ask N for the next step towards membership version V; members are
+                                written 1,2,3' and each ' denotes a later incarnation
+    handover N [TARGET]         ask N to transfer its leadership
+    wipe N                      before `restart`: erase N's data and give it a new incarnation
+    persist N                   make all of N's unsynced records durable
+    deliver [A->B]              deliver the messages now in flight (optionally on one link only)
+    drop [A->B]                 drop the messages now in flight
+    duplicate [A->B]            duplicate the messages now in flight
+    settle                      persist and deliver until the cluster is idle
+    partition A,B | C,...       drop all messages between the two sides from now on
+    heal                        remove all partitions
+    full N                      fill N's disk, so that it drops messages with entry payloads
+    room N                      free N's disk again
     crash N [surviving=K]       stop N; K of its unsynced records survive
-    restart N                   start it again from what is durable
-    lost N PEER                 tell N that its connection to PEER closed
-    compact N POSITION          N makes a snapshot
-    transfer A->B [fails]       the snapshot that A is to send to B arrives, or does not
-    show                        print every server's state
-    quietly COMMAND             do it and print nothing
+    restart N                   restart N from its durable state
+    lost N PEER                 notify N that its connection to PEER has closed
+    compact N INDEX             make N take a snapshot at INDEX
+    transfer A->B [fails]       complete the snapshot transfer from A to B, or let it fail
+    show                        print the state of every server
+    quietly COMMAND             run COMMAND without printing its output
 """
 
 from __future__ import annotations
@@ -63,13 +64,13 @@ from quorate.consensus.api.replica import (
     TransferLeadership,
 )
 from quorate.consensus.paxos.messages import AcceptedValue
-from tests.support.consensus.lab import InFlight, Lab, Server
+from tests.support.consensus.lab import Envelope, Server, SimCluster
 
-STATE = ("term", "voted_for", "ballot", "accepted_epoch", "current_epoch")
+HARD_STATE_KEYS = ("term", "voted_for", "ballot", "accepted_epoch", "current_epoch")
 
 
 class EvenlySpread:
-    """Not random at all: each server draws its own fixed part of the range, the first the lowest."""
+    """A deterministic random source that spreads the servers evenly over each range, with server 1 lowest."""
 
     def __init__(self, node: NodeId, nodes: int) -> None:
         self.node = node
@@ -79,22 +80,22 @@ class EvenlySpread:
         return start + (stop - start) * (self.node - 1) // self.nodes
 
 
-class Script:
-    """Runs commands against one lab and gathers what they print."""
+class ScriptRunner:
+    """Runs trace commands against one cluster and collects their output."""
 
     def __init__(self, protocol: ConsensusProtocol, encode_state: Callable[[int], bytes]) -> None:
         self.protocol = protocol
         self.encode_state = encode_state
-        """generation -> the protocol's hard state of a server that has not voted in it."""
-        self.lab: Lab | None = None
+        """Maps a term to the encoded hard state of a server that has not voted in that term."""
+        self.cluster: SimCluster | None = None
         self.recovered: dict[NodeId, RecoveredState] = {}
         self.spare: tuple[NodeId, ...] = ()
-        self.cut: set[tuple[NodeId, NodeId]] = set()
-        self.full: set[NodeId] = set()
+        self.cut_links: set[tuple[NodeId, NodeId]] = set()
+        self.full_disks: set[NodeId] = set()
         self.output: list[str] = []
 
     def run(self, text: str) -> str:
-        """A trace file's text with what each command prints now."""
+        """Run a trace file, and return its text with the actual output below each command."""
         lines: list[str] = []
         for line in text.splitlines():
             if line.startswith("#"):
@@ -111,7 +112,11 @@ class Script:
         return "\n".join(lines).rstrip("\n") + "\n"
 
     def command(self, line: str) -> list[str]:
-        """Carry out one command and return what it printed.  Raises ValueError for one that is unknown."""
+        """Run one command and return its output.
+
+        Raises:
+            ValueError: The command is unknown.
+        """
         name, _, rest = line.partition(" ")
         if name == "quietly":
             self.command(rest)
@@ -125,31 +130,31 @@ class Script:
 
     # --- commands ------------------------------------------------------------------------
 
-    def _do_recover(self, node: str, generation: str, log: str = "log=") -> None:
-        generations = [word for word in log.removeprefix("log=").split(",") if word]
-        entries = tuple(Entry(p, int(g), b"%d" % p) for p, g in enumerate(generations, start=1) if g != "-")
-        state = self.encode_state(int(generation.removeprefix("generation=")))
+    def _do_recover(self, node: str, term: str, log: str = "log=") -> None:
+        terms = [word for word in log.removeprefix("log=").split(",") if word]
+        entries = tuple(Entry(p, int(g), b"%d" % p) for p, g in enumerate(terms, start=1) if g != "-")
+        state = self.encode_state(int(term.removeprefix("generation=")))
         self.recovered[int(node)] = RecoveredState(state, CompactedThrough(0, 0), entries)
 
     def _do_start(self, nodes: str, *options: str) -> None:
         voters = tuple(range(1, int(nodes) + 1))
-        everybody = tuple(sorted({*voters, *self.spare}))
+        all_nodes = tuple(sorted({*voters, *self.spare}))
         settings = {key: int(value) for key, _, value in (option.partition("=") for option in options)}
         equal = settings.pop("equal_timeouts", 0)
-        configs = [config_for(node, voters, settings) for node in everybody]
-        self.lab = Lab(
+        configs = [config_for(node, voters, settings) for node in all_nodes]
+        self.cluster = SimCluster(
             self.protocol,
             configs,
-            lambda node: EvenlySpread(1 if equal else node, len(everybody)),
+            lambda node: EvenlySpread(1 if equal else node, len(all_nodes)),
             self.recovered,
         )
-        self.lab.watchers.append(self._write_step)
+        self.cluster.step_observers.append(self._write_step)
 
     def _do_spare(self, nodes: str) -> None:
         self.spare = tuple(int(node) for node in nodes.split(","))
 
     def _do_tick(self, node: str) -> None:
-        self._lab().tick(int(node))
+        self._cluster().tick(int(node))
 
     def _do_advance(self, duration_ms: str) -> None:
         self._advance(int(duration_ms), lambda: None)
@@ -158,129 +163,135 @@ class Script:
         self._advance(int(duration_ms), self._do_settle)
 
     def _advance(self, duration_ms: int, after_tick: Callable[[], None]) -> None:
-        lab = self._lab()
-        end_ms = lab.now_ms + duration_ms
+        cluster = self._cluster()
+        end_ms = cluster.now_ms + duration_ms
         while True:
-            deadline_ms, node = min((lab.servers[node].running().deadline_ms(), node) for node in lab.up())
+            deadline_ms, node = min(
+                (cluster.servers[node].running().deadline_ms(), node) for node in cluster.live_nodes()
+            )
             if deadline_ms > end_ms:
                 break
-            lab.tick(node)
+            cluster.tick(node)
             after_tick()
-        lab.now_ms = end_ms
+        cluster.now_ms = end_ms
 
     def _do_propose(self, node: str, text: str) -> None:
-        self._lab().step(int(node), Propose(text.encode()))
+        self._cluster().step(int(node), Propose(text.encode()))
 
-    def _do_barrier(self, node: str, barrier_id: str) -> None:
-        self._lab().step(int(node), ReadIndex(int(barrier_id)))
+    def _do_barrier(self, node: str, read_id: str) -> None:
+        self._cluster().step(int(node), ReadIndex(int(read_id)))
 
     def _do_change(self, node: str, version: str, voters: str, learners: str = "") -> None:
-        goal = Configuration.make(int(version), _members(voters), _members(learners))
-        self._lab().step(int(node), ChangeMembers(goal))
+        target = Configuration.make(int(version), _parse_members(voters), _parse_members(learners))
+        self._cluster().step(int(node), ChangeMembers(target))
 
     def _do_handover(self, node: str, target: str = "") -> None:
-        self._lab().step(int(node), TransferLeadership(int(target) if target else None))
+        self._cluster().step(int(node), TransferLeadership(int(target) if target else None))
 
     def _do_wipe(self, node: str) -> None:
-        self._lab().wipe(int(node))
+        self._cluster().wipe(int(node))
 
     def _do_persist(self, node: str) -> None:
-        lab = self._lab()
-        for _ in range(len(lab.servers[int(node)].unsynced)):
-            lab.persist(int(node))
+        cluster = self._cluster()
+        for _ in range(len(cluster.servers[int(node)].unsynced)):
+            cluster.persist(int(node))
 
     def _do_deliver(self, link: str = "") -> None:
-        for flight in self._take(link):
-            self._deliver(flight)
+        for envelope in self._take(link):
+            self._deliver(envelope)
 
     def _do_drop(self, link: str = "") -> None:
-        for flight in self._take(link):
-            self._write_lost(flight)
+        for envelope in self._take(link):
+            self._write_lost(envelope)
 
     def _do_duplicate(self, link: str = "") -> None:
-        network = self._lab().network
-        network.extend([flight for flight in list(network) if _is_on(flight, link)])
+        network = self._cluster().network
+        network.extend([envelope for envelope in list(network) if _is_on_link(envelope, link)])
 
     def _do_settle(self) -> None:
-        lab = self._lab()
-        while lab.network or any(lab.servers[node].unsynced for node in lab.up()):
-            for node in lab.up():
+        cluster = self._cluster()
+        while cluster.network or any(cluster.servers[node].unsynced for node in cluster.live_nodes()):
+            for node in cluster.live_nodes():
                 self._do_persist(str(node))
             self._do_deliver()
 
     def _do_partition(self, *words: str) -> None:
-        one, _, other = "".join(words).partition("|")
-        for a in one.split(","):
-            for b in other.split(","):
-                self.cut |= {(int(a), int(b)), (int(b), int(a))}
+        left, _, right = "".join(words).partition("|")
+        for a in left.split(","):
+            for b in right.split(","):
+                self.cut_links |= {(int(a), int(b)), (int(b), int(a))}
 
     def _do_heal(self) -> None:
-        self.cut.clear()
+        self.cut_links.clear()
 
     def _do_full(self, node: str) -> None:
-        self.full.add(int(node))
+        self.full_disks.add(int(node))
 
     def _do_room(self, node: str) -> None:
-        self.full.remove(int(node))
+        self.full_disks.remove(int(node))
 
     def _do_crash(self, node: str, surviving: str = "surviving=0") -> None:
-        self._lab().crash(int(node), int(surviving.removeprefix("surviving=")))
+        self._cluster().crash(int(node), int(surviving.removeprefix("surviving=")))
 
     def _do_restart(self, node: str) -> None:
-        self._lab().restart(int(node))
+        self._cluster().restart(int(node))
         self._show(int(node))
 
     def _do_lost(self, node: str, peer: str) -> None:
-        self._lab().step(int(node), PeerDisconnected(int(peer)))
+        self._cluster().step(int(node), PeerDisconnected(int(peer)))
 
-    def _do_compact(self, node: str, position: str) -> None:
-        self._lab().compact(int(node), int(position))
+    def _do_compact(self, node: str, index: str) -> None:
+        self._cluster().compact(int(node), int(index))
 
     def _do_transfer(self, link: str, fails: str = "") -> None:
-        lab = self._lab()
-        for transfer in [t for t in lab.transfers if f"{t.sender}->{t.to}" == link]:
-            lab.finish_transfer(transfer, arrives=not fails)
+        cluster = self._cluster()
+        for transfer in [t for t in cluster.transfers if f"{t.sender}->{t.to}" == link]:
+            cluster.finish_transfer(transfer, arrives=not fails)
 
     def _do_show(self) -> None:
-        for node in self._lab().servers:
+        for node in self._cluster().servers:
             self._show(node)
 
-    # --- the network ---------------------------------------------------------------------
+    # --- network -------------------------------------------------------------------------
 
-    def _lab(self) -> Lab:
-        if self.lab is None:
-            raise ValueError("a trace begins with `start`")
-        return self.lab
+    def _cluster(self) -> SimCluster:
+        if self.cluster is None:
+            raise ValueError("a trace must begin with `start`")
+        return self.cluster
 
-    def _take(self, link: str) -> list[InFlight]:
-        lab = self._lab()
-        taken = [flight for flight in lab.network if _is_on(flight, link)]
-        lab.network = [flight for flight in lab.network if not _is_on(flight, link)]
+    def _take(self, link: str) -> list[Envelope]:
+        cluster = self._cluster()
+        taken = [envelope for envelope in cluster.network if _is_on_link(envelope, link)]
+        cluster.network = [envelope for envelope in cluster.network if not _is_on_link(envelope, link)]
         return taken
 
-    def _deliver(self, flight: InFlight) -> None:
-        dropped = flight.to in self.full and flight.message.payload_bytes() > 0
-        if dropped or (flight.sender, flight.to) in self.cut or self._lab().servers[flight.to].replica is None:
-            self._write_lost(flight)
+    def _deliver(self, envelope: Envelope) -> None:
+        dropped = envelope.to in self.full_disks and envelope.message.payload_bytes() > 0
+        if (
+            dropped
+            or (envelope.sender, envelope.to) in self.cut_links
+            or self._cluster().servers[envelope.to].replica is None
+        ):
+            self._write_lost(envelope)
         else:
-            self._lab().deliver(flight)
+            self._cluster().deliver(envelope)
 
     # --- output --------------------------------------------------------------------------
 
-    def _write_lost(self, flight: InFlight) -> None:
-        self.output.append(f"lost {flight.sender}->{flight.to} {describe_message(flight.message)}")
+    def _write_lost(self, envelope: Envelope) -> None:
+        self.output.append(f"lost {envelope.sender}->{envelope.to} {describe_message(envelope.message)}")
 
     def _write_step(self, server: Server, event: Event, effects: Effects) -> None:
         write = self.output.append
-        write(f"{server.config.node_id} at {self._lab().now_ms} ms: {describe_event(event)}")
+        write(f"{server.config.node_id} at {self._cluster().now_ms} ms: {describe_event(event)}")
         if effects.leadership is not None:
-            leader = "nobody" if effects.leadership.leader is None else effects.leadership.leader
+            leader = "none" if effects.leadership.leader is None else effects.leadership.leader
             ready = ", ready" if effects.leadership.ready else ""
-            role, generation = effects.leadership.role.value, effects.leadership.term
-            write(f"    {role} in generation {generation}, led by {leader}{ready}")
+            role, term = effects.leadership.role.value, effects.leadership.term
+            write(f"    {role} in term {term}, leader {leader}{ready}")
         if effects.configuration is not None:
-            settled = server.running().committed_config_version() == effects.configuration.version
-            write(f"    {describe_configuration(effects.configuration)}{', settled' if settled else ''}")
+            is_committed = server.running().committed_config_version() == effects.configuration.version
+            write(f"    {describe_configuration(effects.configuration)}{', committed' if is_committed else ''}")
         for record in effects.records:
             write(f"    save {describe_record(record, server)}")
         for send in effects.messages:
@@ -291,26 +302,28 @@ class Script:
             write(f"    install snapshot {effects.install.index}/{effects.install.term}")
         if effects.committed:
             write(f"    apply {describe_entries(tuple(effects.committed))}")
-        for barrier in effects.reads_confirmed:
-            write(f"    barrier {barrier.read_id} passed at {barrier.index}")
-        for barrier_id in effects.reads_failed:
-            write(f"    barrier {barrier_id} failed")
-        for wanted in effects.snapshots:
-            write(f"    send snapshot to {wanted.to}")
+        for read in effects.reads_confirmed:
+            write(f"    read {read.read_id} confirmed at index {read.index}")
+        for read_id in effects.reads_failed:
+            write(f"    read {read_id} failed")
+        for request in effects.snapshots:
+            write(f"    send snapshot to {request.to}")
         if effects.rejected is not None:
-            write(f"    refused: {effects.rejected.value}")
+            write(f"    rejected: {effects.rejected.value}")
 
     def _show(self, node: NodeId) -> None:
-        server = self._lab().servers[node]
+        server = self._cluster().servers[node]
         if server.replica is None:
             self.output.append(f"{node}: down")
             return
         status = server.replica.status()
-        words = " ".join(f"{key}={value}" for key, value in status.protocol_state.items() if key in (*STATE, "state"))
-        first, held = server.written.compacted.index + 1, server.written.entries
-        log = " ".join(str(held[p].term) if p in held else "-" for p in range(first, max(held, default=0) + 1))
-        positions = f"commit={status.commit_index} applied={len(server.applied)}"
-        self.output.append(f"{node}: {words} {positions} log from {first}: {log}".rstrip())
+        words = " ".join(
+            f"{key}={value}" for key, value in status.protocol_state.items() if key in (*HARD_STATE_KEYS, "state")
+        )
+        first, entries = server.written.compacted.index + 1, server.written.entries
+        log = " ".join(str(entries[p].term) if p in entries else "-" for p in range(first, max(entries, default=0) + 1))
+        indexes = f"commit={status.commit_index} applied={len(server.applied)}"
+        self.output.append(f"{node}: {words} {indexes} log from {first}: {log}".rstrip())
         configuration = server.replica.configuration()
         if configuration.version != 1 or configuration.learners:
             self.output.append(f"   {describe_configuration(configuration)}")
@@ -321,12 +334,12 @@ def config_for(node: NodeId, voters: tuple[NodeId, ...], settings: dict[str, Any
     return ReplicaConfig(node, initial, **settings)
 
 
-def _members(words: str) -> dict[NodeId, str]:
+def _parse_members(words: str) -> dict[NodeId, str]:
     return {int(word.rstrip("'")): "'" * word.count("'") for word in words.split(",") if word}
 
 
-def _is_on(flight: InFlight, link: str) -> bool:
-    return not link or link == f"{flight.sender}->{flight.to}"
+def _is_on_link(envelope: Envelope, link: str) -> bool:
+    return not link or link == f"{envelope.sender}->{envelope.to}"
 
 
 def describe_entries(entries: tuple[Entry | AcceptedValue, ...]) -> str:
@@ -346,12 +359,12 @@ def describe_payload(payload: bytes) -> str:
 
 
 def describe_configuration(configuration: Configuration) -> str:
-    def members(them: Mapping[NodeId, str]) -> str:
-        return ",".join(f"{node}{incarnation}" for node, incarnation in them.items())
+    def members(incarnations: Mapping[NodeId, str]) -> str:
+        return ",".join(f"{node}{incarnation}" for node, incarnation in incarnations.items())
 
     old = f"{members(configuration.old_voters)} and " if configuration.is_joint else ""
     learners = f" learners {members(configuration.learners)}" if configuration.learners else ""
-    return f"version {configuration.version} voters {old}{members(configuration.voters) or 'nobody'}{learners}"
+    return f"version {configuration.version} voters {old}{members(configuration.voters) or 'none'}{learners}"
 
 
 def describe_message(message: Message) -> str:
@@ -376,7 +389,9 @@ def describe_send(send: Send) -> str:
 def describe_record(record: Record, server: Server) -> str:
     if isinstance(record, SaveState):
         return " ".join(
-            f"{key}={value}" for key, value in server.running().status().protocol_state.items() if key in STATE
+            f"{key}={value}"
+            for key, value in server.running().status().protocol_state.items()
+            if key in HARD_STATE_KEYS
         )
     if isinstance(record, SaveEntry):
         return describe_entries((record.entry,))

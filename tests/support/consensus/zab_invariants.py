@@ -1,4 +1,4 @@
-"""ZAB's invariants, watching a lab that `Invariants` watch already."""
+"""Checks the ZAB invariants on a `SimCluster` that already has an `InvariantChecker`."""
 
 from __future__ import annotations
 
@@ -6,28 +6,32 @@ from quorate.consensus.api.records import Entry
 from quorate.consensus.api.replica import Effects, Event, NodeId, Send
 from quorate.consensus.zab.messages import Ack
 from quorate.simulation.invariants.zab import ZabInvariants, entry_acked_by
-from tests.support.consensus.invariants import Invariants
-from tests.support.consensus.lab import Lab, Server
+from tests.support.consensus.invariants import InvariantChecker
+from tests.support.consensus.lab import Server, SimCluster
 
 
-class ZabInLab:
-    """Here, where messages really leave, also those that had to wait are looked at."""
+class ZabChecker:
+    """Checks ZAB's invariants after each step, and checks each message when it is sent, even if it waited for the
+    disk.
+    """
 
-    def __init__(self, lab: Lab, invariants: Invariants) -> None:
-        self.own = ZabInvariants(invariants.group)
-        self._vouched: dict[tuple[NodeId, Ack], Entry | None] = {}
-        """What was at the position acknowledged when that was made; None where a snapshot was."""
-        lab.watchers.append(self._stepped)
-        lab.send_watchers.append(self._spoken)
+    def __init__(self, cluster: SimCluster, invariants: InvariantChecker) -> None:
+        self.protocol_invariants = ZabInvariants(invariants.group)
+        self._acked_entries: dict[tuple[NodeId, Ack], Entry | None] = {}
+        """The entry at the acknowledged index when each acknowledgement was created, or `None` if a snapshot covered
+        it.
+        """
+        cluster.step_observers.append(self._on_step)
+        cluster.send_observers.append(self._on_send)
 
-    def _stepped(self, server: Server, event: Event, effects: Effects) -> None:
+    def _on_step(self, server: Server, event: Event, effects: Effects) -> None:
         node = server.config.node_id
-        self.own.on_step(node, event, effects, server.running().status)
+        self.protocol_invariants.on_step(node, event, effects, server.running().status)
         for send in (*effects.messages, *effects.messages_after_persist):
             if isinstance(send.message, Ack):
-                self._vouched[node, send.message] = entry_acked_by(server.written, send.message)
+                self._acked_entries[node, send.message] = entry_acked_by(server.written, send.message)
 
-    def _spoken(self, server: Server, send: Send) -> None:
+    def _on_send(self, server: Server, send: Send) -> None:
         node, message = server.config.node_id, send.message
-        vouched = self._vouched.get((node, message)) if isinstance(message, Ack) else None
-        self.own.check_durable_before_send(node, send, server.durable, vouched)
+        acked_entry = self._acked_entries.get((node, message)) if isinstance(message, Ack) else None
+        self.protocol_invariants.check_durable_before_send(node, send, server.durable, acked_entry)

@@ -1,4 +1,4 @@
-"""Accounts, as the nodes serve them."""
+"""Bank account objects that the nodes serve in end-to-end tests."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import quorate
 
 
 class Account(quorate.Object):
+    """A bank account whose balance may be negative."""
+
     money: int = 0
 
     def add(self, amount: int) -> int:
@@ -15,6 +17,6 @@ class Account(quorate.Object):
 
 @quorate.transaction
 async def transfer(t: quorate.Transaction, source: str, target: str, amount: int) -> int:
-    """What the source has then, which may be less than nothing."""
+    """Move `amount` from `source` to `target`, and return the source's new balance, which may be negative."""
     (await t.get(Account, target)).add(amount)
     return (await t.get(Account, source)).add(-amount)

@@ -1,11 +1,10 @@
 """A cluster of real node processes, and clients for it.
 
-Nodes run as their users run them: `python -m quorate node --config FILE`.  Each node holds
-the reading end of a pipe whose writing end only the test process has (`--stop-with-fd`):
-should the tests be killed, no node outlives them.
+Nodes are started as users start them: `python -m quorate node --config FILE`. Each node holds the read end of a pipe
+whose write end belongs to the test process (`--stop-with-fd`), so no node outlives a killed test run.
 
-QUORATE_PROTOCOL=paxos (raft, zab, or a list as `quorate up --protocol` takes it) runs every
-cluster on that instead of the defaults.
+Set QUORATE_PROTOCOL=paxos (or raft, zab, or a list as accepted by `quorate up --protocol`) to run every cluster on that
+protocol instead of the defaults.
 """
 
 from __future__ import annotations
@@ -33,101 +32,105 @@ from kazoo.retry import KazooRetry
 
 from quorate.node.config.config import NodeConfig, make_config, render_config
 
-READY_S = 60.0
-"""How long anything that takes well under a second on an idle machine may take on a busy one."""
+READY_TIMEOUT_S = 60.0
+"""Timeout for operations that take well under a second on an idle machine, with a wide margin for a busy one."""
 
 PROTOCOL = os.environ.get("QUORATE_PROTOCOL")
 
 SMALL_STORAGE = {"storage": {"segment_bytes": 1 << 16, "snapshot_threshold_bytes": 1 << 17}}
-"""The smallest log that is allowed: snapshots and changes of segments come after a few hundred writes."""
+"""The smallest allowed WAL settings, which cause snapshots and segment rotation after a few hundred writes."""
 
 Value = TypeVar("Value")
 
 
 def pause(seconds: float) -> None:
-    """Let time pass where the passing of time is what is tested, or between two looks at something."""
+    """Sleep. Use this only between polls, or when the test is about elapsed time."""
     threading.Event().wait(seconds)
 
 
-def eventually(look: Callable[[], Value | None], what: str, within_s: float = READY_S, every_s: float = 0.02) -> Value:
-    """The first value of `look` that is true.  Raises AssertionError that says what did not come about."""
+def eventually(
+    check: Callable[[], Value | None], description: str, within_s: float = READY_TIMEOUT_S, every_s: float = 0.02
+) -> Value:
+    """Poll `check` and return its first truthy result. On timeout, raise an AssertionError that includes
+    `description`.
+    """
     deadline_s = time.monotonic() + within_s
     while True:
-        value = look()
+        value = check()
         if value:
             return value
-        assert time.monotonic() < deadline_s, f"after {within_s:g} s still not so: {what}"
+        assert time.monotonic() < deadline_s, f"timed out after {within_s:g} s waiting until: {description}"
         pause(every_s)
 
 
 class PortReservation:
-    """Ports of 127.0.0.1 that nobody has, kept from other reservations until `release`.
+    """Reserves free ports on 127.0.0.1 so that other reservations cannot take them until `release`.
 
-    A port is free if it can be bound without SO_REUSEADDR.  It stays bound here, not listening,
-    and with SO_REUSEADDR set afterwards, so that a node may still listen on it.  They lie
-    below the range from which the kernel takes ports for outgoing connections.
+    A port is free if it can be bound without SO_REUSEADDR. The socket stays bound without listening, and SO_REUSEADDR
+    is set afterwards so that a node can still listen on the port. The ports are below the kernel's ephemeral port
+    range.
     """
 
     def __init__(self) -> None:
         self._sockets: list[socket.socket] = []
 
     def take(self, count: int) -> list[int]:
-        """So many more of them."""
+        """Reserve and return `count` more ports."""
         ports: list[int] = []
         while len(ports) < count:
-            holder = socket.socket()
+            sock = socket.socket()
             port = random.randrange(10_000, 32_000)
             try:
-                holder.bind(("127.0.0.1", port))
+                sock.bind(("127.0.0.1", port))
             except OSError:
-                holder.close()
+                sock.close()
                 continue
-            holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             ports.append(port)
-            self._sockets.append(holder)
+            self._sockets.append(sock)
         return ports
 
     def release(self) -> None:
-        for holder in self._sockets:
-            holder.close()
+        for sock in self._sockets:
+            sock.close()
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
-    """What `/status` of a node says, as far as tests ask."""
+class NodeStatus:
+    """The fields of a node's `/status` response that tests use."""
 
     role: str
     leader: int | None
-    generation: int
+    term: int
     ready: bool
-    applied_position: int
-    commit_position: int
-    snapshot_position: int
+    applied_index: int
+    commit_index: int
+    snapshot_index: int
     disk_full: bool
     raw: Mapping[str, Any]
 
-    def reign(self) -> int:
-        """The number of the leadership: Raft's term, ZAB's epoch, the round of Paxos' ballot."""
+    def leadership_number(self) -> int:
+        """Return the Raft term, the ZAB epoch or the round of the Paxos ballot."""
         _, _, number = self.raw["groups"][0]["term_label"].partition(" ")
         return int(number.partition(".")[0])
 
 
 class Node:
-    """One node process and its folder."""
+    """One node process and its directory."""
 
-    def __init__(self, config: NodeConfig, folder: Path, wrapper: Sequence[str]) -> None:
+    def __init__(self, config: NodeConfig, directory: Path, wrapper: Sequence[str]) -> None:
         self.config = config
         self.node = config.node
-        self.folder = folder
+        self.directory = directory
         self.data = config.data
-        self.log_path = folder / "node.log"
+        self.log_path = directory / "node.log"
         self.wrapper = tuple(wrapper)
         self.process: subprocess.Popen[bytes] | None = None
-        self.config_path = folder / "node.toml"
+        self.config_path = directory / "node.toml"
         self.paused = False
         self.source: Path | None = None
-        """Folder of another release's source; None for that of these tests."""
-        folder.mkdir(parents=True, exist_ok=True)
+        """Source directory of another release to run, or None to run the code under test."""
+        directory.mkdir(parents=True, exist_ok=True)
         self.config_path.write_text(render_config(config))
 
     @property
@@ -136,159 +139,163 @@ class Node:
 
     @property
     def peer(self) -> str:
-        """Where the other nodes reach it."""
+        """The address at which other nodes reach this node."""
         return str(self.config.listen.peer)
 
     @property
     def pid(self) -> int:
-        """The node's own process, also where a wrapper such as strace started it."""
-        assert self.process is not None, f"node {self.node} does not run"
+        """The id of the node's own process, even if a wrapper such as strace started it."""
+        assert self.process is not None, f"node {self.node} is not running"
         if not self.wrapper:
             return self.process.pid
         return int(self.require_status().raw["pid"])
 
-    def start(self, stop_with: int) -> None:
-        assert not self.runs(), f"node {self.node} runs already"
+    def start(self, stop_fd: int) -> None:
+        assert not self.is_running(), f"node {self.node} is already running"
         arguments = [*self.wrapper, sys.executable, "-m", "quorate", "node", "--config", str(self.config_path)]
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
-                [*arguments, "--stop-with-fd", str(stop_with)],
+                [*arguments, "--stop-with-fd", str(stop_fd)],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                pass_fds=(stop_with,),
+                pass_fds=(stop_fd,),
                 start_new_session=True,
                 env=None if self.source is None else {**os.environ, "PYTHONPATH": str(self.source)},
             )
 
-    def runs(self) -> bool:
+    def is_running(self) -> bool:
         return self.process is not None and self.process.poll() is None
 
-    def send(self, number: signal.Signals) -> None:
+    def send_signal(self, number: signal.Signals) -> None:
         os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """SIGKILL, and wait until the process is gone."""
+        """Send SIGKILL and wait for the process to exit."""
         assert self.process is not None
-        if self.runs():
-            self.send(signal.SIGKILL)
+        if self.is_running():
+            self.send_signal(signal.SIGKILL)
         self.process.wait()
         self.paused = False
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Ask the node to stop; returns its exit code."""
-        self.send(number)
+        """Signal the node to stop, and return its exit code."""
+        self.send_signal(number)
         return self.exit_code()
 
-    def exit_code(self, within_s: float = READY_S) -> int:
-        """Wait for the process to end by itself."""
+    def exit_code(self, within_s: float = READY_TIMEOUT_S) -> int:
+        """Wait for the process to exit, and return its exit code."""
         assert self.process is not None
         return self.process.wait(within_s)
 
     def suspend(self) -> None:
-        self.send(signal.SIGSTOP)
+        self.send_signal(signal.SIGSTOP)
         self.paused = True
 
     def resume(self) -> None:
-        self.send(signal.SIGCONT)
+        self.send_signal(signal.SIGCONT)
         self.paused = False
 
-    def clear_away(self) -> None:
-        """End the process whatever its state, at the end of a test."""
-        if not self.runs():
+    def shut_down(self) -> None:
+        """Terminate the process at the end of a test, whatever its state."""
+        if not self.is_running():
             return
         assert self.process is not None
         if not self.wrapper:
             self.process.terminate()
-        # A node with a wrapper ends because its pipe did, and the wrapper with it.
+        # A wrapped node exits because its pipe was closed, and the wrapper exits with it.
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.process.wait(10)
         self.process.kill()
         self.process.wait()
 
-    def ask(self, path: str) -> Any:
-        """The JSON at a path of the admin listener; None where the node does not answer."""
+    def get_json(self, path: str) -> Any:
+        """Return the JSON at `path` on the admin listener, or None if the node does not respond."""
         try:
-            with urllib.request.urlopen(f"http://{self.config.listen.admin}{path}", timeout=5) as answer:
-                return json.load(answer)
+            with urllib.request.urlopen(f"http://{self.config.listen.admin}{path}", timeout=5) as response:
+                return json.load(response)
         except (OSError, HTTPException, ValueError):
             return None
 
-    def status(self) -> Status | None:
-        """None where the node does not answer."""
-        raw = self.ask("/status")
+    def status(self) -> NodeStatus | None:
+        """Return the node's status, or None if it does not respond."""
+        raw = self.get_json("/status")
         if raw is None:
             return None
-        # A node that is forming or joining has no groups yet.
+        # A node that is forming or joining a cluster has no groups yet.
         group = next(iter(raw["groups"]), dict.fromkeys(("applied_index", "commit_index", "snapshot_index"), 0))
-        return Status(
+        return NodeStatus(
             role=raw["role"],
             leader=raw["leader"],
-            generation=raw["term"],
+            term=raw["term"],
             ready=raw["ready"],
-            applied_position=group["applied_index"],
-            commit_position=group["commit_index"],
-            snapshot_position=group["snapshot_index"],
+            applied_index=group["applied_index"],
+            commit_index=group["commit_index"],
+            snapshot_index=group["snapshot_index"],
             disk_full=raw["disk_full"],
             raw=raw,
         )
 
-    def require_status(self) -> Status:
-        return eventually(self.status, f"node {self.node} answers on its admin listener")
+    def require_status(self) -> NodeStatus:
+        return eventually(self.status, f"node {self.node} responds on its admin listener")
 
     def log_text(self) -> str:
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
-    def wait_for_log(self, text: str, since: int = 0, within_s: float = READY_S) -> str:
-        """The first line of the log, behind character `since`, that holds `text`."""
+    def wait_for_log(self, text: str, since: int = 0, within_s: float = READY_TIMEOUT_S) -> str:
+        """Wait for a log line that contains `text` after character offset `since`, and return the first one."""
 
-        def look() -> str | None:
+        def check() -> str | None:
             return next((line for line in self.log_text()[since:].splitlines() if text in line), None)
 
-        return eventually(look, f"node {self.node} logs {text!r}", within_s)
+        return eventually(check, f"node {self.node} logs {text!r}", within_s)
 
     def resident_bytes(self) -> int:
-        """Memory that the process occupies."""
+        """Return the resident set size of the process."""
         pages = Path(f"/proc/{self.pid}/statm").read_text().split()[1]
         return int(pages) * os.sysconf("SC_PAGE_SIZE")
 
     def segments(self) -> list[Path]:
-        """The files of the log, oldest first."""
+        """Return the WAL segment files, oldest first."""
         return sorted((self.data / "log").glob("*.segment"))
 
 
 class Cluster:
-    """Some nodes on this machine.  `close` ends what is left of them."""
+    """A set of node processes on this machine. `close` stops any that are still running."""
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         nodes: int = 3,
         settings: Mapping[str, Mapping[str, int]] | None = None,
         *,
         name: str = "tested",
-        data_folders: Mapping[int, Path] | None = None,
+        data_directories: Mapping[int, Path] | None = None,
         wrapper: Callable[[int], Sequence[str]] = lambda node: (),
         services: Sequence[str] = ("zookeeper",),
         protocol: str | None = PROTOCOL,
     ) -> None:
-        """`settings` are sections of the configuration, the same for all nodes; `wrapper` precedes a node's command."""
+        """Configure the nodes without starting them.
+
+        `settings` holds configuration sections shared by all nodes. `wrapper` returns a prefix for a node's command
+        line.
+        """
         self._reservation = PortReservation()
         peers = {str(node): f"127.0.0.1:{port}" for node, port in enumerate(self._reservation.take(nodes))}
-        self.folder = folder
+        self.directory = directory
         self.name = name
         self._settings = settings or {}
         self._services = services
         self._protocol = protocol
         self._clients: list[Any] = []
         self._closed = False
-        self._pipe_reading, self._pipe_writing = os.pipe()
+        self._pipe_read_fd, self._pipe_write_fd = os.pipe()
         self.nodes: list[Node] = []
-        """Those that belong to the cluster, or are to."""
-        self.former: list[Node] = []
-        """Those that were removed."""
+        """Current members, and nodes that are about to join."""
+        self.removed_nodes: list[Node] = []
+        """Nodes that were removed from the cluster."""
         for node in range(nodes):
-            self._make_node(node, peers, (data_folders or {}).get(node), wrapper(node))
+            self._make_node(node, peers, (data_directories or {}).get(node), wrapper(node))
 
     # --- nodes -------------------------------------------------------------------------------
 
@@ -297,11 +304,11 @@ class Cluster:
     ) -> Node:
         ports = self._reservation.take(len(self._services) + 1)
         listeners = zip([*self._services, "admin"], ports, strict=True)
-        folder = self.folder / f"node-{node}"
+        directory = self.directory / f"node-{node}"
         settings = {
             "cluster": self.name,
             "node": node,
-            "data": str(data or folder / "data"),
+            "data": str(data or directory / "data"),
             "members": peers,
             "services": [*self._services],
             "listen": {listener: f"127.0.0.1:{port}" for listener, port in listeners},
@@ -309,87 +316,91 @@ class Cluster:
             **({"protocol": self._protocol} if self._protocol is not None else {}),
             **self._settings,
         }
-        self.nodes.append(Node(make_config(settings), folder, wrapper))
+        self.nodes.append(Node(make_config(settings), directory, wrapper))
         return self.nodes[-1]
 
     def new_node(self, node: int) -> Node:
-        """A node that is to join, with an empty folder.  Its settings name the members of now; it does not run yet."""
+        """Configure a joining node with an empty directory and the current members, without starting it."""
         peers = {str(member.node): member.peer for member in self.nodes}
         [port] = self._reservation.take(1)
         return self._make_node(node, {**peers, str(node): f"127.0.0.1:{port}"}, None, join=True)
 
     def node(self, number: int) -> Node:
-        """The node of that id."""
+        """Return the node with the given id."""
         return next(node for node in self.nodes if node.node == number)
 
-    def has_left(self, node: Node) -> None:
-        """The node is no member any more."""
+    def mark_removed(self, node: Node) -> None:
+        """Record that the node is no longer a member."""
         self.nodes.remove(node)
-        self.former.append(node)
+        self.removed_nodes.append(node)
 
-    def command(self, *arguments: str, within_s: float = READY_S) -> subprocess.CompletedProcess[str]:
-        """Run `quorate ARGUMENTS --endpoint ...` with the admin listeners of all nodes that run."""
+    def command(self, *arguments: str, within_s: float = READY_TIMEOUT_S) -> subprocess.CompletedProcess[str]:
+        """Run `quorate ARGUMENTS --endpoint ...` with the admin listeners of all running nodes."""
         endpoints = [
-            text for node in self.nodes if node.runs() for text in ("--endpoint", str(node.config.listen.admin))
+            text for node in self.nodes if node.is_running() for text in ("--endpoint", str(node.config.listen.admin))
         ]
         return quorate(*arguments, *endpoints, within_s=within_s)
 
     def members(self) -> Mapping[str, Any] | None:
-        """What `GET /members` says on the node that knows the newest version; None where no member answers."""
-        found = [members for node in self.nodes if node.runs() and (members := node.ask("/members")) is not None]
-        # A node that is forming or joining has version 0 and tells what stands in its settings.
-        newest = max(found, key=lambda members: int(members["version"]), default=None)
+        """Return the newest `GET /members` response among the running nodes, or None if no member responds."""
+        responses = [
+            members for node in self.nodes if node.is_running() and (members := node.get_json("/members")) is not None
+        ]
+        # A node that is forming or joining reports version 0 and the members from its configuration.
+        newest = max(responses, key=lambda members: int(members["version"]), default=None)
         return newest if newest is not None and newest["version"] else None
 
-    def wait_until_it_came(self, number: int) -> None:
-        """Wait until the members know the folder of a node that was added: before that it cannot be promoted."""
+    def wait_until_joined(self, number: int) -> None:
+        """Wait until the cluster has recorded the incarnation of an added node, which is required before promotion."""
 
-        def look() -> bool:
+        def check() -> bool:
             members = self.members()
             return members is not None and any(m["node"] == number and m["incarnation"] for m in members["members"])
 
-        eventually(look, f"node {number} has come")
+        eventually(check, f"node {number} has joined")
 
     def wait_settled(self, voters: Sequence[int], learners: Sequence[int] = ()) -> Node:
-        """Wait until these are the members, every group has them and every node has caught up; returns the leader."""
+        """Wait until every group has exactly these members and every node has caught up. Return the leader."""
 
-        def look() -> Node | None:
+        def check() -> Node | None:
             leader = self._find_leader()
-            members = leader.ask("/members") if leader is not None else None
+            members = leader.get_json("/members") if leader is not None else None
             if leader is None or members is None or members["pending_groups"]:
                 return None
-            found = {member["node"]: member["voter"] for member in members["members"] if not member["leaving"]}
-            if found != {**dict.fromkeys(voters, True), **dict.fromkeys(learners, False)}:
+            is_voter = {member["node"]: member["voter"] for member in members["members"] if not member["leaving"]}
+            if is_voter != {**dict.fromkeys(voters, True), **dict.fromkeys(learners, False)}:
                 return None
             groups = leader.require_status().raw["groups"]
             return leader if all(sorted(group["voters"]) == sorted(voters) for group in groups) else None
 
-        eventually(look, f"nodes {list(voters)} vote and {list(learners)} learn, in every group")
+        eventually(check, f"every group has voters {list(voters)} and learners {list(learners)}")
         return self.wait_ready()
 
     def start(self) -> Cluster:
-        """Start all nodes and wait until they are led."""
+        """Start all nodes and wait until they have a leader."""
         for node in self.nodes:
             self.start_node(node)
         self.wait_ready()
-        ended = [node.node for node in self.nodes if not node.runs()]
-        assert not ended, f"nodes {ended} did not start: {self.nodes[ended[0]].log_text()}"
-        eventually(self._know_members, "every node knows the members")
+        exited = [node.node for node in self.nodes if not node.is_running()]
+        assert not exited, f"nodes {exited} did not start: {self.nodes[exited[0]].log_text()}"
+        eventually(self._all_know_members, "every node knows the members")
         return self
 
-    def _know_members(self) -> bool:
+    def _all_know_members(self) -> bool:
         statuses = [node.status() for node in self.nodes]
         return all(status is not None and status.raw["membership"]["version"] > 0 for status in statuses)
 
     def start_node(self, node: Node) -> None:
-        node.start(self._pipe_reading)
+        node.start(self._pipe_read_fd)
 
     def leader(self) -> Node:
-        """The node that a majority follows and that is ready to serve, as soon as there is one."""
+        """Wait for a leader that is ready and followed by a majority, and return it."""
         return eventually(self._find_leader, "a majority follows a leader")
 
     def _find_leader(self) -> Node | None:
-        statuses = {node.node: status for node in self.nodes if node.runs() and (status := node.status()) is not None}
+        statuses = {
+            node.node: status for node in self.nodes if node.is_running() and (status := node.status()) is not None
+        }
         for number, status in statuses.items():
             if status.role != "leader" or not status.ready:
                 continue
@@ -401,88 +412,92 @@ class Cluster:
 
     def followers(self) -> list[Node]:
         leader = self.leader()
-        return [node for node in self.nodes if node is not leader and node.runs()]
+        return [node for node in self.nodes if node is not leader and node.is_running()]
 
     def wait_ready(self) -> Node:
-        """Wait until every node that runs follows one leader and has applied what was committed; returns the leader."""
+        """Wait until every running node follows the same leader and has applied all committed entries. Return the
+        leader.
+        """
 
-        def look() -> Node | None:
+        def check() -> Node | None:
             leader = self._find_leader()
             leader_status = leader.status() if leader is not None else None
             if leader is None or leader_status is None:
                 return None
-            # Asked after the leader, so that writes which go on do not make this wait for ever.
-            statuses = [node.status() for node in self.nodes if node.runs()]
+            # Query the other nodes after the leader, so that ongoing writes cannot make this wait forever.
+            statuses = [node.status() for node in self.nodes if node.is_running()]
             caught_up = all(
                 status is not None
                 and status.leader == leader.node
-                and status.applied_position >= leader_status.commit_position
+                and status.applied_index >= leader_status.commit_index
                 and all(group["serving"] for group in status.raw["groups"])
                 for status in statuses
             )
             return leader if caught_up else None
 
-        return eventually(look, "every node that runs follows the leader and has caught up")
+        return eventually(check, "every running node follows the leader and has caught up")
 
     def close(self) -> None:
-        """End all clients and nodes.  Once more does nothing."""
+        """Stop all clients and nodes. This method is idempotent."""
         if self._closed:
             return
         self._closed = True
         for client in self._clients:
-            forget(client)
-        # The end of the pipe alone stops the nodes; asking each is quicker.
-        os.close(self._pipe_writing)
-        nodes = [*self.nodes, *self.former]
+            close_client(client)
+        # Closing the pipe is enough to stop the nodes, but signaling each one is faster.
+        os.close(self._pipe_write_fd)
+        nodes = [*self.nodes, *self.removed_nodes]
         for node in nodes:
-            if node.runs() and node.paused:
+            if node.is_running() and node.paused:
                 node.resume()
         for node in nodes:
-            node.clear_away()
-        os.close(self._pipe_reading)
+            node.shut_down()
+        os.close(self._pipe_read_fd)
         self._reservation.release()
 
     # --- clients -----------------------------------------------------------------------------
 
-    def client(self, nodes: Sequence[Node] | None = None, *, timeout_s: float = 10.0, kind: Any = KazooClient) -> Any:
-        """A kazoo client that is connected, of all nodes or of some; it retries fast and for as long as it takes."""
+    def client(
+        self, nodes: Sequence[Node] | None = None, *, timeout_s: float = 10.0, client_class: Any = KazooClient
+    ) -> Any:
+        """Return a kazoo client connected to `nodes` (by default, all). It reconnects quickly and indefinitely."""
         hosts = ",".join(node.address for node in nodes or self.nodes)
-        client = kind(
+        client = client_class(
             hosts=hosts,
             timeout=timeout_s,
             connection_retry=KazooRetry(max_tries=-1, delay=0.02, backoff=1, max_delay=0.05),
-            command_retry=KazooRetry(max_tries=-1, delay=0.02, backoff=1, max_delay=0.05, deadline=READY_S),
+            command_retry=KazooRetry(max_tries=-1, delay=0.02, backoff=1, max_delay=0.05, deadline=READY_TIMEOUT_S),
         )
         self._clients.append(client)
-        client.start(timeout=READY_S)
+        client.start(timeout=READY_TIMEOUT_S)
         return client
 
 
-def same_leadership(one: Status, other: Status) -> bool:
-    return (one.leader, one.generation) == (other.leader, other.generation)
+def same_leadership(first: NodeStatus, second: NodeStatus) -> bool:
+    return (first.leader, first.term) == (second.leader, second.term)
 
 
-def quorate(*arguments: str, within_s: float = READY_S) -> subprocess.CompletedProcess[str]:
-    """Run the command line, as a user does."""
+def quorate(*arguments: str, within_s: float = READY_TIMEOUT_S) -> subprocess.CompletedProcess[str]:
+    """Run the CLI in a subprocess, as a user would."""
     command = [sys.executable, "-m", "quorate", *arguments]
     return subprocess.run(command, capture_output=True, text=True, timeout=2 * within_s, check=False)
 
 
-def succeed(answer: subprocess.CompletedProcess[str]) -> str:
-    """The output of a command, which must have ended with exit code 0."""
-    assert answer.returncode == 0, f"exit code {answer.returncode}: {answer.stdout}\n{answer.stderr}"
-    return answer.stdout
+def succeed(result: subprocess.CompletedProcess[str]) -> str:
+    """Assert that the command exited with code 0, and return its stdout."""
+    assert result.returncode == 0, f"exit code {result.returncode}: {result.stdout}\n{result.stderr}"
+    return result.stdout
 
 
-def fail(answer: subprocess.CompletedProcess[str]) -> str:
-    """The error of a command, which must have ended with exit code 1 and without a trace."""
-    assert answer.returncode == 1, f"exit code {answer.returncode}: {answer.stdout}\n{answer.stderr}"
-    assert "Traceback" not in answer.stderr, answer.stderr
-    return answer.stderr
+def fail(result: subprocess.CompletedProcess[str]) -> str:
+    """Assert that the command exited with code 1 and without a traceback, and return its stderr."""
+    assert result.returncode == 1, f"exit code {result.returncode}: {result.stdout}\n{result.stderr}"
+    assert "Traceback" not in result.stderr, result.stderr
+    return result.stderr
 
 
-def forget(client: Any) -> None:
-    """Close a client whose cluster may be gone."""
+def close_client(client: Any) -> None:
+    """Close a client whose cluster may already have stopped."""
     with contextlib.suppress(KazooTimeoutError):
         client.stop()
     client.close()
@@ -490,7 +505,9 @@ def forget(client: Any) -> None:
 
 @contextlib.contextmanager
 def running(target: Callable[[threading.Event], None], count: int = 1) -> Iterator[threading.Event]:
-    """Run `target(stopping)` in `count` threads; at the end set `stopping`, join, and raise what one of them raised."""
+    """Run `target(stopping)` in `count` threads. On exit, set `stopping`, join the threads and raise their first
+    error.
+    """
     stopping = threading.Event()
     failures: list[BaseException] = []
 
@@ -508,7 +525,7 @@ def running(target: Callable[[threading.Event], None], count: int = 1) -> Iterat
     finally:
         stopping.set()
         for thread in threads:
-            thread.join(READY_S)
-    assert not any(thread.is_alive() for thread in threads), "a thread did not end when it was asked to"
+            thread.join(READY_TIMEOUT_S)
+    assert not any(thread.is_alive() for thread in threads), "a thread did not stop on request"
     if failures:
         raise failures[0]

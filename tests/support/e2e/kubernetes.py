@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from tests.support.e2e.cluster import PortReservation, eventually
 from tests.support.paths import ROOT
 
-INSTALLED: Final = ROOT / ".venv" / "kubernetes" / "bin"
+INSTALL_DIR: Final = ROOT / ".venv" / "kubernetes" / "bin"
 """Where scripts/install-kubernetes.sh puts the programs."""
 TIMEOUT_S: Final = 300.0
 LOG_TAIL_CHARACTERS: Final = 6000
@@ -29,7 +29,7 @@ LOG_TAIL_CHARACTERS: Final = 6000
 
 def find_program(name: str) -> str:
     """Return the path of a Kubernetes program, or skip the test."""
-    path = shutil.which(name, path=os.pathsep.join([str(INSTALLED), *os.get_exec_path()]))
+    path = shutil.which(name, path=os.pathsep.join([str(INSTALL_DIR), *os.get_exec_path()]))
     if path is None:
         pytest.skip(f"NOT TESTED WITH KUBERNETES: put {name} 1.34 on the PATH, or run scripts/install-kubernetes.sh")
     return path
@@ -44,19 +44,19 @@ class ApiError(Exception):
 
 
 class ApiServer:
-    """One kube-apiserver process on loopback, and a client with administrator rights."""
+    """One kube-apiserver process on loopback, and a client with administrator permissions."""
 
-    def __init__(self, folder: Path, etcd_urls: Sequence[str], flags: Sequence[str] = ()) -> None:
-        folder.mkdir()
+    def __init__(self, directory: Path, etcd_urls: Sequence[str], flags: Sequence[str] = ()) -> None:
+        directory.mkdir()
         self._reservation = PortReservation()
         [self._port] = self._reservation.take(1)
         self._token = secrets.token_hex(16)
-        self._log_path = folder / "kube-apiserver.log"
+        self._log_path = directory / "kube-apiserver.log"
         self._process: subprocess.Popen[bytes] | None = None
         self._tls = ssl.create_default_context()
         self._tls.check_hostname = False
         self._tls.verify_mode = ssl.CERT_NONE  # The server generates a self-signed certificate.
-        tokens, key = folder / "tokens.csv", folder / "service-account.key"
+        tokens, key = directory / "tokens.csv", directory / "service-account.key"
         tokens.write_text(f"{self._token},admin,admin,system:masters\n")
         private = ec.generate_private_key(ec.SECP256R1())
         key.write_bytes(private.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()))
@@ -65,7 +65,7 @@ class ApiServer:
             f"--etcd-servers={','.join(etcd_urls)}",
             "--bind-address=127.0.0.1",
             f"--secure-port={self._port}",
-            f"--cert-dir={folder}",
+            f"--cert-dir={directory}",
             # A loopback address cannot be advertised. Nothing connects to this documentation address.
             "--advertise-address=192.0.2.1",
             "--service-cluster-ip-range=10.96.0.0/24",

@@ -1,6 +1,6 @@
-"""ZooKeeper's protocol by hand, for clients that do what kazoo would never do.
+"""A minimal ZooKeeper wire client for sending requests that kazoo would never send.
 
-Byte layouts from ZooKeeper's `zookeeper.jute`; independent of the code under test.
+The byte layouts come from ZooKeeper's `zookeeper.jute` and are independent of the code under test.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def create_body(xid: int, path: str, data: bytes, flags: int = 0) -> bytes:
 
 
 class RawClient:
-    """One connection to one node, with blocking calls.  Closing it leaves its session to expire."""
+    """A blocking connection to one node. Closing it does not close the session, which is left to expire."""
 
     def __init__(self, address: Address, receive_buffer_bytes: int | None = None) -> None:
         self.socket = socket.socket()
@@ -63,21 +63,21 @@ class RawClient:
         self.socket.close()
 
     def open_session(self, timeout_ms: int, session: int = 0, password: bytes = bytes(16)) -> int:
-        """Open or resume a session; returns its timeout (ms), which is 0 where it has expired."""
+        """Open or resume a session. Return the negotiated timeout in milliseconds, or 0 if the session has expired."""
         self.socket.sendall(frame(connect_body(timeout_ms, session, password)))
         reply = self.read_frame()
-        _, agreed_ms, self.session = struct.unpack_from(">iiq", reply)
+        _, negotiated_ms, self.session = struct.unpack_from(">iiq", reply)
         self.password = reply[20:36]
-        return int(agreed_ms)
+        return int(negotiated_ms)
 
     def call(self, body: bytes) -> tuple[int, bytes]:
-        """Send one request; returns the error code of its reply and the record behind it."""
+        """Send one request, and return the error code and the record of its reply."""
         self.socket.sendall(frame(body))
         reply = self.read_frame()
         return struct.unpack_from(">iqi", reply)[2], reply[16:]
 
     def read_frame(self) -> bytes:
-        """Raises EOFError where the node closed the connection."""
+        """Read one frame. Raises EOFError if the node closed the connection."""
         (length,) = struct.unpack(">i", self.read_exactly(4))
         return self.read_exactly(length)
 
@@ -91,7 +91,7 @@ class RawClient:
         return data
 
     def read_to_end(self) -> bytes:
-        """Everything until the node closes the connection, in whatever way."""
+        """Read until the node closes or resets the connection."""
         parts = []
         try:
             while part := self.socket.recv(1 << 16):

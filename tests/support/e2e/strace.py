@@ -1,9 +1,8 @@
-"""Reading what strace wrote about a node: which call, on which file or socket, with which bytes, in which order.
+"""Parses a node's strace output into system calls with their file or socket, data and order.
 
-With several threads strace splits a call that another thread's call interrupts into an
-`<unfinished ...>` and a `<... resumed>` line.  The position of those lines is what
-happened: a call was entered at its first line and had returned at its last one, because
-strace stops a thread at both moments and writes before it lets the thread go on.
+When another thread's call interrupts a call, strace splits it into an `<unfinished ...>` line and a `<... resumed>`
+line. The line order is the real order of events: a call was entered at its first line and had returned at its last,
+because strace stops the thread at both moments and writes the line before resuming it.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-TRACED = "pwrite64,pwritev,pwritev2,write,writev,sendto,sendmsg,sendmmsg,fdatasync,fsync"
+TRACED_CALLS = "pwrite64,pwritev,pwritev2,write,writev,sendto,sendmsg,sendmmsg,fdatasync,fsync"
 
 _LINE = re.compile(r"(\d+) +(.*)")
 _RESUMED = re.compile(r"<\.\.\. (\w+) resumed>(.*)")
@@ -23,11 +22,11 @@ _UNFINISHED = " <unfinished ...>"
 
 
 def strace(output: str, *, slow_syncs_us: int = 0) -> list[str]:
-    """The command that precedes a node's to trace it.  `slow_syncs_us` makes every fdatasync take that long."""
-    command = ["strace", "-f", "-yy", "-xx", "-s", "10000000", "-e", f"trace={TRACED}", "-e", "signal=none"]
+    """Return the command prefix that traces a node. `slow_syncs_us` adds that delay to every fdatasync."""
+    command = ["strace", "-f", "-yy", "-xx", "-s", "10000000", "-e", f"trace={TRACED_CALLS}", "-e", "signal=none"]
     if slow_syncs_us:
         command += ["-e", f"inject=fdatasync:delay_exit={slow_syncs_us}"]
-    # libuv would otherwise set its event polling up through io_uring, where strace cannot follow.
+    # Otherwise libuv would configure its event polling through io_uring, which strace cannot trace.
     return [*command, "-E", "UV_USE_IO_URING=0", "-o", output]
 
 
@@ -37,22 +36,22 @@ class Call:
 
     name: str
     target: str
-    """Path of a file, or `TCP:[local->remote]`."""
+    """A file path, or `TCP:[local->remote]`."""
     data: bytes
     offset: int | None
     result: int | None
-    """None where the call never returned."""
+    """None if the call never returned."""
     entered: int
     returned: int
 
 
 def parse(lines: Iterable[str]) -> Iterator[Call]:
-    """All calls on files and sockets, in the order in which they returned.  Raises ValueError."""
+    """Yield all calls on files and sockets in the order in which they returned. Raises ValueError for invalid input."""
     unfinished: dict[str, tuple[int, str]] = {}
     for number, line in enumerate(lines):
         match = _LINE.fullmatch(line.rstrip("\n"))
         if match is None:
-            raise ValueError(f"line {number} is none of strace's: {line[:200]!r}")
+            raise ValueError(f"line {number} is not strace output: {line[:200]!r}")
         thread, text = match.groups()
         entered = number
         if text.endswith(_UNFINISHED):
@@ -61,23 +60,23 @@ def parse(lines: Iterable[str]) -> Iterator[Call]:
         resumed = _RESUMED.fullmatch(text)
         if resumed is not None:
             if thread not in unfinished:
-                continue  # The thread was met inside of a call.
-            entered, begun = unfinished.pop(thread)
-            text = begun + resumed[2]
+                continue  # Tracing of this thread began in the middle of a call.
+            entered, prefix = unfinished.pop(thread)
+            text = prefix + resumed[2]
         call = _CALL.fullmatch(text)
         if call is not None:
-            yield _call(call, entered, number)
-    for entered, begun in unfinished.values():
-        call = _CALL.fullmatch(f"{begun}) = ?")
+            yield _make_call(call, entered, number)
+    for entered, prefix in unfinished.values():
+        call = _CALL.fullmatch(f"{prefix}) = ?")
         if call is not None:
-            yield _call(call, entered, 1 << 62)
+            yield _make_call(call, entered, 1 << 62)
 
 
-def _call(match: re.Match[str], entered: int, returned: int) -> Call:
+def _make_call(match: re.Match[str], entered: int, returned: int) -> Call:
     name, _, target, arguments, result = match.groups()
     texts = _TEXT.findall(arguments)
-    if any(cut for _, cut in texts):
-        raise ValueError(f"strace cut the data of a {name} short")
+    if any(truncated for _, truncated in texts):
+        raise ValueError(f"strace truncated the data of a {name} call")
     data = b"".join(_unhex(text) for text, _ in texts)
     offset = _OFFSET.search(arguments) if name == "pwrite64" else None
     return Call(

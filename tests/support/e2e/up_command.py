@@ -1,4 +1,4 @@
-"""`quorate up` as its users run it, on free ports."""
+"""Runs `quorate up` on free ports, as a user would."""
 
 from __future__ import annotations
 
@@ -11,74 +11,80 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final
 
-from tests.support.e2e.cluster import PROTOCOL, READY_S, PortReservation, eventually
+from tests.support.e2e.cluster import PROTOCOL, READY_TIMEOUT_S, PortReservation, eventually
 
 NODES = 3
 UP_PORTS: Final = MappingProxyType({f"{name}-port": name for name in ("zookeeper", "etcd", "peer", "admin")})
 
 
 class UpCommand:
-    """A cluster of three nodes in a folder of the test's; its output goes to a file."""
+    """A `quorate up` process that runs three nodes in a test directory and writes its output to a file."""
 
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         command: Sequence[str] = ("up",),
         port_options: Mapping[str, str] = UP_PORTS,
     ) -> None:
-        """`port_options`: option -> whose port it sets."""
-        self.data = folder / "data"
+        """Choose free ports. `port_options` maps each command-line option to the listener whose port it sets."""
+        self.data = directory / "data"
         self._command = command
         self._port_options = port_options
-        first = block_of_ports(NODES * len(port_options))
-        self.ports = {name: first + NODES * place for place, name in enumerate(port_options.values())}
-        """Of node 0; node i listens on port + i."""
-        self._output = folder / "up.txt"
+        first = find_port_block(NODES * len(port_options))
+        self.ports = {name: first + NODES * index for index, name in enumerate(port_options.values())}
+        """The ports of node 0. Node i listens on port + i."""
+        self._output_path = directory / "up.txt"
         self._process: subprocess.Popen[str] | None = None
 
     def start(self, *arguments: str) -> None:
-        options = [text for option, of in self._port_options.items() for text in (f"--{option}", str(self.ports[of]))]
+        options = [
+            text
+            for option, listener in self._port_options.items()
+            for text in (f"--{option}", str(self.ports[listener]))
+        ]
         options += ["--protocol", PROTOCOL] if PROTOCOL is not None and self._command == ("up",) else []
         command = [sys.executable, "-m", "quorate", *self._command, "--data", str(self.data), *options, *arguments]
-        self._output.touch(0o600)  # what others can read gets no link that logs in
-        with self._output.open("w") as file:
+        self._output_path.touch(0o600)  # The login link is not printed to a file that other users can read.
+        with self._output_path.open("w") as file:
             self._process = subprocess.Popen(command, stdout=file, stderr=file, text=True)
 
-    def said(self) -> str:
-        """Since it was started last."""
-        return self._output.read_text()
+    def output(self) -> str:
+        """Return the output since the last start."""
+        return self._output_path.read_text()
 
-    def what_to_try(self) -> str:
-        """Wait until it has explained that; returns all that it said."""
-        return eventually(lambda: said if "Ctrl-C" in (said := self.said()) else None, "up explains what to try")
+    def wait_until_ready(self) -> str:
+        """Wait until the command has printed its usage hints, and return all of its output."""
+        return eventually(
+            lambda: output if "Ctrl-C" in (output := self.output()) else None, "up has printed its usage hints"
+        )
 
     def exit_code(self) -> int:
-        """Wait for its end."""
+        """Wait for the process to exit, and return its exit code."""
         assert self._process is not None
-        return self._process.wait(READY_S)
+        return self._process.wait(READY_TIMEOUT_S)
 
-    def send(self, number: signal.Signals) -> None:
+    def send_signal(self, number: signal.Signals) -> None:
         """Send a signal without waiting for the process to exit."""
         assert self._process is not None
         self._process.send_signal(number)
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """Ask it to stop, if it runs; returns its exit code."""
+        """Signal the process to stop if it is running, and return its exit code."""
         assert self._process is not None
         if self._process.poll() is None:
             self._process.send_signal(number)
         return self.exit_code()
 
 
-def block_of_ports(count: int, distances: Sequence[int] = (0,)) -> int:
-    """The first of `count` free ports in a row; so are those that lie so far behind them."""
+def find_port_block(count: int, offsets: Sequence[int] = (0,)) -> int:
+    """Return the first of `count` consecutive ports that are free at each of the given `offsets`."""
     reservation = PortReservation()
     ports = reservation.take(40)
     reservation.release()
     for port in ports:
-        if all(is_free(port + distance + i) for distance in distances for i in range(count)):
+        if all(is_free(port + offset + i) for offset in offsets for i in range(count)):
             return port
-    raise AssertionError(f"no {count} free ports in a row near any of {ports}")
+    raise AssertionError(f"no {count} consecutive free ports near any of {ports}")
 
 
 def is_free(port: int) -> bool:

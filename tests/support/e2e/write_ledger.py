@@ -1,8 +1,8 @@
-"""What clients were told about their writes, and whether what is found later agrees with it.
+"""Records the results that clients received for their writes, and checks the final state against them.
 
-A write is *acknowledged*, or its outcome is *unknown* because the connection was lost.  An
-acknowledged write must be there for good.  An unknown one is there or not, but in its place:
-a write never overtakes an earlier one of its session, nor comes about after a later one.
+A write is either *acknowledged*, or its outcome is *unknown* because the connection was lost. An acknowledged write
+must never be lost. An unknown write may or may not have been applied, but it must keep its order: it cannot take effect
+before an earlier write of its session or after a later one.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
-    """A znode as it is read at the end."""
+class FinalState:
+    """The state of a znode at the end of a test."""
 
     number: int
     version: int
@@ -22,7 +22,7 @@ class Found:
 
 @dataclass(slots=True)
 class Attempt:
-    """One setData of a value that holds `number`.  Version and mzxid stay None where nobody acknowledged it."""
+    """One setData call whose value contains `number`. `version` and `mzxid` stay None if it is not acknowledged."""
 
     number: int
     version: int | None = None
@@ -31,9 +31,9 @@ class Attempt:
 
 @dataclass(slots=True)
 class SetHistory:
-    """All sets of one znode, in the order in which its only writer issued them.
+    """All setData calls on one znode, in the order in which its only writer issued them.
 
-    The znode was created with number 0, so that its version is 0 before the first set.
+    The znode is created with number 0, so its version is 0 before the first call.
     """
 
     path: str
@@ -50,8 +50,8 @@ class SetHistory:
     def unknown(self) -> int:
         return len(self.attempts) - self.acknowledged()
 
-    def problems(self, found: Found) -> Iterator[str]:
-        """Everything that contradicts what the writer was told."""
+    def problems(self, actual: FinalState) -> Iterator[str]:
+        """Yield a description of every contradiction between the acknowledged writes and the final state."""
         number = version = mzxid = 0
         unknown = 0
         for attempt in self.attempts:
@@ -67,46 +67,46 @@ class SetHistory:
                 yield f"{self.path}: set {attempt.number} has zxid {attempt.mzxid:#x}, after zxid {mzxid:#x}"
             number, version, mzxid = attempt.number, attempt.version, attempt.mzxid
             unknown = 0
-        if found.number < number:
-            yield f"{self.path}: set {number} was acknowledged and is lost; found is set {found.number}"
-        elif found.number == number:
-            if number and (found.version, found.mzxid) != (version, mzxid):
+        if actual.number < number:
+            yield f"{self.path}: set {number} was acknowledged and is lost; found set {actual.number}"
+        elif actual.number == number:
+            if number and (actual.version, actual.mzxid) != (version, mzxid):
                 yield (
-                    f"{self.path}: set {number} was acknowledged as version {version}, zxid {mzxid:#x}; "
-                    f"found is version {found.version}, zxid {found.mzxid:#x}"
+                    f"{self.path}: set {number} was acknowledged as version {version}, zxid {mzxid:#x}; found version "
+                    f"{actual.version}, zxid {actual.mzxid:#x}"
                 )
-        elif found.number > len(self.attempts):
-            yield f"{self.path}: set {found.number} is found, which nobody made"
-        elif not version + 1 <= found.version <= version + unknown:
+        elif actual.number > len(self.attempts):
+            yield f"{self.path}: found set {actual.number}, which was never issued"
+        elif not version + 1 <= actual.version <= version + unknown:
             yield (
-                f"{self.path}: found is version {found.version}, "
-                f"after version {version} and {unknown} sets of unknown outcome"
+                f"{self.path}: found version {actual.version}, after version {version} and {unknown} sets of unknown "
+                "outcome"
             )
 
 
 @dataclass(slots=True)
 class CreateHistory:
-    """Sequential znodes created under one parent; the data of each says which attempt made it."""
+    """Sequential znodes created under one parent. The data of each identifies the attempt that created it."""
 
     parent: str
     attempts: int = 0
     acknowledged: dict[str, int] = field(default_factory=dict)
-    """Path -> number of the attempt."""
+    """Maps each path to the number of its attempt."""
 
     def unknown(self) -> int:
         return self.attempts - len(self.acknowledged)
 
-    def problems(self, found: dict[str, int]) -> Iterator[str]:
-        """`found` maps the path of each child to the number in its data."""
+    def problems(self, actual: dict[str, int]) -> Iterator[str]:
+        """Yield every contradiction with `actual`, which maps the path of each child to the number in its data."""
         for path, number in self.acknowledged.items():
-            if path not in found:
+            if path not in actual:
                 yield f"{path}: its creation was acknowledged, and it is lost"
-            elif found[path] != number:
-                yield f"{path}: was created by attempt {number}, and holds {found[path]}"
-        numbers = sorted(found.values())
+            elif actual[path] != number:
+                yield f"{path}: was created by attempt {number}, and holds {actual[path]}"
+        numbers = sorted(actual.values())
         if len(set(numbers)) != len(numbers):
-            twice = sorted({number for number in numbers if numbers.count(number) > 1})
-            yield f"{self.parent}: attempts {twice} created more than one znode each"
-        foreign = [number for number in numbers if not 1 <= number <= self.attempts]
-        if foreign:
-            yield f"{self.parent}: holds {foreign}, which nobody wrote"
+            duplicates = sorted({number for number in numbers if numbers.count(number) > 1})
+            yield f"{self.parent}: attempts {duplicates} created more than one znode each"
+        unexpected = [number for number in numbers if not 1 <= number <= self.attempts]
+        if unexpected:
+            yield f"{self.parent}: holds {unexpected}, which were never written"

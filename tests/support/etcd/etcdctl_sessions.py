@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
 from quorate.wire.etcd import etcd_pb2 as pb
-from tests.support.e2e.cluster import READY_S, eventually
+from tests.support.e2e.cluster import READY_TIMEOUT_S, eventually
 from tests.support.etcd.servers import EtcdApiCluster, etcdctl, running_etcdctl
 
 VOLATILE_PATTERNS = (
@@ -157,7 +157,7 @@ class RunningCommand:
 
     def wait_for(self, text: str) -> None:
         """Read until `text` is printed, and fail if it is not."""
-        found = self.read_until(text, READY_S)
+        found = self.read_until(text, READY_TIMEOUT_S)
         assert found, f"`etcdctl {self._command}` never printed {text!r}; its output was {self.output!r}"
 
     def close_input(self) -> int:
@@ -174,7 +174,7 @@ class RunningCommand:
 
     def wait_for_exit(self) -> int:
         """Wait for the process to exit, read its remaining output and return its exit code."""
-        output, errors = self._process.communicate(timeout=READY_S)
+        output, errors = self._process.communicate(timeout=READY_TIMEOUT_S)
         self.output += output.decode()
         self.errors = errors.decode()
         return int(self._process.returncode)

@@ -26,7 +26,7 @@ from quorate.services.etcd.frontend import EtcdFrontend
 from quorate.services.etcd.service import make_service
 from quorate.services.etcd.store.store import Store
 from tests.support.e2e.cluster import eventually
-from tests.support.fake_groups import NoFreshReads
+from tests.support.fake_groups import FakeGroupBase
 
 T = TypeVar("T")
 M = TypeVar("M", bound=Message)
@@ -44,7 +44,7 @@ class Submission(NamedTuple):
     term: int | None
 
 
-class FakeGroup(NoFreshReads):
+class FakeGroup(FakeGroupBase):
     """A fake `quorate.services.api.Group` for one node."""
 
     def __init__(self, cluster: FrontendCluster, node_id: int) -> None:

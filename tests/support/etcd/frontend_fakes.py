@@ -25,7 +25,7 @@ from quorate.services.etcd.store.store import Store
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd.store_helpers import make_authenticator
-from tests.support.fake_groups import NoFreshReads
+from tests.support.fake_groups import FakeGroupBase
 
 TIMEOUT_MS = 5_000
 
@@ -92,7 +92,7 @@ class FakeProposal(Proposal):
         self.outcomes.append(error)
 
 
-class PipelineHarness(NoFreshReads):
+class PipelineHarness(FakeGroupBase):
     """A fake group and event loop that drive a `ReadQueue` and a `WriteQueue`."""
 
     node_id = 0

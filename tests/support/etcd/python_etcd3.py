@@ -102,7 +102,7 @@ def make_quorate_cluster(directory: Path) -> Quorate:
     peer = Quorate(directory, 3)
     for node in peer.cluster.nodes:
         named_link = directory / f"--name pifpaf{node.node}"
-        named_link.symlink_to(node.folder)
+        named_link.symlink_to(node.directory)
         node.config_path = named_link / node.config_path.name
         node.config = dataclasses.replace(node.config, name=f"pifpaf{node.node}")
         node.config_path.write_text(render_config(node.config))

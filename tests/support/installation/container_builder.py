@@ -1,4 +1,4 @@
-"""Carries out the steps of a Containerfile, where there is no engine for it: as root, with Debian's mmdebstrap."""
+"""Builds a Containerfile without a container engine. It requires root and Debian's mmdebstrap."""
 
 from __future__ import annotations
 
@@ -10,76 +10,96 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-OF_THIS_MACHINE = ("etc/resolv.conf", "etc/hosts", "etc/pip.conf", "etc/ssl/certs/ca-certificates.crt")
-"""How package registries are reached from here; an engine sees to that by itself."""
-MOUNTED = "mount --rbind /dev dev && mount -t proc proc proc && exec chroot "
+HOST_FILES = ("etc/resolv.conf", "etc/hosts", "etc/pip.conf", "etc/ssl/certs/ca-certificates.crt")
+"""Host files that the image needs to reach package registries. A container engine would provide them automatically."""
+MOUNT_AND_CHROOT = "mount --rbind /dev dev && mount -t proc proc proc && exec chroot "
 
 
 @dataclass
 class Image:
+    """The root file system and the settings of one build stage."""
+
     root: Path
-    folder: str = "/"
+    workdir: str = "/"
     environment: dict[str, str] = field(default_factory=lambda: {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"})
     user: str = "root"
-    entry: list[str] = field(default_factory=list)
+    entrypoint: list[str] = field(default_factory=list)
     command: list[str] = field(default_factory=list)
 
-    def within(self, command: list[str]) -> list[str]:
-        """The command that runs `command` there."""
+    def wrap_command(self, command: list[str]) -> list[str]:
+        """Return a command line that runs `command` inside the image."""
         variables = [f"{name}={value}" for name, value in self.environment.items()]
-        into = ["--userspec", self.user, ".", "/usr/bin/env", "-i", "-C", self.folder, *variables, *command]
-        return ["unshare", "--mount", "sh", "-ec", f'cd "$0" && {MOUNTED} "$@"', str(self.root), *into]
+        chroot_arguments = [
+            "--userspec",
+            self.user,
+            ".",
+            "/usr/bin/env",
+            "-i",
+            "-C",
+            self.workdir,
+            *variables,
+            *command,
+        ]
+        return [
+            "unshare",
+            "--mount",
+            "sh",
+            "-ec",
+            f'cd "$0" && {MOUNT_AND_CHROOT} "$@"',
+            str(self.root),
+            *chroot_arguments,
+        ]
 
 
-def build(file: Path, context: Path, base: Path, folder: Path) -> Image:
-    """What FROM names is always `base`, a root that mmdebstrap has made.  Images are made below `folder`."""
+def build_image(file: Path, context: Path, base: Path, build_dir: Path) -> Image:
+    """Build the stages under `build_dir` and return the last one. Every FROM uses `base`, a root from mmdebstrap."""
     stages: dict[str, Image] = {}
     image = Image(base)
-    for word, rest in _instructions(file):
-        match word:
+    for instruction, arguments in _parse_instructions(file):
+        match instruction:
             case "FROM":
-                image = Image(folder / f"stage-{len(stages)}")
-                stages[rest.partition(" AS ")[2]] = image
+                image = Image(build_dir / f"stage-{len(stages)}")
+                stages[arguments.partition(" AS ")[2]] = image
                 subprocess.run(["cp", "-a", base, image.root], check=True)
-                for name in OF_THIS_MACHINE:
+                for name in HOST_FILES:
                     if Path("/", name).exists():
                         (image.root / name).parent.mkdir(parents=True, exist_ok=True)
                         shutil.copy(Path("/", name), image.root / name)
             case "RUN":
-                subprocess.run(image.within(["sh", "-c", rest]), check=True)
+                subprocess.run(image.wrap_command(["sh", "-c", arguments]), check=True)
             case "COPY":
-                *sources, target = rest.split()
+                *sources, target = arguments.split()
                 origin = context
                 if sources[0].startswith("--from="):
                     origin = stages[sources.pop(0).removeprefix("--from=")].root
-                _copy([origin / source.lstrip("/") for source in sources], image.root, image.folder, target)
+                _copy([origin / source.lstrip("/") for source in sources], image.root, image.workdir, target)
             case "WORKDIR":
-                image.folder = rest
-                (image.root / rest.lstrip("/")).mkdir(parents=True, exist_ok=True)
+                image.workdir = arguments
+                (image.root / arguments.lstrip("/")).mkdir(parents=True, exist_ok=True)
             case "ENV":
-                name, _, value = rest.partition("=")
+                name, _, value = arguments.partition("=")
                 image.environment[name] = value
             case "USER":
-                image.user = rest
+                image.user = arguments
             case "ENTRYPOINT":
-                image.entry = json.loads(rest)
+                image.entrypoint = json.loads(arguments)
             case "CMD":
-                image.command = json.loads(rest)
+                image.command = json.loads(arguments)
             case _:
-                assert word in ("EXPOSE", "VOLUME"), f"{word} is not known here"
+                assert instruction in ("EXPOSE", "VOLUME"), f"unsupported instruction {instruction}"
     return image
 
 
-def _instructions(file: Path) -> Iterator[tuple[str, str]]:
+def _parse_instructions(file: Path) -> Iterator[tuple[str, str]]:
     text = re.sub(r"^#.*\n", "", file.read_text(encoding="utf-8"), flags=re.MULTILINE).replace("\\\n", " ")
     for line in filter(None, text.splitlines()):
-        word, _, rest = line.partition(" ")
-        yield word, rest.strip()
+        instruction, _, arguments = line.partition(" ")
+        yield instruction, arguments.strip()
 
 
-def _copy(sources: list[Path], root: Path, folder: str, target: str) -> None:
-    """A folder's content goes into `target`; so do files, where that ends with a slash."""
-    into = root / str(Path(folder, target)).lstrip("/")
-    into.mkdir(parents=True, exist_ok=True)
+def _copy(sources: list[Path], root: Path, workdir: str, target: str) -> None:
+    """Copy each file, and the content of each directory, into the directory `target`."""
+    destination = root / str(Path(workdir, target)).lstrip("/")
+    destination.mkdir(parents=True, exist_ok=True)
     for source in sources:
-        subprocess.run(["cp", "-a", f"{source}/." if source.is_dir() else source, into], check=True)
+        subprocess.run(["cp", "-a", f"{source}/." if source.is_dir() else source, destination], check=True)

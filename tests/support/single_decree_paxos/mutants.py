@@ -1,4 +1,4 @@
-"""Deliberate bugs.  Each breaks one sentence of the paper, and the walks must find each."""
+"""Deliberately broken Paxos roles. Each violates one rule of the paper, and the random walks must detect it."""
 
 from __future__ import annotations
 
@@ -11,87 +11,87 @@ from quorate.consensus.api.replica import NodeId
 from quorate.runtime.random_source import RandomSource
 from quorate.textbook.single_decree_paxos import Acceptor, Learner, Proposer
 from quorate.textbook.single_decree_paxos.messages import NO_BALLOT, Accept, Accepted, Ballot, Effects, ToAcceptor
-from tests.support.single_decree_paxos.environment import Agents
+from tests.support.single_decree_paxos.environment import Roles
 
 
-class ChoosesItsOwnValue(Proposer):
-    """Although a promise told of another one."""
+class IgnoresAcceptedValues(Proposer):
+    """Proposes its own value even if a promise reported an accepted one."""
 
     def _value_to_propose(self) -> bytes:
         assert self._value is not None
         return self._value
 
 
-class ChoosesTheLowestBallotsValue(Proposer):
-    """Of several that promises tell of, not the highest-numbered."""
+class PicksLowestBallot(Proposer):
+    """Proposes the reported value with the lowest ballot instead of the highest."""
 
     def _value_to_propose(self) -> bytes:
-        told = [promise.accepted for promise in self._promises.values() if promise.accepted]
-        return min(told).value if told else super()._value_to_propose()
+        accepted = [promise.accepted for promise in self._promises.values() if promise.accepted]
+        return min(accepted).value if accepted else super()._value_to_propose()
 
 
-class ReusesABallot(Proposer):
-    """Comes back from a crash without its rounds."""
+class ReusesBallot(Proposer):
+    """Loses its last round number in a crash, and so reuses a ballot."""
 
     def __init__(self, node_id: NodeId, acceptors: Majority, random: RandomSource, recovered: bytes | None) -> None:
         super().__init__(node_id, acceptors, random, recovered=None)
 
 
-class Anybody(Majority):
-    """A quorum is a single acceptor."""
+class SingleNodeQuorum(Majority):
+    """Treats any single node as a quorum."""
 
     def is_quorum(self, nodes: Collection[NodeId]) -> bool:
         return bool(nodes)
 
 
 class SettlesForOnePromise(Proposer):
-    """Begins phase 2 on the word of a single acceptor."""
+    """Starts phase 2 after a single promise."""
 
     def __init__(self, node_id: NodeId, acceptors: Majority, random: RandomSource, recovered: bytes | None) -> None:
-        super().__init__(node_id, Anybody(acceptors.members), random, recovered)
+        super().__init__(node_id, SingleNodeQuorum(acceptors.members), random, recovered)
 
 
-class ForgetsItsPromise(Acceptor):
-    """Comes back from a crash with what it accepted, and without what it promised."""
+class LosesPromiseOnRestart(Acceptor):
+    """Recovers its accepted proposal after a crash, but not its promise."""
 
     def __init__(self, learners: tuple[NodeId, ...], recovered: bytes | None = None) -> None:
         super().__init__(learners, recovered)
         self.promised = NO_BALLOT if self.accepted is None else self.accepted.ballot
 
 
-class ForgetsWhatItAccepted(Acceptor):
-    """Comes back from a crash with its promise alone."""
+class LosesProposalOnRestart(Acceptor):
+    """Recovers its promise after a crash, but not its accepted proposal."""
 
     def __init__(self, learners: tuple[NodeId, ...], recovered: bytes | None = None) -> None:
         super().__init__(learners, recovered)
         self.accepted = None
 
 
-class AcceptsBelowItsPromise(Acceptor):
-    """A promise keeps it from other promises, not from accepting."""
+class AcceptsBelowPromise(Acceptor):
+    """Checks its promise when it handles `Prepare`, but not when it handles `Accept`."""
 
     def receive(self, sender: NodeId, message: ToAcceptor) -> Effects:
         return self._handle_accept(message) if isinstance(message, Accept) else super().receive(sender, message)
 
 
-class CountsValues(Learner):
-    """Takes a value for chosen that a majority accepted, in whatever ballots."""
+class IgnoresBallots(Learner):
+    """Considers a value chosen once a majority has accepted it, even in different ballots."""
 
     def receive(self, sender: NodeId, message: Accepted) -> None:
-        of_this_value = Ballot(1, int.from_bytes(message.value))
-        super().receive(sender, Accepted(of_this_value, message.value))
+        ballot_for_value = Ballot(1, int.from_bytes(message.value))
+        super().receive(sender, Accepted(ballot_for_value, message.value))
 
 
 MUTANTS: Final = MappingProxyType(
     {
-        "chooses its own value although a promise told of another": Agents(proposer=ChoosesItsOwnValue),
-        "chooses the value of the lowest ballot that promises told of": Agents(proposer=ChoosesTheLowestBallotsValue),
-        "uses a ballot again after a crash": Agents(proposer=ReusesABallot),
-        "begins phase 2 with a single promise": Agents(proposer=SettlesForOnePromise),
-        "forgets a promise at restart": Agents(acceptor=ForgetsItsPromise),
-        "forgets at restart what it accepted": Agents(acceptor=ForgetsWhatItAccepted),
-        "accepts below its promise": Agents(acceptor=AcceptsBelowItsPromise),
-        "learns from acceptances of different ballots": Agents(learner=CountsValues),
-        "speaks before its state is durable": Agents(speaks_when_durable=False),
+        "proposes its own value although a promise reported another": Roles(proposer=IgnoresAcceptedValues),
+        "proposes the reported value with the lowest ballot": Roles(proposer=PicksLowestBallot),
+        "reuses a ballot after a crash": Roles(proposer=ReusesBallot),
+        "begins phase 2 with a single promise": Roles(proposer=SettlesForOnePromise),
+        "forgets a promise at restart": Roles(acceptor=LosesPromiseOnRestart),
+        "forgets its accepted proposal at restart": Roles(acceptor=LosesProposalOnRestart),
+        "accepts below its promise": Roles(acceptor=AcceptsBelowPromise),
+        "learns from acceptances of different ballots": Roles(learner=IgnoresBallots),
+        "sends messages before its state is durable": Roles(sends_after_persist=False),
     }
 )

@@ -1,4 +1,4 @@
-"""What must be true of transactions, judged from durable records, what the client was told, and the tables."""
+"""Checks two-phase commit for atomicity, serializability and termination, using the records, outcomes and tables."""
 
 from __future__ import annotations
 
@@ -10,58 +10,62 @@ from quorate.simulation.runtime.violation import Violation
 from quorate.textbook.two_phase_commit.messages import Address, Outcome, TransactionId
 from quorate.textbook.two_phase_commit.records import AnyRecord, Committed, Prepared, Resolved
 from quorate.textbook.two_phase_commit.table import Table
-from tests.support.two_phase_commit.environment import COORDINATOR, World, require
+from tests.support.two_phase_commit.environment import COORDINATOR, Environment, require
 
 
 @dataclass(slots=True)
 class Version:
-    """What one transaction made of a key, and who found it so."""
+    """One version of a key: the transaction that wrote it, and the transactions that read it."""
 
     writer: int | None
     readers: list[int] = field(default_factory=list)
 
 
-class Ledger:
-    """Watches a world, and at its end says whether all was well."""
+class TransactionChecker:
+    """Observes the durable records of an environment, and verifies the run once it has ended."""
 
-    def __init__(self, world: World) -> None:
-        self.world = world
+    def __init__(self, env: Environment) -> None:
+        self.env = env
         self.begun: dict[int, dict[Address, bytes]] = {}
-        """Operations by number."""
-        self.ended: dict[int, bool] = {}
-        """Whether it was committed, as the first durable record about it says."""
-        self.done: Counter[tuple[Address, int]] = Counter()
-        """How often each participant has carried out each transaction."""
+        """The operations of each transaction, by transaction number."""
+        self.decisions: dict[int, bool] = {}
+        """Whether each transaction committed, according to its first durable decision record."""
+        self.apply_counts: Counter[tuple[Address, int]] = Counter()
+        """How many times each participant applied each transaction."""
         self.versions: dict[tuple[Address, str], list[Version]] = {}
-        self._promises: dict[tuple[Address, int], Prepared] = {}
-        world.record_watchers.append(self.note)
+        self._prepared: dict[tuple[Address, int], Prepared] = {}
+        env.record_observers.append(self.on_record)
 
-    # --- while it runs ---------------------------------------------------------------------
+    # --- during the run --------------------------------------------------------------------
 
-    def note(self, host: Address, record: AnyRecord) -> None:
+    def on_record(self, host: Address, record: AnyRecord) -> None:
         if isinstance(record, Committed):
-            self._end(host, record.number, True)
+            self._record_decision(host, record.number, True)
         elif isinstance(record, Prepared):
-            self._promise(host, record)
+            self._on_prepared(host, record)
         elif isinstance(record, Resolved):
             number = self._number(record.transaction)
-            self._end(host, number, record.committed)
-            promise = self._promises.pop((host, number), None)
+            self._record_decision(host, number, record.committed)
+            prepared = self._prepared.pop((host, number), None)
             if record.committed:
-                assert promise is not None
-                self.done[host, number] += 1
-                for key in promise.writes:
+                assert prepared is not None
+                self.apply_counts[host, number] += 1
+                for key in prepared.writes:
                     self._history(host, key).append(Version(number))
 
-    def _promise(self, host: Address, record: Prepared) -> None:
+    def _on_prepared(self, host: Address, record: Prepared) -> None:
         number = self._number(record.transaction)
-        self._promises[host, number] = record
+        self._prepared[host, number] = record
         for key in record.reads:
             self._history(host, key)[-1].readers.append(number)
 
-    def _end(self, host: Address, number: int, committed: bool) -> None:
-        known = self.ended.setdefault(number, committed)
-        require(known == committed, "one decision", f"{host} takes {number} for committed={committed}")
+    def _record_decision(self, host: Address, number: int, committed: bool) -> None:
+        first_decision = self.decisions.setdefault(number, committed)
+        require(
+            first_decision == committed,
+            "one decision",
+            f"{host} recorded committed={committed} for transaction {number}, contradicting an earlier decision",
+        )
 
     def _history(self, host: Address, key: str) -> list[Version]:
         return self.versions.setdefault((host, key), [Version(None)])
@@ -71,64 +75,84 @@ class Ledger:
         assert transaction.coordinator == COORDINATOR
         return transaction.number
 
-    # --- at the end, when all has healed ---------------------------------------------------
+    # --- after the run, when all faults have healed ----------------------------------------
 
     def check(self) -> None:
-        self._check_nothing_is_left()
-        self._check_all_or_nothing()
-        for outcome in self.world.outcomes:
-            self._check_told(outcome)
+        self._check_termination()
+        self._check_atomicity()
+        for outcome in self.env.outcomes:
+            self._check_outcome(outcome)
         self._check_serializable()
 
-    def _check_nothing_is_left(self) -> None:
-        require(not self.world.coordinator().unfinished, "an end", "the coordinator cannot forget a transaction")
+    def _check_termination(self) -> None:
+        require(not self.env.coordinator().unfinished, "an end", "the coordinator still has an unfinished transaction")
         for name in self.tables():
-            participant = self.world.participant(name)
-            require(not participant.in_doubt and not len(participant.locks), "an end", f"{name} keeps locks for ever")
+            participant = self.env.participant(name)
+            require(
+                not participant.in_doubt and not len(participant.locks), "an end", f"{name} never releases its locks"
+            )
 
-    def _check_all_or_nothing(self) -> None:
+    def _check_atomicity(self) -> None:
         for number, operations in self.begun.items():
-            times = {name: self.done[name, number] for name in operations}
-            expected = 1 if self.ended.get(number, False) else 0
-            require(set(times.values()) == {expected}, "all or nothing", f"{number} was carried out {times}")
+            times = {name: self.apply_counts[name, number] for name in operations}
+            expected = 1 if self.decisions.get(number, False) else 0
+            require(
+                set(times.values()) == {expected},
+                "all or nothing",
+                f"transaction {number} was applied the wrong number of times: {times}",
+            )
 
-    def _check_told(self, outcome: Outcome) -> None:
+    def _check_outcome(self, outcome: Outcome) -> None:
         number = self._number(outcome.transaction)
-        truth = self.ended.get(number, False)
-        require(outcome.committed == truth, "outcome", f"the client was told committed={outcome.committed} of {number}")
+        committed = self.decisions.get(number, False)
+        require(
+            outcome.committed == committed,
+            "outcome",
+            f"the client received the wrong outcome for transaction {number}: committed={outcome.committed}",
+        )
 
     def _check_serializable(self) -> None:
-        """There is an order in which the same operations, one at a time, return and leave the same values."""
-        tables = {name: Table(self.world.hosts[name].values) for name in self.tables()}
-        results = {outcome.transaction.number: outcome.results for outcome in self.world.outcomes}
+        """Check that a serial execution of the committed transactions gives the same results and the same final
+        values.
+        """
+        tables = {name: Table(self.env.hosts[name].initial_values) for name in self.tables()}
+        results = {outcome.transaction.number: outcome.results for outcome in self.env.outcomes}
         for number in self._serial_order():
             for name, operation in self.begun[number].items():
                 plan = tables[name].plan(operation)
                 tables[name].apply(plan.writes)
-                told = results[number].get(name) if number in results else plan.result
-                require(told == plan.result, "serializability", f"{number} at {name} returned {told!r}")
+                reported = results[number].get(name) if number in results else plan.result
+                require(
+                    reported == plan.result,
+                    "serializability",
+                    f"transaction {number} returned {reported!r} at {name}, unlike the serial execution",
+                )
         for name, table in tables.items():
             require(
-                table.values == self.world.hosts[name].table.values, "serializability", f"{name} holds other values"
+                table.values == self.env.hosts[name].table.values,
+                "serializability",
+                f"the final values at {name} differ from the serial execution",
             )
 
     def _serial_order(self) -> list[int]:
-        """By what each found and left: writer before reader, reader before the next writer, writer before writer."""
-        committed = {number for number, is_committed in self.ended.items() if is_committed}
-        before: dict[int, set[int]] = {number: set() for number in sorted(committed)}
+        """Sort the committed transactions topologically by their write-read, read-write and write-write
+        dependencies.
+        """
+        committed = {number for number, is_committed in self.decisions.items() if is_committed}
+        predecessors: dict[int, set[int]] = {number: set() for number in sorted(committed)}
         for history in self.versions.values():
-            for version, following in zip(history, [*history[1:], None], strict=True):
+            for version, next_version in zip(history, [*history[1:], None], strict=True):
                 readers = [reader for reader in version.readers if reader in committed]
                 for reader in readers:
                     if version.writer is not None and version.writer != reader:
-                        before[reader].add(version.writer)
-                if following is not None and following.writer is not None:
+                        predecessors[reader].add(version.writer)
+                if next_version is not None and next_version.writer is not None:
                     earlier = {*readers, *([version.writer] if version.writer is not None else [])}
-                    before[following.writer] |= earlier - {following.writer}
+                    predecessors[next_version.writer] |= earlier - {next_version.writer}
         try:
-            return list(TopologicalSorter(before).static_order())
+            return list(TopologicalSorter(predecessors).static_order())
         except CycleError as error:
-            raise Violation("serializability", f"each of {error.args[1]} came before the next") from error
+            raise Violation("serializability", f"the transactions {error.args[1]} form a dependency cycle") from error
 
     def tables(self) -> list[Address]:
-        return [name for name in self.world.hosts if name != COORDINATOR]
+        return [name for name in self.env.hosts if name != COORDINATOR]

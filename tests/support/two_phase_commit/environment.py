@@ -1,10 +1,11 @@
-"""Hosts of coordinators and participants, their disks or groups, and a network that may do anything to a message.
+"""An in-memory environment for two-phase commit: coordinator and participant hosts, and an unreliable network.
 
-A *host* is an address with one order of durable records and any number of *lives*: a process has one at most, a
-group may have a deposed leader or two that have not noticed.  What a life asks to be made durable waits in its queue
-until `sync`; a crash loses it, or keeps the records that happened to reach the disk (or the group) already.
+A *host* is an address with one log of durable records. It is either a single process or a replicated group. An
+*instance* is a coordinator or participant that is running on a host. A process has at most one instance, but a group
+may also have deposed leaders that have not noticed yet.
 
-Records and messages are bytes on their ways, as they would be.
+The records of an instance are queued until `sync` is called. A crash loses them, except for those that already reached
+the disk (or the group). Records and messages are serialized, as they would be in production.
 """
 
 from __future__ import annotations
@@ -42,78 +43,84 @@ State: TypeAlias = CoordinatorState | ParticipantState
 Machine: TypeAlias = Coordinator | Participant
 
 
-MESSAGES: Final = msgspec.msgpack.Decoder[AnyMessage](AnyMessage)
+MESSAGE_DECODER: Final = msgspec.msgpack.Decoder[AnyMessage](AnyMessage)
 
 
-def require(holds: bool, check: str, text: str) -> None:
-    """A promise, by a short name; and what was seen where it is broken."""
-    if not holds:
+def require(condition: bool, check: str, text: str) -> None:
+    """Raise a `Violation` of the property named `check`, described by `text`, unless `condition` holds."""
+    if not condition:
         raise Violation(check, text)
 
 
 @dataclass(slots=True)
-class Life:
-    """A running coordinator or participant, and what it waits to see made durable, oldest first."""
+class Instance:
+    """A running coordinator or participant, with the effects that are waiting to become durable, oldest first."""
 
     machine: Machine
     unsynced: deque[Effects] = field(default_factory=deque)
 
 
 class Host:
+    """A process or replicated group that runs a coordinator or a participant."""
+
     def __init__(self, address: Address, is_group: bool, values: dict[str, int]) -> None:
         self.address = address
         self.is_group = is_group
-        self.values = values
-        """What the table of a participant begins with."""
+        self.initial_values = values
+        """The initial contents of a participant's table."""
         self.log: list[bytes] = []
-        """Durable records that were taken, in order."""
-        self.state = self.fold()
-        """What they come to: the store of a group's replicas, and what a process would find after a crash."""
-        self.lives: list[Life] = []
+        """The durable records that the state accepted, in order."""
+        self.state = self.replay()
+        """The result of applying `log`: a group's replicated state, or the state that a process would recover after a
+        crash.
+        """
+        self.instances: list[Instance] = []
 
-    def fold(self) -> State:
+    def replay(self) -> State:
         state: State
-        state = CoordinatorState() if self.address == COORDINATOR else ParticipantState(Table(self.values))
+        state = CoordinatorState() if self.address == COORDINATOR else ParticipantState(Table(self.initial_values))
         for data in self.log:
-            assert state.apply(decode_record(data)), "a void record is in the log"
+            assert state.apply(decode_record(data)), "the log contains a record that the state rejects"
         return state
 
     def write(self, data: bytes) -> bool:
-        """One record more; False where it is void."""
+        """Append a record to the log. Return `False` if the state rejects it."""
         if not self.state.apply(decode_record(data)):
-            assert self.is_group, "a process has one life at a time"
+            assert self.is_group, "only a group can reject a record, because a process has one instance at a time"
             return False
         self.log.append(data)
         return True
 
-    def start(self, now_ms: int) -> Life:
-        """A new life.  In a group the others go on: they do not know that they are over."""
-        assert self.is_group or not self.lives
-        state = self.fold()
+    def start(self, now_ms: int) -> Instance:
+        """Start a new instance. In a group, the older instances keep running, unaware that they are deposed."""
+        assert self.is_group or not self.instances
+        state = self.replay()
         machine: Machine
         if isinstance(state, CoordinatorState):
             machine = Coordinator(CoordinatorConfig(COORDINATOR, vote_timeout_ms=1000), state, now_ms)
         else:
             machine = Participant(ParticipantConfig(self.address), state, now_ms)
-        self.lives.append(Life(machine))
-        return self.lives[-1]
+        self.instances.append(Instance(machine))
+        return self.instances[-1]
 
     @property
     def table(self) -> Table:
-        """Of a participant, with what is durably committed there."""
+        """A participant's table, which contains its durably committed writes."""
         assert isinstance(self.state, ParticipantState) and isinstance(self.state.resource, Table)
         return self.state.resource
 
 
 @dataclass(frozen=True, slots=True)
 class Packet:
+    """A serialized message in flight."""
+
     sender: Address
     to: Address
     data: bytes
 
 
-class World:
-    """All hosts, the packets under way, and the time.  Whoever drives it chooses what happens next."""
+class Environment:
+    """All hosts, the packets in flight and the clock. The caller decides what happens next."""
 
     def __init__(self, tables: dict[Address, dict[str, int]], groups: frozenset[Address] = frozenset()) -> None:
         addresses = [COORDINATOR, *tables]
@@ -121,94 +128,104 @@ class World:
         self.packets: list[Packet] = []
         self.now_ms = 0
         self.outcomes: list[Outcome] = []
-        """What the client was told, in order."""
-        self.record_watchers: list[Callable[[Address, AnyRecord], None]] = []
-        """Called with each record that has become durable and was taken."""
+        """The outcomes that the client received, in order."""
+        self.record_observers: list[Callable[[Address, AnyRecord], None]] = []
+        """Called with each record that has become durable and was accepted."""
         self.fenced = 0
-        """Lives that ended because a record of theirs was void."""
+        """The number of instances that were stopped because one of their records was rejected."""
         for host in self.hosts.values():
             self.start(host)
 
-    # --- one thing happens -----------------------------------------------------------------
+    # --- single steps ----------------------------------------------------------------------
 
-    def start(self, host: Host) -> Life:
-        life = host.start(self.now_ms)
-        self.step(host, life, Tick())
-        return life
+    def start(self, host: Host) -> Instance:
+        instance = host.start(self.now_ms)
+        self.step(host, instance, Tick())
+        return instance
 
-    def crash(self, host: Host, life: Life, kept: int = 0) -> None:
-        """The life ends at once; of what was not synced the first `kept` records are durable all the same."""
-        host.lives.remove(life)
-        for record in [record for effects in life.unsynced for record in effects.records][:kept]:
+    def crash(self, host: Host, instance: Instance, surviving_records: int = 0) -> None:
+        """Stop an instance immediately. Only its first `surviving_records` unsynced records become durable."""
+        host.instances.remove(instance)
+        for record in [record for effects in instance.unsynced for record in effects.records][:surviving_records]:
             if not self._write(host, record):
                 break
 
-    def step(self, host: Host, life: Life, event: Event) -> BeginRejected | None:
-        effects = life.machine.step(event, self.now_ms)
-        self._post(host, effects.messages)
+    def step(self, host: Host, instance: Instance, event: Event) -> BeginRejected | None:
+        effects = instance.machine.step(event, self.now_ms)
+        self._send(host, effects.messages)
         if effects.ticket:
-            life.unsynced.append(effects)
+            instance.unsynced.append(effects)
         return effects.rejected
 
-    def sync(self, host: Host, life: Life) -> None:
-        """The oldest ticket of a life becomes durable; or is void, which ends the life."""
-        effects = life.unsynced.popleft()
+    def sync(self, host: Host, instance: Instance) -> None:
+        """Persist the instance's oldest pending records. If one of them is rejected, the instance is fenced and
+        stops.
+        """
+        effects = instance.unsynced.popleft()
         for record in effects.records:
             if not self._write(host, record):
-                host.lives.remove(life)
+                host.instances.remove(instance)
                 self.fenced += 1
                 return
-        self._post(host, effects.messages_after_persist)
-        self.step(host, life, Persisted(effects.ticket))
+        self._send(host, effects.messages_after_persist)
+        self.step(host, instance, Persisted(effects.ticket))
 
-    def deliver(self, packet: Packet, choose: Callable[[list[Life]], Life] = lambda lives: lives[-1]) -> None:
-        """To whichever life of a group the network takes for the leader; nobody gets it where none is left."""
-        message = MESSAGES.decode(packet.data)
+    def deliver(
+        self, packet: Packet, choose: Callable[[list[Instance]], Instance] = lambda instances: instances[-1]
+    ) -> None:
+        """Deliver a packet to the instance that `choose` picks as the leader, or drop it if the host has no
+        instance.
+        """
+        message = MESSAGE_DECODER.decode(packet.data)
         if packet.to == CLIENT:
             assert isinstance(message, Outcome)
             self.outcomes.append(message)
             return
         host = self.hosts[packet.to]
-        if host.lives:
-            self.step(host, choose(host.lives), Receive(packet.sender, message))
+        if host.instances:
+            self.step(host, choose(host.instances), Receive(packet.sender, message))
 
     def tick(self, elapsed_ms: int) -> None:
         self.now_ms += elapsed_ms
         for host in self.hosts.values():
-            for life in list(host.lives):
-                deadline_ms = life.machine.deadline_ms()
+            for instance in list(host.instances):
+                deadline_ms = instance.machine.deadline_ms()
                 if deadline_ms is not None and deadline_ms <= self.now_ms:
-                    self.step(host, life, Tick())
+                    self.step(host, instance, Tick())
 
-    def begin(self, operations: dict[Address, bytes], life: Life | None = None) -> int:
-        """The client asks for a transaction; its number."""
+    def begin(self, operations: dict[Address, bytes], instance: Instance | None = None) -> int:
+        """Start a transaction on behalf of the client, and return its number."""
         host = self.hosts[COORDINATOR]
-        life = life or host.lives[-1]
-        assert isinstance(life.machine, Coordinator)
-        number = life.machine.next_number
-        refused = self.step(host, life, Begin(number, CLIENT, operations))
-        assert refused is None, refused
+        instance = instance or host.instances[-1]
+        assert isinstance(instance.machine, Coordinator)
+        number = instance.machine.next_number
+        rejection = self.step(host, instance, Begin(number, CLIENT, operations))
+        assert rejection is None, rejection
         return number
 
-    # --- much happens ----------------------------------------------------------------------
+    # --- multiple steps --------------------------------------------------------------------
 
     def settle(self, lost_to: Sequence[Address] = (), stuck: Sequence[Address] = ()) -> None:
-        """Sync and deliver, in order, until nothing is left to do without time passing.
+        """Sync records and deliver packets in order, until nothing more can happen without advancing the clock.
 
-        Packets to some addresses are lost; the disks of some hosts are stuck.
+        Args:
+            lost_to: Addresses whose incoming packets are dropped.
+            stuck: Hosts whose disks do not complete any writes.
         """
         for _ in range(10_000):
-            running = [(host, life) for host in self.hosts.values() for life in host.lives]
-            waiting = [(host, life) for host, life in running if life.unsynced and host.address not in stuck]
-            for host, life in waiting:
-                self.sync(host, life)
+            running = [(host, instance) for host in self.hosts.values() for instance in host.instances]
+            waiting = [
+                (host, instance) for host, instance in running if instance.unsynced and host.address not in stuck
+            ]
+            for host, instance in waiting:
+                self.sync(host, instance)
             packets, self.packets = self.packets, []
             for packet in packets:
                 if packet.to not in lost_to:
                     self.deliver(packet)
             if not waiting and not packets:
                 return
-        raise Violation("an end", "they never stop talking")
+        raise Violation("an end", "the hosts never stop exchanging messages")
 
     def pass_time(self, duration_ms: int, lost_to: Sequence[Address] = (), stuck: Sequence[Address] = ()) -> None:
         for _ in range(duration_ms // 100):
@@ -216,29 +233,29 @@ class World:
             self.settle(lost_to, stuck)
 
     def coordinator(self) -> Coordinator:
-        machine = self.hosts[COORDINATOR].lives[-1].machine
+        machine = self.hosts[COORDINATOR].instances[-1].machine
         assert isinstance(machine, Coordinator)
         return machine
 
     def participant(self, name: Address) -> Participant:
-        machine = self.hosts[name].lives[-1].machine
+        machine = self.hosts[name].instances[-1].machine
         assert isinstance(machine, Participant)
         return machine
 
-    # --- below -----------------------------------------------------------------------------
+    # --- internals -------------------------------------------------------------------------
 
     def _write(self, host: Host, record: AnyRecord) -> bool:
         if not host.write(encode_record(record)):
             return False
-        for watcher in self.record_watchers:
-            watcher(host.address, record)
+        for observer in self.record_observers:
+            observer(host.address, record)
         return True
 
-    def _post(self, host: Host, sends: list[Send]) -> None:
+    def _send(self, host: Host, sends: list[Send]) -> None:
         for send in sends:
             assert isinstance(send.message, Message)
             self.packets.append(Packet(host.address, send.to, msgspec.msgpack.encode(send.message)))
 
 
-def choose_from(source: random.Random) -> Callable[[list[Life]], Life]:
-    return lambda lives: lives[source.randrange(len(lives))]
+def random_chooser(source: random.Random) -> Callable[[list[Instance]], Instance]:
+    return lambda instances: instances[source.randrange(len(instances))]

@@ -23,7 +23,7 @@ from quorate.services.zookeeper.store.commands import expire_session
 from quorate.services.zookeeper.store.session import SessionTimeouts
 from quorate.services.zookeeper.store.store import Store
 from quorate.simulation.runtime.scheduler import Simulation
-from tests.support.fake_groups import NoFreshReads
+from tests.support.fake_groups import FakeGroupBase
 
 T = TypeVar("T")
 
@@ -41,7 +41,7 @@ class Submission(NamedTuple):
     term: int | None
 
 
-class FakeGroup(NoFreshReads):
+class FakeGroup(FakeGroupBase):
     """One node's implementation of `quorate.services.api.Group`, which delegates to the `Cluster`."""
 
     def __init__(self, cluster: Cluster, node_id: int) -> None:

@@ -12,7 +12,7 @@ import uvloop
 
 from quorate.client.shared.config import tls_context
 from quorate.security.ca import CertificateAuthority
-from tests.support.event_loops import BuildLoop, run
+from tests.support.event_loops import LoopFactory, run
 
 
 def create_authority(directory: Path) -> Path:
@@ -46,7 +46,7 @@ async def is_accepted(context: ssl.SSLContext, directory: Path) -> bool:
 
 @pytest.mark.parametrize("build", [asyncio.SelectorEventLoop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def test_new_connections_use_rotated_files(
-    tmp_path: Path, build: BuildLoop, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, build: LoopFactory, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     old, new = create_authority(tmp_path / "old"), create_authority(tmp_path / "new")
     active = shutil.copytree(old, tmp_path / "used")

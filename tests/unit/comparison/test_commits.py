@@ -1,4 +1,4 @@
-"""What a write costs follows from the protocol, where nothing else takes time: counted here by hand."""
+"""Tests that the commit benchmark measures the latencies and message counts that follow from each protocol."""
 
 from __future__ import annotations
 
@@ -12,72 +12,82 @@ from quorate.comparison.testbed import BenchmarkConfig, NoLeaderError
 from quorate.net.grpc.status import Code, GrpcError
 from tests.support.marks import thorough
 
-SMALL = CommitWorkload(requests=6, loaded_writes=80)
-PROCESSORS_MS = 1.0
-"""What the machines themselves take for a request, at most."""
+SMALL_WORKLOAD = CommitWorkload(requests=6, loaded_writes=80)
+MAX_CPU_TIME_MS = 1.0
+"""An upper bound on the processing time of one request."""
 
 
-def commits(variant: str, nodes: int = 3, profile: NetworkProfile = STEPS, seed: str = "0") -> CommitResult:
-    return measure_commits(BenchmarkConfig(VARIANTS[variant], nodes, profile, seed), SMALL)
+def run_commit_benchmark(
+    variant: str, nodes: int = 3, profile: NetworkProfile = STEPS, seed: str = "0"
+) -> CommitResult:
+    return measure_commits(BenchmarkConfig(VARIANTS[variant], nodes, profile, seed), SMALL_WORKLOAD)
 
 
 @pytest.mark.parametrize("variant", ["flexible", *thorough(*(name for name in VARIANTS if name != "flexible"))])
-def test_each_request_takes_as_many_round_trips_as_it_has_steps(variant: str) -> None:
-    """A round trip is 100 ms: the leader's question to a quorum and its answers, and a follower's to the leader."""
-    # Of three nodes flexible would write with one, and the leader wait for nobody.
-    figures = commits(variant, nodes=5 if variant == "flexible" else 3)
-    for times, round_trips in (
-        (figures.write_at_leader, 1),
-        (figures.write_at_follower, 2),
-        (figures.read_at_leader, 1),
-        (figures.read_at_follower, 2),
-        (figures.stale_read, 0),
+def test_each_request_type_takes_the_expected_number_of_round_trips(variant: str) -> None:
+    """A round trip takes 100 ms. The leader needs one to reach a quorum, and a follower needs another to reach the
+    leader.
+    """
+    # With three nodes, the flexible write quorum would be the leader alone, which needs no round trip.
+    result = run_commit_benchmark(variant, nodes=5 if variant == "flexible" else 3)
+    for latencies, round_trips in (
+        (result.write_at_leader, 1),
+        (result.write_at_follower, 2),
+        (result.read_at_leader, 1),
+        (result.read_at_follower, 2),
+        (result.stale_read, 0),
     ):
-        assert 0 <= times.p50_ms - 100 * round_trips < PROCESSORS_MS
+        assert 0 <= latencies.p50_ms - 100 * round_trips < MAX_CPU_TIME_MS
 
 
-def test_a_leader_that_is_a_quorum_waits_for_nobody() -> None:
-    figures = commits("flexible", nodes=3)
-    assert figures.quorum_round_trip_ms == 0
-    assert figures.write_at_leader.p50_ms < PROCESSORS_MS
+def test_leader_that_is_a_quorum_alone_does_not_wait_for_followers() -> None:
+    result = run_commit_benchmark("flexible", nodes=3)
+    assert result.quorum_round_trip_ms == 0
+    assert result.write_at_leader.p50_ms < MAX_CPU_TIME_MS
 
 
 @pytest.mark.parametrize("variant", ["raft", *thorough("paxos", "zab")])
-def test_a_lone_write_takes_three_messages_for_each_follower(variant: str) -> None:
-    """Entry, acknowledgement, commit.  Heartbeats are taken off by their rate, so by a round of them more or less."""
+def test_single_write_takes_three_messages_per_follower(variant: str) -> None:
+    """The messages are the entry, the acknowledgement and the commit.
+
+    Heartbeats are subtracted based on their rate, so the count may be off by one round of heartbeats.
+    """
     nodes = 4
-    figures = commits(variant, nodes)
-    assert figures.messages == pytest.approx(3 * (nodes - 1), abs=2 * (nodes - 1) / SMALL.requests + 0.01)
-    assert figures.message_bytes > 100 * (nodes - 1)
-    assert figures.idle_messages_per_s == pytest.approx(2 * (nodes - 1) / 0.080, rel=0.02)
-    assert figures.loaded_messages < figures.messages / 2  # many writes share an entry
+    result = run_commit_benchmark(variant, nodes)
+    assert result.messages == pytest.approx(3 * (nodes - 1), abs=2 * (nodes - 1) / SMALL_WORKLOAD.requests + 0.01)
+    assert result.message_bytes > 100 * (nodes - 1)
+    assert result.idle_messages_per_s == pytest.approx(2 * (nodes - 1) / 0.080, rel=0.02)
+    assert result.loaded_messages < result.messages / 2  # Many writes share one entry.
 
 
-def test_a_quorum_syncs_while_the_leader_does() -> None:
-    """One round trip and one sync, though leader and followers sync."""
-    figures = commits("raft", profile=replace(STEPS, sync_s=(0.02, 0.02)))
-    # Beside the leader a client is no longer at no distance: 50 ms to its node and back.
-    assert figures.write_at_leader.p50_ms - 100 == pytest.approx(100 + 20, abs=PROCESSORS_MS)
+def test_leader_and_followers_sync_in_parallel() -> None:
+    """A write takes one round trip and one sync, although both the leader and the followers sync."""
+    result = run_commit_benchmark("raft", profile=replace(STEPS, sync_s=(0.02, 0.02)))
+    # With this profile, the client's own round trip to its node adds 100 ms (50 ms each way).
+    assert result.write_at_leader.p50_ms - 100 == pytest.approx(100 + 20, abs=MAX_CPU_TIME_MS)
 
 
 @pytest.mark.thorough
-def test_smaller_quorums_wait_for_nearer_nodes() -> None:
-    figures = {name: commits(name, 5, CONTINENTS) for name in ("paxos", "flexible")}
-    assert figures["paxos"].quorum_round_trip_ms == pytest.approx(85)  # Europe has two nodes, America the third
-    assert figures["flexible"].quorum_round_trip_ms == pytest.approx(0.2)
-    assert figures["paxos"].write_at_leader.p50_ms > 80
-    assert figures["flexible"].write_at_leader.p50_ms < 2
+def test_smaller_quorum_commits_with_nearby_nodes() -> None:
+    result = {name: run_commit_benchmark(name, 5, CONTINENTS) for name in ("paxos", "flexible")}
+    # Two nodes are in Europe, and the third is in America.
+    assert result["paxos"].quorum_round_trip_ms == pytest.approx(85)
+    assert result["flexible"].quorum_round_trip_ms == pytest.approx(0.2)
+    assert result["paxos"].write_at_leader.p50_ms > 80
+    assert result["flexible"].write_at_leader.p50_ms < 2
 
 
-def test_a_slow_node_is_not_waited_for() -> None:
-    slow, rack = commits("zab", profile=SLOW_NODE), commits("zab", profile=PROFILES["rack"])
+def test_slow_node_does_not_delay_commits() -> None:
+    slow, rack = run_commit_benchmark("zab", profile=SLOW_NODE), run_commit_benchmark("zab", profile=PROFILES["rack"])
     assert slow.write_at_leader.p50_ms < 1.5 * rack.write_at_leader.p50_ms
 
 
 @pytest.mark.thorough
-def test_the_same_seed_gives_the_same_figures() -> None:
-    first, again, other = (commits("paxos", profile=PROFILES["rack"], seed=seed) for seed in ("0", "0", "1"))
-    assert first == again
+def test_results_are_determined_by_the_seed() -> None:
+    first, repeated, other = (
+        run_commit_benchmark("paxos", profile=PROFILES["rack"], seed=seed) for seed in ("0", "0", "1")
+    )
+    assert first == repeated
     assert first != other
 
 
@@ -87,7 +97,7 @@ def test_quantiles() -> None:
 
 
 @pytest.mark.parametrize("nodes", range(3, 10))
-def test_flexible_quorums_always_meet(nodes: int) -> None:
+def test_flexible_quorums_always_intersect(nodes: int) -> None:
     sizes = VARIANTS["flexible"].sizes(nodes)
     assert sizes is not None
     assert sum(sizes) == nodes + 1
@@ -95,31 +105,33 @@ def test_flexible_quorums_always_meet(nodes: int) -> None:
     VARIANTS["flexible"].build(nodes)
 
 
-@pytest.mark.parametrize("ends", ["with an error", "unnoticed"])
-def test_a_trial_whose_leadership_ends_is_drawn_again(ends: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("failure_mode", ["with an error", "unnoticed"])
+def test_trial_is_retried_with_a_new_seed_after_a_leader_change(
+    failure_mode: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     measure, seeds = _CommitBenchmark.run, []
 
-    def disturbed(trial: _CommitBenchmark) -> CommitResult:
-        on = trial._testbed
-        seeds.append(on.config.seed)
-        figures = measure(trial)
+    def run_with_leader_change(trial: _CommitBenchmark) -> CommitResult:
+        testbed = trial._testbed
+        seeds.append(testbed.config.seed)
+        result = measure(trial)
         if len(seeds) == 1:
-            on.make_leader(1)
-            if ends == "with an error":
+            testbed.make_leader(1)
+            if failure_mode == "with an error":
                 raise GrpcError(Code.UNAVAILABLE, "etcdserver: leader changed")
-            on.make_leader(0)
-        return figures
+            testbed.make_leader(0)
+        return result
 
-    monkeypatch.setattr(_CommitBenchmark, "run", disturbed)
-    assert commits("raft").quorum_round_trip_ms == 100
+    monkeypatch.setattr(_CommitBenchmark, "run", run_with_leader_change)
+    assert run_commit_benchmark("raft").quorum_round_trip_ms == 100
     assert seeds == ["0", "0/1"]
 
 
-def test_where_no_leadership_lasts_the_comparison_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refused(trial: _CommitBenchmark) -> CommitResult:
+def test_benchmark_fails_if_the_leader_changes_in_every_trial(monkeypatch: pytest.MonkeyPatch) -> None:
+    def always_fail(trial: _CommitBenchmark) -> CommitResult:
         raise GrpcError(Code.UNAVAILABLE, "etcdserver: leader changed")
 
-    monkeypatch.setattr(_CommitBenchmark, "run", refused)
+    monkeypatch.setattr(_CommitBenchmark, "run", always_fail)
     monkeypatch.setattr("quorate.comparison.commits.MAX_ATTEMPTS", 2)
     with pytest.raises(NoLeaderError, match="2 trials"):
-        commits("raft")
+        run_commit_benchmark("raft")

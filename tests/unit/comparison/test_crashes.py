@@ -1,4 +1,4 @@
-"""Time without a leader, and candidacies that led nowhere."""
+"""Tests for the crash benchmark, which measures failover time and failed elections."""
 
 from __future__ import annotations
 
@@ -17,51 +17,60 @@ from tests.support.marks import thorough
 ELECTION_TIMEOUT_S, HEARTBEAT_S = 0.300, 0.080
 
 
-def crashes(variant: str, crash: CrashType, trials: int, profile: str = "rack", seed: str = "0") -> CrashResult:
+def run_crash_benchmark(
+    variant: str, crash: CrashType, trials: int, profile: str = "rack", seed: str = "0"
+) -> CrashResult:
     return measure_crashes(BenchmarkConfig(VARIANTS[variant], 3, PROFILES[profile], seed), crash, trials)
 
 
 @pytest.mark.parametrize("variant", ["raft", *thorough("paxos", "zab")])
-def test_a_killed_process_is_noticed_at_once_and_a_silent_machine_after_an_election_timeout(variant: str) -> None:
-    killed, silent = crashes(variant, CrashType.PROCESS, 4), crashes(variant, CrashType.POWER_LOSS, 4)
+def test_process_crash_is_detected_immediately_and_power_loss_after_a_timeout(variant: str) -> None:
+    killed, power_loss = (
+        run_crash_benchmark(variant, CrashType.PROCESS, 4),
+        run_crash_benchmark(variant, CrashType.POWER_LOSS, 4),
+    )
     assert killed.worst_s < ELECTION_TIMEOUT_S / 2
-    # The last sign of life was at most a heartbeat before.
-    assert min(silent.without_leader_s) > ELECTION_TIMEOUT_S - HEARTBEAT_S - 0.01
-    assert silent.median_s < 2 * ELECTION_TIMEOUT_S + 0.1
-    assert all(messages >= 2 for messages in (*killed.election_messages, *silent.election_messages))
+    # The last heartbeat arrived at most one interval before the crash.
+    assert min(power_loss.without_leader_s) > ELECTION_TIMEOUT_S - HEARTBEAT_S - 0.01
+    assert power_loss.median_s < 2 * ELECTION_TIMEOUT_S + 0.1
+    assert all(messages >= 2 for messages in (*killed.election_messages, *power_loss.election_messages))
 
 
 @pytest.mark.thorough
-def test_candidates_that_stand_together_far_apart_get_in_each_others_way() -> None:
-    """With Paxos the higher ballot wins, and the lower ones were for nothing."""
-    usual, alike = (
-        crashes("paxos", crash, 4, "continents")
+def test_narrow_timeouts_cause_more_failed_elections_across_continents() -> None:
+    """In Paxos the highest ballot wins, and the lower ones count as failed elections."""
+    normal_timeouts, narrow_timeouts = (
+        run_crash_benchmark("paxos", crash, 4, "continents")
         for crash in (CrashType.POWER_LOSS, CrashType.POWER_LOSS_NARROW_TIMEOUTS)
     )
-    assert sum(alike.failed_elections) > sum(usual.failed_elections)
-    assert alike.worst_s < MAX_FAILOVER_S
+    assert sum(narrow_timeouts.failed_elections) > sum(normal_timeouts.failed_elections)
+    assert narrow_timeouts.worst_s < MAX_FAILOVER_S
 
 
 @pytest.mark.thorough
-def test_split_votes_may_split_for_ever_and_that_is_a_figure() -> None:
-    """Two servers that always stand together, farther apart than their timeouts: each has voted for itself."""
-    figures = crashes("raft", CrashType.POWER_LOSS_NARROW_TIMEOUTS, 1, "continents", seed="1")
-    assert figures.without_leader_s == (MAX_FAILOVER_S,)
-    assert figures.failed_elections[0] > 10
+def test_endless_split_votes_are_reported_as_the_maximum_failover_time() -> None:
+    """Two servers always campaign together, and their latency exceeds the difference in their timeouts, so each votes
+    for itself.
+    """
+    result = run_crash_benchmark("raft", CrashType.POWER_LOSS_NARROW_TIMEOUTS, 1, "continents", seed="1")
+    assert result.without_leader_s == (MAX_FAILOVER_S,)
+    assert result.failed_elections[0] > 10
 
 
-def test_zab_agrees_on_whom_to_follow_before_anybody_stands() -> None:
-    assert sum(crashes("zab", CrashType.POWER_LOSS_NARROW_TIMEOUTS, 4, "continents").failed_elections) == 0
+def test_zab_has_no_failed_elections_with_narrow_timeouts() -> None:
+    assert sum(run_crash_benchmark("zab", CrashType.POWER_LOSS_NARROW_TIMEOUTS, 4, "continents").failed_elections) == 0
 
 
-def test_the_same_seed_gives_the_same_crashes() -> None:
-    first, again, other = (crashes("raft", CrashType.POWER_LOSS, 2, seed=seed) for seed in ("0", "0", "1"))
-    assert first == again
+def test_results_are_determined_by_the_seed() -> None:
+    first, repeated, other = (
+        run_crash_benchmark("raft", CrashType.POWER_LOSS, 2, seed=seed) for seed in ("0", "0", "1")
+    )
+    assert first == repeated
     assert first != other
 
 
 @pytest.mark.parametrize(
-    ("message", "generation"),
+    ("message", "term"),
     [
         (raft.RequestVote(7, 0, 0, pre_vote=False), 7),
         (raft.RequestVote(7, 0, 0, pre_vote=True), None),
@@ -72,5 +81,5 @@ def test_the_same_seed_gives_the_same_crashes() -> None:
         (raft.RequestVoteResponse(7, True, False), None),
     ],
 )
-def test_only_what_binds_others_is_a_candidacy(message: Message, generation: int | None) -> None:
-    assert campaign_term(message) == generation
+def test_only_binding_vote_requests_count_as_campaigns(message: Message, term: int | None) -> None:
+    assert campaign_term(message) == term

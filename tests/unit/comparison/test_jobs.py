@@ -1,4 +1,4 @@
-"""All trials of a comparison."""
+"""Tests for planning and running the tasks of a protocol comparison, and for collecting their results."""
 
 from __future__ import annotations
 
@@ -21,31 +21,33 @@ from quorate.comparison.jobs import (
 from quorate.comparison.partitions import PartitionResult, scenarios_for
 from quorate.comparison.profiles import PROFILES, VARIANTS
 
-TINY = ComparisonOptions(("rack",), ("raft",), 3, commits=CommitWorkload(3, 20), crashes=1)
+TINY_OPTIONS = ComparisonOptions(("rack",), ("raft",), 3, commits=CommitWorkload(3, 20), crashes=1)
 
 
-def test_every_variant_meets_every_network_crash_and_partition() -> None:
-    choice = ComparisonOptions(nodes=5)
-    tasks = plan_tasks(choice)
+def test_plan_covers_every_profile_crash_and_partition_for_each_variant() -> None:
+    options = ComparisonOptions(nodes=5)
+    tasks = plan_tasks(options)
     assert len(set(tasks)) == len(tasks)
     expected = 1 + len(PROFILES) * (1 + len(CrashType)) + len(scenarios_for(5))
     assert Counter(task.variant for task in tasks) == dict.fromkeys(VARIANTS, expected)
 
 
-def test_figures_go_where_they_belong() -> None:
+def test_results_are_grouped_by_benchmark_profile_and_variant() -> None:
     tasks = [
-        BenchmarkTask(TINY, "raft", "rack", crash=CrashType.PROCESS),
-        BenchmarkTask(TINY, "raft", "rack", partition=0),
+        BenchmarkTask(TINY_OPTIONS, "raft", "rack", crash=CrashType.PROCESS),
+        BenchmarkTask(TINY_OPTIONS, "raft", "rack", partition=0),
     ]
-    tasks += [BenchmarkTask(TINY, "raft", "steps"), BenchmarkTask(TINY, "raft", "rack")]
-    found = collect_results([(task, run_task(task)) for task in tasks])
-    assert isinstance(found.crashes["rack"][CrashType.PROCESS.value]["raft"], CrashResult)
-    assert isinstance(found.partitions[scenarios_for(3)[0].name]["raft"], PartitionResult)
-    assert isinstance(found.commits["rack"]["raft"], CommitResult)
-    assert found.steps["raft"].quorum_round_trip_ms == pytest.approx(100)
+    tasks += [BenchmarkTask(TINY_OPTIONS, "raft", "steps"), BenchmarkTask(TINY_OPTIONS, "raft", "rack")]
+    results = collect_results([(task, run_task(task)) for task in tasks])
+    assert isinstance(results.crashes["rack"][CrashType.PROCESS.value]["raft"], CrashResult)
+    assert isinstance(results.partitions[scenarios_for(3)[0].name]["raft"], PartitionResult)
+    assert isinstance(results.commits["rack"]["raft"], CommitResult)
+    assert results.steps["raft"].quorum_round_trip_ms == pytest.approx(100)
 
 
 @pytest.mark.thorough
-def test_a_trial_that_fails_is_named() -> None:
+def test_error_names_the_failed_task() -> None:
     with pytest.raises(TaskFailedError, match=r"(?s)raft on nonsense, \w+.*KeyError"):
-        compare(replace(TINY, profiles=("nonsense",), variants=("raft",)), lambda done, tasks: None, processes=1)
+        compare(
+            replace(TINY_OPTIONS, profiles=("nonsense",), variants=("raft",)), lambda done, tasks: None, processes=1
+        )

@@ -1,4 +1,4 @@
-"""Who can write, and who can read what: what the CAP theorem allows, and which side of it each protocol takes."""
+"""Tests for the partition benchmark, which measures which nodes can still write and read during a network partition."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ from tests.support.marks import thorough
 BY_NAME = {partition.name: partition for partition in PARTITIONS}
 
 
-def parted(variant: ProtocolVariant, name: str, nodes: int = 5) -> PartitionResult:
+def run_partition(variant: ProtocolVariant, name: str, nodes: int = 5) -> PartitionResult:
     partition = BY_NAME[name]
     return measure_partition(BenchmarkConfig(variant, partition.nodes or nodes, PROFILES["rack"], "0"), partition)
 
 
-def does_all(side: SideResult) -> bool:
-    done = (side.writes, side.linearizable_reads, side.serializable_reads)
-    return done == (side.nodes,) * 3 and not side.stale_reads
+def is_fully_available(side: SideResult) -> bool:
+    successes = (side.writes, side.linearizable_reads, side.serializable_reads)
+    return successes == (side.nodes,) * 3 and not side.stale_reads
 
 
-def reads_what_it_has(side: SideResult, *, stale: bool) -> bool:
+def serves_only_local_reads(side: SideResult, *, stale: bool) -> bool:
     return (side.writes, side.linearizable_reads, side.serializable_reads, side.stale_reads) == (
         *(0, 0, side.nodes),
         side.nodes if stale else 0,
@@ -59,19 +59,19 @@ def reads_what_it_has(side: SideResult, *, stale: bool) -> bool:
         *thorough(("paxos", "leader cut off"), ("zab", "leader cut off"), ("zab", "leader hears nobody")),
     ],
 )
-def test_the_majority_goes_on_without_its_leader_and_the_leader_stops(variant: str, name: str) -> None:
-    leader, others = parted(VARIANTS[variant], name, nodes=BY_NAME[name].min_nodes).sides
-    assert does_all(others)
-    assert reads_what_it_has(leader, stale=True)
+def test_majority_stays_available_and_the_cut_off_leader_does_not(variant: str, name: str) -> None:
+    leader, others = run_partition(VARIANTS[variant], name, nodes=BY_NAME[name].min_nodes).sides
+    assert is_fully_available(others)
+    assert serves_only_local_reads(leader, stale=True)
 
 
 @pytest.mark.parametrize(
     ("variant", "name"),
     [("raft", "two halves"), *thorough(("paxos", "two halves"), ("zab", "two halves"), ("raft", "every node alone"))],
 )
-def test_without_a_majority_anywhere_nobody_writes(variant: str, name: str) -> None:
-    sides = parted(VARIANTS[variant], name, nodes=3).sides
-    assert all(reads_what_it_has(side, stale=False) for side in sides)
+def test_writes_fail_on_all_sides_if_none_has_a_majority(variant: str, name: str) -> None:
+    sides = run_partition(VARIANTS[variant], name, nodes=3).sides
+    assert all(serves_only_local_reads(side, stale=False) for side in sides)
 
 
 @pytest.mark.parametrize(
@@ -83,36 +83,38 @@ def test_without_a_majority_anywhere_nobody_writes(variant: str, name: str) -> N
         ),
     ],
 )
-def test_one_node_that_sees_all_is_enough(variant: str, name: str) -> None:
-    """It leads, or comes to lead, and the others reach it."""
-    assert all(map(does_all, parted(VARIANTS[variant], name, nodes=5).sides))
+def test_cluster_stays_available_if_one_node_reaches_all_others(variant: str, name: str) -> None:
+    """That node is or becomes the leader, and all other nodes can reach it."""
+    assert all(map(is_fully_available, run_partition(VARIANTS[variant], name, nodes=5).sides))
 
 
-def test_of_three_nodes_two_are_a_majority_and_who_sees_the_follower_only_is_left_out() -> None:
-    hub, others = parted(VARIANTS["raft"], "only a follower sees all", nodes=3).sides
-    assert does_all(hub)
+def test_node_that_reaches_only_a_follower_is_unavailable_in_a_cluster_of_three() -> None:
+    hub, others = run_partition(VARIANTS["raft"], "only a follower sees all", nodes=3).sides
+    assert is_fully_available(hub)
     assert (others.writes, others.linearizable_reads, others.stale_reads) == (1, 1, 1)
 
 
 @pytest.mark.thorough
-def test_small_quorums_write_on_the_leaders_side_whatever_its_size() -> None:
-    """And a majority on the other side cannot elect: it takes the consent of somebody whom every write met."""
-    leader, others = parted(VARIANTS["flexible"], "leader in a minority").sides
-    assert does_all(leader)
-    assert reads_what_it_has(others, stale=True)
+def test_flexible_quorums_keep_a_leader_in_a_minority_available() -> None:
+    """The majority on the other side cannot elect a leader, because an election quorum must intersect every write
+    quorum.
+    """
+    leader, others = run_partition(VARIANTS["flexible"], "leader in a minority").sides
+    assert is_fully_available(leader)
+    assert serves_only_local_reads(others, stale=True)
 
 
-def test_three_nodes_have_no_leader_in_a_minority_of_several() -> None:
+def test_leader_in_a_minority_scenario_is_skipped_for_three_nodes() -> None:
     names = [partition.name for partition in scenarios_for(3)]
     assert "leader in a minority" not in names
     assert {"leader cut off", "minority cut off", "two halves"} <= set(names)
 
 
-# --- the check can fail ------------------------------------------------------------------------------
+# --- detection of stale reads ------------------------------------------------------------------------
 
 
-class Credulous:
-    """A replica that takes itself for up to date."""
+class UnsafeReadReplica:
+    """A faulty replica that confirms every read index request without checking that it is up to date."""
 
     def __init__(self, replica: Replica) -> None:
         self.deadline_ms: Callable[[], int] = replica.deadline_ms
@@ -131,16 +133,18 @@ class Credulous:
 
 
 @dataclass(frozen=True)
-class CredulousRaft(ProtocolVariant):
+class UnsafeReadRaft(ProtocolVariant):
+    """A Raft variant that uses `UnsafeReadReplica`."""
+
     def build(self, nodes: int) -> ConsensusProtocol:
         protocol = VARIANTS["raft"].build(nodes)
 
         def build(config: ReplicaConfig, recovered: RecoveredState, random: RandomSource, now_ms: int) -> Replica:
-            return Credulous(protocol.build(config, recovered, random, now_ms))
+            return UnsafeReadReplica(protocol.build(config, recovered, random, now_ms))
 
         return replace(protocol, build=build)
 
 
-def test_a_linearizable_read_that_misses_a_write_is_no_figure() -> None:
+def test_stale_linearizable_read_fails_the_benchmark() -> None:
     with pytest.raises(StaleReadError, match="leader cut off: node 0 read"):
-        parted(CredulousRaft("credulous", "raft"), "leader cut off", nodes=3)
+        run_partition(UnsafeReadRaft("credulous", "raft"), "leader cut off", nodes=3)

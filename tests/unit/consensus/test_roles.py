@@ -1,7 +1,7 @@
-"""What the three protocols share leaves parts to them: each of them has every part.
+"""Tests that each of the three protocols implements all abstract methods of the shared base classes.
 
-The shared classes of roles are no `abc.ABC`, whose `isinstance` is slow where a replica asks
-for its role at every step; so nothing else would tell before the part is missed.
+The base classes do not derive from `abc.ABC`, because that makes `isinstance` slow and a replica checks its role at
+every step. Without these tests, a missing method would only be noticed when it is called.
 """
 
 from __future__ import annotations
@@ -29,14 +29,16 @@ PAXOS = (PaxosReplica, PaxosCore, PaxosFollower, PaxosCandidate, PaxosLeader)
 ZAB = (ZabReplica, ZabCore, ZabFollower, ZabLeader)
 
 
-def missing(part: type) -> list[str]:
-    return [name for name in dir(part) if getattr(getattr(part, name), "__isabstractmethod__", False)]
+def abstract_methods(role_class: type) -> list[str]:
+    return [name for name in dir(role_class) if getattr(getattr(role_class, name), "__isabstractmethod__", False)]
 
 
-@pytest.mark.parametrize("part", [*RAFT, *PAXOS, *ZAB], ids=lambda part: f"{part.__module__}.{part.__name__}")
-def test_a_protocol_has_every_part_that_is_left_to_it(part: type) -> None:
-    assert missing(part) == []
+@pytest.mark.parametrize(
+    "role_class", [*RAFT, *PAXOS, *ZAB], ids=lambda role_class: f"{role_class.__module__}.{role_class.__name__}"
+)
+def test_protocol_class_implements_all_abstract_methods(role_class: type) -> None:
+    assert abstract_methods(role_class) == []
 
 
-def test_what_is_left_to_protocols_would_be_found() -> None:
-    assert "_become_leader" in missing(PreVoteReplica) and "_receive" in missing(PreVoteReplica)
+def test_unimplemented_abstract_methods_are_detected() -> None:
+    assert "_become_leader" in abstract_methods(PreVoteReplica) and "_receive" in abstract_methods(PreVoteReplica)

@@ -1,4 +1,6 @@
-"""Golden traces: each file in `traces/` is a situation, and shows all that the protocol does in it."""
+"""Golden trace tests. Each file in `traces/` scripts one scenario and records everything that the protocol does in
+it.
+"""
 
 from __future__ import annotations
 
@@ -11,31 +13,31 @@ from quorate.consensus.paxos import PROTOCOL as PAXOS
 from quorate.consensus.paxos.ballots import make_ballot
 from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import PROTOCOL as ZAB
-from tests.support.consensus.trace_script import Script
+from tests.support.consensus.trace_script import ScriptRunner
 
-FOLDER = Path(__file__).parent / "traces"
-KNOWN = {protocol.name: protocol for protocol in (*PROTOCOLS.values(), PAXOS, ZAB)}
-TRACES = sorted(path for path in FOLDER.glob("*/*.txt") if path.parent.name in KNOWN)
+TRACES_DIR = Path(__file__).parent / "traces"
+PROTOCOLS_BY_NAME = {protocol.name: protocol for protocol in (*PROTOCOLS.values(), PAXOS, ZAB)}
+TRACES = sorted(path for path in TRACES_DIR.glob("*/*.txt") if path.parent.name in PROTOCOLS_BY_NAME)
 
-BALLOT = re.compile(r"\b(\d+)(\d{9})\b")
-PAIR = re.compile(r"\b(\d+)\.(\d+)\b")
-
-
-def expand(text: str) -> str:
-    """Paxos' traces have ballots as round.node."""
-    return PAIR.sub(lambda pair: str(make_ballot(int(pair[1]), int(pair[2]))), text)
+ENCODED_BALLOT = re.compile(r"\b(\d+)(\d{9})\b")
+DOTTED_BALLOT = re.compile(r"\b(\d+)\.(\d+)\b")
 
 
-def contract(text: str) -> str:
-    return BALLOT.sub(lambda ballot: f"{ballot[1]}.{int(ballot[2])}", text)
+def encode_ballots(text: str) -> str:
+    """Convert the ballots in a Paxos trace from `round.node` notation to integers."""
+    return DOTTED_BALLOT.sub(lambda pair: str(make_ballot(int(pair[1]), int(pair[2]))), text)
+
+
+def format_ballots(text: str) -> str:
+    return ENCODED_BALLOT.sub(lambda ballot: f"{ballot[1]}.{int(ballot[2])}", text)
 
 
 @pytest.mark.parametrize("path", TRACES, ids=lambda path: f"{path.parent.name}/{path.stem}")
-def test_the_trace_is_what_the_protocol_does(path: Path, request: pytest.FixtureRequest) -> None:
-    protocol = KNOWN[path.parent.name]
+def test_protocol_matches_golden_trace(path: Path, request: pytest.FixtureRequest) -> None:
+    protocol = PROTOCOLS_BY_NAME[path.parent.name]
     golden = path.read_text()
-    script = Script(protocol, protocol.hard_state_for_term)
-    actual = contract(script.run(expand(golden))) if protocol is PAXOS else script.run(golden)
+    script = ScriptRunner(protocol, protocol.hard_state_for_term)
+    actual = format_ballots(script.run(encode_ballots(golden))) if protocol is PAXOS else script.run(golden)
     if request.config.getoption("--update-traces", default=False):
         path.write_text(actual)
     else:

@@ -23,8 +23,8 @@ from quorate.net.tls.server import TlsAcceptor
 from quorate.security.ca import CertificateAuthority
 from quorate.security.certificate_identity import CertificateIdentity
 from quorate.security.principal import ANONYMOUS, AuthMethod, Principal, principal_of
-from tests.support.event_loops import BuildLoop, run
-from tests.support.gc_checks import alive, without_collector
+from tests.support.event_loops import LoopFactory, run
+from tests.support.gc_checks import count_instances, gc_disabled
 from tests.support.net.raw_grpc_clients import until
 
 HOST = "127.0.0.1"
@@ -95,7 +95,7 @@ async def echo(port: int, tls: ssl.SSLContext | None, message: bytes = b"hello")
 
 @pytest.fixture(params=[asyncio.SelectorEventLoop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def run_with_timeout(request: pytest.FixtureRequest) -> Callable[[Awaitable[None]], None]:
-    build: BuildLoop = request.param
+    build: LoopFactory = request.param
     return lambda work: run(build, asyncio.wait_for(work, TIMEOUT_S))
 
 
@@ -166,10 +166,10 @@ def test_lost_connection_is_freed_without_gc(
 
     async def scenario() -> None:
         async with serving(credentials(cert_dir, allows_plaintext=True)) as (port, _):
-            with without_collector():
+            with gc_disabled():
                 for tls in (ann_client_context(cert_dir), None):
                     assert await echo(port, tls) == b"hello"
-                await until(lambda: not alive(EchoProtocol))
+                await until(lambda: not count_instances(EchoProtocol))
 
     run_with_timeout(scenario())
 

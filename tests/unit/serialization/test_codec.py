@@ -17,7 +17,19 @@ from hypothesis import strategies as st
 from quorate.serialization import codec
 from quorate.serialization.codec import AttributesCodec
 from quorate.serialization.type_codecs import SerializationError
-from tests.support.codec_values import Case, Colour, Item, Job, Node, Place, Point, Row, Size, declarations, same
+from tests.support.codec_values import (
+    Case,
+    Colour,
+    Item,
+    Job,
+    Node,
+    Place,
+    Point,
+    Row,
+    Size,
+    annotation_cases,
+    is_same_value,
+)
 
 
 def round_trip(annotation: Any, value: Any) -> Any:
@@ -29,26 +41,26 @@ def round_trip(annotation: Any, value: Any) -> Any:
     return decoded["value"]
 
 
-@given(declarations, st.data())
+@given(annotation_cases, st.data())
 def test_value_of_the_declared_type_round_trips(case: Case, data: st.DataObject) -> None:
     annotation, values = case
     value = data.draw(values)
-    assert same(round_trip(annotation, value), value)
+    assert is_same_value(round_trip(annotation, value), value)
     arguments_codec = codec.ArgumentsCodec({"value": annotation}, "")
-    assert same(arguments_codec.decode(arguments_codec.encode([value])), [value])
+    assert is_same_value(arguments_codec.decode(arguments_codec.encode([value])), [value])
 
 
-@given(declarations, declarations, st.data())
+@given(annotation_cases, annotation_cases, st.data())
 def test_value_of_another_type_round_trips_or_is_rejected(case: Case, other: Case, data: st.DataObject) -> None:
     value = data.draw(other[1])
     try:
         decoded = round_trip(case[0], value)
     except SerializationError:
         return
-    assert same(decoded, value)
+    assert is_same_value(decoded, value)
 
 
-@given(declarations, st.data())
+@given(annotation_cases, st.data())
 def test_encoded_state_is_verified_incrementally(case: Case, data: st.DataObject) -> None:
     annotation, values = case
     value = data.draw(values)
@@ -190,7 +202,7 @@ def test_too_deeply_nested_value_is_rejected() -> None:
     ],
 )
 def test_plain_msgspec_encoding_can_be_decoded(annotation: Any, value: Any) -> None:
-    assert same(
+    assert is_same_value(
         AttributesCodec({"value": annotation}, "").decode(msgspec.msgpack.encode({"value": value})), {"value": value}
     )
 

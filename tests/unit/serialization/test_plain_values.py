@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from quorate.objects.model.reflection import _has_non_json_keys, walk_types
 from quorate.serialization.codec import AttributesCodec
 from quorate.serialization.plain_values import PlainState
-from tests.support.codec_values import Case, declarations, same
+from tests.support.codec_values import Case, annotation_cases, is_same_value
 
-object_declarations = declarations.filter(lambda case: not any(map(_has_non_json_keys, walk_types([case[0]]))))
+object_declarations = annotation_cases.filter(lambda case: not any(map(_has_non_json_keys, walk_types([case[0]]))))
 """The declarations that objects support: their dict keys must be representable in JSON."""
 
 
@@ -30,4 +30,4 @@ def test_unchanged_state_is_plain_and_round_trips(first: Case, second: Case, dat
     codec = AttributesCodec({"first": first[0], "second": second[0], "again": second[0]}, "")
     state = PlainState(*codec.encode_for_migration(fields))
     assert is_plain(state.fields)
-    assert same(codec.decode_migrated(state), fields)
+    assert is_same_value(codec.decode_migrated(state), fields)

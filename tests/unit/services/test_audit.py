@@ -25,7 +25,7 @@ from quorate.services.zookeeper.audit import AuditProtocol
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd.frontend_cluster import running_frontends
-from tests.support.gc_checks import alive, without_collector
+from tests.support.gc_checks import count_instances, gc_disabled
 from tests.support.net.raw_grpc_clients import until
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 
@@ -269,11 +269,11 @@ def test_zookeeper_reads_and_writes_are_logged_as_configured(reads: bool, writes
 def test_audited_connection_is_freed_without_garbage_collection() -> None:
     async def scenario() -> None:
         async with Cluster(audit=RecordingAuditSink(True, True)) as cluster:
-            with without_collector():
+            with gc_disabled():
                 async with ZooKeeperClient(cluster.endpoints, Random(1)) as client:
                     await client.create("/a", b"")
-                    assert alive(AuditProtocol)
-                await until(lambda: not alive(AuditProtocol), 20)
+                    assert count_instances(AuditProtocol)
+                await until(lambda: not count_instances(AuditProtocol), 20)
 
     asyncio.run(scenario())
 
@@ -281,9 +281,9 @@ def test_audited_connection_is_freed_without_garbage_collection() -> None:
 def test_connection_is_not_wrapped_when_auditing_is_disabled() -> None:
     async def scenario() -> None:
         async with Cluster() as cluster:
-            with without_collector():
+            with gc_disabled():
                 async with ZooKeeperClient(cluster.endpoints, Random(1)) as client:
                     await client.create("/a", b"")
-                    assert not alive(AuditProtocol)
+                    assert not count_instances(AuditProtocol)
 
     asyncio.run(scenario())

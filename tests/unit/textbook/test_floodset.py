@@ -1,4 +1,4 @@
-"""FloodSet under every schedule of crashes that a small group can have."""
+"""Tests for FloodSet under every possible crash schedule of a small group."""
 
 from __future__ import annotations
 
@@ -15,64 +15,67 @@ GROUPS = [(processes, faults) for processes in range(1, 5) for faults in range(m
 
 
 def distinct_values(processes: int) -> dict[int, str]:
-    """With these the set of values seen says whose words came through; other values can only hide differences."""
+    """Give each process a different value, so that the values seen show whose messages arrived. Equal values could hide
+    differences.
+    """
     return dict(zip(range(1, processes + 1), "abcd", strict=False))
 
 
-def subsets(nodes: Sequence[int], most: int) -> Iterator[tuple[int, ...]]:
-    return chain.from_iterable(combinations(nodes, size) for size in range(most + 1))
+def subsets(nodes: Sequence[int], max_size: int) -> Iterator[tuple[int, ...]]:
+    return chain.from_iterable(combinations(nodes, size) for size in range(max_size + 1))
 
 
 def schedules(processes: int, faults: int, rounds: int) -> Iterator[tuple[Crash, ...]]:
-    """Every way in which at most `faults` processes stop."""
+    """Yield every schedule in which at most `faults` processes crash."""
     nodes = range(1, processes + 1)
-    for stopping in subsets(nodes, faults):
-        ways = [
+    for crashing in subsets(nodes, faults):
+        crash_options = [
             [
                 Crash(node, round_, frozenset(reached))
                 for round_ in range(1, rounds + 1)
                 for reached in subsets([other for other in nodes if other != node], processes - 1)
             ]
-            for node in stopping
+            for node in crashing
         ]
-        yield from product(*ways)
+        yield from product(*crash_options)
 
 
 @pytest.mark.parametrize(("processes", "faults"), GROUPS)
-def test_one_round_more_than_crashes_is_enough_for_every_schedule(processes: int, faults: int) -> None:
+def test_f_plus_one_rounds_reach_agreement_under_every_crash_schedule(processes: int, faults: int) -> None:
     values = distinct_values(processes)
     for crashes in schedules(processes, faults, faults + 1):
-        outcome = run_floodset(values, faults + 1, crashes)
-        assert outcome.decisions.keys() == values.keys() - {crash.process for crash in crashes}
-        assert len(set(outcome.seen.values())) <= 1, crashes
-        assert outcome.has_agreement
+        result = run_floodset(values, faults + 1, crashes)
+        assert result.decisions.keys() == values.keys() - {crash.process for crash in crashes}
+        assert len(set(result.seen.values())) <= 1, crashes
+        assert result.has_agreement
 
 
 @pytest.mark.parametrize(("processes", "faults"), GROUPS)
-def test_where_all_begin_with_one_value_it_is_decided(processes: int, faults: int) -> None:
+def test_unanimous_initial_value_is_decided(processes: int, faults: int) -> None:
     for crashes in schedules(processes, faults, faults + 1):
-        outcome = run_floodset(dict.fromkeys(range(1, processes + 1), "v"), faults + 1, crashes)
-        assert set(outcome.decisions.values()) <= {"v"}
+        result = run_floodset(dict.fromkeys(range(1, processes + 1), "v"), faults + 1, crashes)
+        assert set(result.decisions.values()) <= {"v"}
 
 
-def test_the_number_of_schedules_is_what_counting_says() -> None:
-    # One of four stops in one of three rounds and reaches one of eight subsets: 24 ways each.
+def test_number_of_schedules_matches_the_formula() -> None:
+    # Each of the four processes can crash in one of three rounds and reach one of eight subsets, which gives 24
+    # options.
     assert len(set(schedules(4, 2, 3))) == 1 + 4 * 24 + 6 * 24 * 24
 
 
 @pytest.mark.parametrize(("processes", "faults"), [(3, 1), (4, 1), (4, 2)])
-def test_as_many_rounds_as_crashes_are_not_enough(processes: int, faults: int) -> None:
-    """Each one that stops tells the next alone, so that what the first knew is one process ahead of the rest."""
+def test_f_rounds_are_not_enough_for_f_crashes(processes: int, faults: int) -> None:
+    """Each crashing process reaches only the next one, so just one surviving process learns the value of the first."""
     crashes = tuple(Crash(node, node, frozenset({node + 1})) for node in range(1, faults + 1))
     assert crashes in set(schedules(processes, faults, faults))
-    outcome = run_floodset(distinct_values(processes), faults, crashes)
+    result = run_floodset(distinct_values(processes), faults, crashes)
     alive = range(faults + 1, processes + 1)
-    assert outcome.decisions == {node: "a" if node == faults + 1 else "b" for node in alive}
+    assert result.decisions == {node: "a" if node == faults + 1 else "b" for node in alive}
 
 
 @pytest.mark.parametrize("processes", [2, 3])
-def test_as_many_rounds_as_crashes_are_enough_where_all_but_one_may_stop(processes: int) -> None:
-    """The bound of f + 1 rounds holds for two processes more than f, and only for them."""
+def test_f_rounds_are_enough_if_all_but_one_process_may_crash(processes: int) -> None:
+    """The lower bound of f + 1 rounds applies only if there are at least f + 2 processes."""
     for crashes in schedules(processes, processes - 1, processes - 1):
         assert run_floodset(distinct_values(processes), processes - 1, crashes).has_agreement
 
@@ -81,11 +84,11 @@ def test_as_many_rounds_as_crashes_are_enough_where_all_but_one_may_stop(process
 
 
 def test_one_late_message_breaks_agreement() -> None:
-    in_time, late = run_late_message_scenario()
-    assert in_time.decisions == {2: "a", 3: "a"}
+    on_time, late = run_late_message_scenario()
+    assert on_time.decisions == {2: "a", 3: "a"}
     assert late.decisions == {2: "a", 3: "b"}
-    # Process 3 hears of it all the same, after it has decided.
-    assert late.seen[3] == in_time.seen[3] == {"a", "b", "c"}
+    # Process 3 still receives the value, but only after it has decided.
+    assert late.seen[3] == on_time.seen[3] == {"a", "b", "c"}
 
 
 def late_messages(processes: int, rounds: int) -> list[LateMessage]:
@@ -100,14 +103,16 @@ def late_messages(processes: int, rounds: int) -> list[LateMessage]:
 
 
 @pytest.mark.parametrize(("processes", "faults"), [(3, 1), (4, 1), (3, 2)])
-def test_a_late_message_in_place_of_a_crash_does_no_harm(processes: int, faults: int) -> None:
+def test_late_message_instead_of_a_crash_preserves_agreement(processes: int, faults: int) -> None:
     for late in late_messages(processes, faults + 1):
         for crashes in schedules(processes, faults - 1, faults + 1):
             assert run_floodset(distinct_values(processes), faults + 1, crashes, [late]).has_agreement
 
 
-def test_of_three_hundred_runs_with_a_late_message_beside_a_crash_four_go_wrong() -> None:
-    """Process 1 stops in the first round with one other reached: the late message is that one, or the next."""
+def test_late_message_plus_a_crash_breaks_agreement_in_4_of_300_runs() -> None:
+    """Agreement fails if process 1 crashes in round 1 after reaching one peer, and that message or its relay is
+    late.
+    """
     runs = list(product(late_messages(3, 2), schedules(3, 1, 2)))
     broken = [
         (late, crashes)

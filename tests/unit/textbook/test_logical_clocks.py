@@ -1,4 +1,4 @@
-"""The clocks against happens-before itself, as the transitive closure of a run's own steps."""
+"""Tests for Lamport and vector clocks, compared with the happens-before relation computed from its definition."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PROCESSES = ("p", "q", "r", "s")
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One event of a run: at a process, and where it is a receipt, the number of the event that sent the message."""
+    """One event at a process. If it receives a message, `receives` is the number of the event that sent it."""
 
     process: str
     receives: int | None
@@ -23,7 +23,9 @@ class Step:
 
 @st.composite
 def runs(draw: st.DrawFn) -> list[Step]:
-    """Events in an order in which they may take place.  Any event sends; messages are lost, late, doubled, crossing."""
+    """Generate events in a causally valid order. Any event may send a message, which may be lost, delayed or
+    duplicated.
+    """
     steps: list[Step] = []
     for number in range(draw(st.integers(1, 25))):
         sender = draw(st.none() | st.integers(0, number - 1)) if number else None
@@ -32,7 +34,7 @@ def runs(draw: st.DrawFn) -> list[Step]:
 
 
 def happens_before(steps: list[Step]) -> list[list[bool]]:
-    """The definition: one's own last event and the message's sending, closed transitively (Warshall)."""
+    """Compute happens-before as the transitive closure of process order and message delivery (Warshall's algorithm)."""
     size = len(steps)
     before = [[False] * size for _ in steps]
     for later, step in enumerate(steps):
@@ -86,10 +88,10 @@ def test_a_lamport_clock_never_contradicts_happens_before(steps: list[Step]) -> 
 def test_lamport_stamps_order_all_events(steps: list[Step]) -> None:
     stamps = lamport_stamps(steps)
     assert len(set(stamps)) == len(steps)
-    # One of the orders that → allows: each event comes after all that happened before it.
+    # The total order extends happens-before: each event comes after all of its causal predecessors.
     before, order = happens_before(steps), sorted(range(len(steps)), key=lambda number: stamps[number])
-    for place, event in enumerate(order):
-        assert not any(before[event][earlier] for earlier in order[:place])
+    for rank, event in enumerate(order):
+        assert not any(before[event][earlier] for earlier in order[:rank])
 
 
 @given(runs())
@@ -109,25 +111,25 @@ def test_vector_order_is_exactly_happens_before(steps: list[Step]) -> None:
 
 @given(runs())
 @example(CROSSING)
-def test_a_vector_counts_the_past_and_one_number_of_it_tells_the_order(steps: list[Step]) -> None:
+def test_vector_counts_causal_predecessors_and_one_component_decides_order(steps: list[Step]) -> None:
     before, vectors = happens_before(steps), vector_clocks(steps)
     for b, vector in enumerate(vectors):
         for process in PROCESSES:
             past = [a for a in range(len(steps)) if (a == b or before[a][b]) and steps[a].process == process]
             assert vector[process] == len(past)
         for a in range(len(steps)):
-            own = steps[a].process
-            assert (a != b and vectors[a][own] <= vector[own]) == before[a][b]
+            process_of_a = steps[a].process
+            assert (a != b and vectors[a][process_of_a] <= vector[process_of_a]) == before[a][b]
 
 
-def test_lamport_numbers_alone_cannot_tell_concurrency() -> None:
-    """The run of the essay's warning: 1 < 2, and still the events are concurrent."""
+def test_lamport_times_cannot_detect_concurrency() -> None:
+    """One event has time 1 and the other has time 2, yet they are concurrent."""
     steps = [Step("p", None), Step("q", None), Step("q", None)]
     assert lamport_stamps(steps)[0].time < lamport_stamps(steps)[2].time
     assert vector_clocks(steps)[0].compare(vector_clocks(steps)[2]) is CausalOrder.CONCURRENT
 
 
-def test_a_receipt_goes_past_the_sender_or_just_ahead() -> None:
+def test_receive_advances_past_both_the_local_and_the_sender_time() -> None:
     clock = LamportClock("q", 10)
     assert clock.receive(LamportStamp(3, "p")) == LamportStamp(11, "q")
     assert clock.receive(LamportStamp(40, "p")) == LamportStamp(41, "q")
@@ -135,7 +137,7 @@ def test_a_receipt_goes_past_the_sender_or_just_ahead() -> None:
 
 
 counts = st.dictionaries(st.sampled_from(PROCESSES), st.integers(0, 3))
-MIRROR = {CausalOrder.BEFORE: CausalOrder.AFTER, CausalOrder.AFTER: CausalOrder.BEFORE}
+REVERSED_ORDER = {CausalOrder.BEFORE: CausalOrder.AFTER, CausalOrder.AFTER: CausalOrder.BEFORE}
 
 
 @given(counts, counts, counts)
@@ -150,29 +152,29 @@ def test_vector_clocks_are_a_lattice(first: dict[str, int], second: dict[str, in
         CausalOrder.EQUAL,
     ):
         assert a.merge(b).compare(c) in (CausalOrder.BEFORE, CausalOrder.EQUAL)
-    assert b.compare(a) is MIRROR.get(a.compare(b), a.compare(b))
+    assert b.compare(a) is REVERSED_ORDER.get(a.compare(b), a.compare(b))
     assert (a.compare(b) is CausalOrder.EQUAL) == (a == b)
 
 
 @given(counts)
-def test_a_vector_clock_is_a_value(numbers: dict[str, int]) -> None:
+def test_vector_clock_is_immutable_and_hashable(numbers: dict[str, int]) -> None:
     clock = VectorClock(numbers)
-    given_first = clock.counts()
+    original = clock.counts()
     clock.increment("p")
     clock.merge(VectorClock({"p": 9}))
     numbers["p"] = 9
     clock.counts()["p"] = 9
-    assert clock.counts() == given_first
-    assert VectorClock({**given_first, "other": 0}) == clock
-    assert len({clock, VectorClock(given_first)}) == 1
+    assert clock.counts() == original
+    assert VectorClock({**original, "other": 0}) == clock
+    assert len({clock, VectorClock(original)}) == 1
 
 
-def test_a_vector_clock_shows_its_numbers_in_the_order_of_names() -> None:
+def test_vector_clock_is_formatted_in_process_name_order() -> None:
     clock = VectorClock({"q": 2, "p": 1, "r": 0})
     assert (str(clock), repr(clock)) == ("p:1 q:2", "VectorClock({'p': 1, 'q': 2})")
     assert clock != "p:1 q:2"
 
 
-def test_a_negative_number_is_refused() -> None:
-    with pytest.raises(ValueError, match="of p is -1, below 0"):
+def test_negative_count_is_rejected() -> None:
+    with pytest.raises(ValueError, match="of p must not be negative, got -1"):
         VectorClock({"p": -1})

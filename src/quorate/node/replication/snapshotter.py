@@ -356,7 +356,7 @@ class Snapshotter:
 
     # --- transfers between peers -------------------------------------------------------------
 
-    async def send(self, group_id: int, request: SendSnapshot) -> None:
+    async def send_signal(self, group_id: int, request: SendSnapshot) -> None:
         """Send the newest snapshot to a peer and report the outcome to the replica, which may retry."""
         sent_index: int | None = None
         info = self.newest(group_id)

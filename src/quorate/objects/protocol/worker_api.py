@@ -20,11 +20,11 @@ class Worker(Protocol):
 
         Args:
             on_message: Receives the worker's messages. It is called on the event loop's thread, and never from inside
-                `send`.
+                `send_signal`.
         """
         ...
 
-    def send(self, message: ToWorker) -> None:
+    def send_signal(self, message: ToWorker) -> None:
         """Send a message to the worker. Messages are processed in order, but a transaction may wait for an
         `ObjectState`.
         """

@@ -20,7 +20,7 @@ from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.messages import LeaseGrantRequest, PutRequest, RangeRequest, WatchCreateRequest
 from tests.support.e2e.cluster import Cluster, PortReservation
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, environment, require_etcd
-from tests.support.event_loops import BuildLoop, run
+from tests.support.event_loops import LoopFactory, run
 from tests.support.fixtures.client_servers import etcd_35
 from tests.unit.net.grpc.test_tls import Certificates
 
@@ -82,7 +82,7 @@ def client_context(certificates: Certificates, authority: str, client: str | Non
 
 
 @pytest.mark.parametrize("build", [asyncio.SelectorEventLoop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
-def test_calls_and_watches_over_tls(secure_address: str, certificates: Certificates, build: BuildLoop) -> None:
+def test_calls_and_watches_over_tls(secure_address: str, certificates: Certificates, build: LoopFactory) -> None:
     async def main() -> None:
         tls = client_context(certificates, "ours", "client-of-ours")
         async with EtcdClient([secure_address], Random(1), tls=tls) as client:

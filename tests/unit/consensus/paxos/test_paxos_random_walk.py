@@ -1,4 +1,4 @@
-"""Multi-Paxos under everything that a network and a disk may do to it, from seeds."""
+"""Seeded random tests of Multi-Paxos under network and disk faults."""
 
 from __future__ import annotations
 
@@ -11,64 +11,66 @@ from quorate.consensus.api.quorums import FlexibleQuorum, PhasedQuorum
 from quorate.consensus.api.replica import ConsensusProtocol
 from quorate.consensus.common.state import QuorumFactory
 from quorate.consensus.paxos import PROTOCOL, flexible
-from tests.support.consensus.lab import Lab
-from tests.support.consensus.paxos_invariants import PaxosInLab
-from tests.support.consensus.random_walk import CLIMATES, Walk, walk_until_passed
+from tests.support.consensus.lab import SimCluster
+from tests.support.consensus.paxos_invariants import PaxosChecker
+from tests.support.consensus.random_walk import FAULT_PROFILES, RandomWalk, walk_until_covered
 from tests.support.marks import thorough
 
 
 @dataclass(frozen=True, slots=True)
-class Explored:
-    walk: Walk
-    invariants: PaxosInLab
+class WalkResult:
+    """A finished walk and its invariant checker."""
+
+    walk: RandomWalk
+    invariants: PaxosChecker
 
     @property
-    def passed(self) -> dict[str, int]:
-        return self.walk.passed | {"hand-overs": self.invariants.own.counts["hand-overs"]}
+    def coverage(self) -> dict[str, int]:
+        return self.walk.coverage | {"hand-overs": self.invariants.protocol_invariants.counts["hand-overs"]}
 
 
-def explore(
+def run_walk(
     nodes: int,
     seed: int,
     steps: int,
     protocol: ConsensusProtocol = PROTOCOL,
     quorum_of: QuorumFactory = Configuration.quorum,
-) -> Explored:
-    watching: list[PaxosInLab] = []
+) -> WalkResult:
+    checkers: list[PaxosChecker] = []
 
-    def watch(lab: Lab) -> PaxosInLab:
-        watching.append(PaxosInLab(lab, quorum_of))
-        return watching[0]
+    def make_checker(cluster: SimCluster) -> PaxosChecker:
+        checkers.append(PaxosChecker(cluster, quorum_of))
+        return checkers[0]
 
-    walk = Walk(protocol, nodes, seed, watch)
+    walk = RandomWalk(protocol, nodes, seed, make_checker)
     walk.run(steps)
-    return Explored(walk, watching[0])
+    return WalkResult(walk, checkers[0])
 
 
 @pytest.mark.parametrize("nodes", [3, *thorough(5)])
-@pytest.mark.parametrize("climate", range(len(CLIMATES)))
-def test_every_invariant_holds_on_a_walk(nodes: int, climate: int) -> None:
-    wanted = {"leaderships": 4, "commits": 20, "barriers": 1}
-    wanted |= {"changes": 4} if CLIMATES[climate].change else {}
-    wanted |= {"hand-overs": 2} if CLIMATES[climate].hand_over else {}
-    seeds = range(climate, 15 * len(CLIMATES), len(CLIMATES))
-    walk_until_passed((explore(nodes, seed, steps=3000).passed for seed in seeds), wanted, at_least=3)
+@pytest.mark.parametrize("profile", range(len(FAULT_PROFILES)))
+def test_invariants_hold_on_random_walks(nodes: int, profile: int) -> None:
+    required = {"elections": 4, "commits": 20, "reads": 1}
+    required |= {"changes": 4} if FAULT_PROFILES[profile].change else {}
+    required |= {"hand-overs": 2} if FAULT_PROFILES[profile].hand_over else {}
+    seeds = range(profile, 15 * len(FAULT_PROFILES), len(FAULT_PROFILES))
+    walk_until_covered((run_walk(nodes, seed, steps=3000).coverage for seed in seeds), required, at_least=3)
 
 
 @pytest.mark.parametrize(
     ("nodes", "phase_1_size", "phase_2_size"), [(4, 3, 2), *thorough((3, 3, 1), (5, 4, 2), (5, 2, 4))]
 )
-def test_every_invariant_holds_with_flexible_quorums(nodes: int, phase_1_size: int, phase_2_size: int) -> None:
+def test_invariants_hold_with_flexible_quorums(nodes: int, phase_1_size: int, phase_2_size: int) -> None:
     def quorum_of(configuration: Configuration) -> PhasedQuorum:
         return FlexibleQuorum(tuple(configuration.voters), phase_1_size, phase_2_size)
 
     protocol = flexible(phase_1_size, phase_2_size)
-    seeds = [seed for seed, climate in enumerate(CLIMATES) if not climate.change]
-    walks = (explore(nodes, seed, 1000, protocol, quorum_of).passed for seed in seeds)
-    walk_until_passed(walks, {"leaderships": 4, "commits": 20}, at_least=len(seeds))
+    seeds = [seed for seed, profile in enumerate(FAULT_PROFILES) if not profile.change]
+    walks = (run_walk(nodes, seed, 1000, protocol, quorum_of).coverage for seed in seeds)
+    walk_until_covered(walks, {"elections": 4, "commits": 20}, at_least=len(seeds))
 
 
-def test_the_same_seed_walks_the_same_way() -> None:
-    first, second = (explore(3, seed=5, steps=1500) for _ in range(2))
+def test_walk_is_deterministic() -> None:
+    first, second = (run_walk(3, seed=5, steps=1500) for _ in range(2))
     assert first.invariants.committed == second.invariants.committed
-    assert first.walk.lab.now_ms == second.walk.lab.now_ms
+    assert first.walk.cluster.now_ms == second.walk.cluster.now_ms

@@ -1,4 +1,6 @@
-"""Multi-Paxos' contract where no trace shows it: limits, bad messages, learners, flexible quorums, refusals."""
+"""Tests for Multi-Paxos behavior that the golden traces do not cover: limits, bad messages, learners and flexible
+quorums.
+"""
 
 from __future__ import annotations
 
@@ -49,12 +51,20 @@ from quorate.consensus.paxos.messages import (
 )
 from quorate.consensus.paxos.slots import Slots
 from quorate.consensus.paxos.state import CHECKPOINT_SLOTS
-from tests.support.consensus.group_setup import LIMITS, bear, elect, entries_of, events_of, group, settle
-from tests.support.consensus.lab import InFlight
+from tests.support.consensus.group_setup import (
+    BOUNDARY_NUMBERS,
+    assert_handles_events,
+    elect,
+    entry_strategy,
+    event_strategy,
+    make_cluster,
+    settle,
+)
+from tests.support.consensus.lab import Envelope
 
 B11, B12, B23 = make_ballot(1, 1), make_ballot(1, 2), make_ballot(2, 3)
-NUMBERS = LIMITS | st.integers(-1, 6) | st.sampled_from([B11, B12, B23])
-ENTRY = entries_of(NUMBERS)
+NUMBERS = BOUNDARY_NUMBERS | st.integers(-1, 6) | st.sampled_from([B11, B12, B23])
+ENTRY = entry_strategy(NUMBERS)
 ENTRIES = st.lists(ENTRY, max_size=3).map(tuple)
 VALUES = st.lists(st.builds(AcceptedValue, ENTRY, NUMBERS), max_size=3).map(tuple)
 MESSAGES = st.one_of(
@@ -71,26 +81,26 @@ MESSAGES = st.one_of(
     st.builds(ReadIndexRequest, NUMBERS, NUMBERS, NUMBERS),
     st.builds(ReadIndexResponse, NUMBERS, NUMBERS, NUMBERS, NUMBERS),
 )
-EVENTS = events_of(MESSAGES, NUMBERS)
+EVENTS = event_strategy(MESSAGES, NUMBERS)
 
 
 @pytest.mark.parametrize("state", ["follower", "pre-candidate", "candidate", "leader"])
 @settings(deadline=None)
 @given(events=st.lists(EVENTS, max_size=12))
-def test_no_message_makes_a_server_raise(state: str, events: list[Event]) -> None:
-    lab = group(PROTOCOL, 3)
+def test_arbitrary_events_never_raise(state: str, events: list[Event]) -> None:
+    cluster = make_cluster(PROTOCOL, 3)
     if state != "follower":
-        lab.tick(1)
+        cluster.tick(1)
     if state in ("candidate", "leader"):
-        lab.step(1, Receive(2, PreVoteResponse(B11, True)))
+        cluster.step(1, Receive(2, PreVoteResponse(B11, True)))
     if state == "leader":
-        settle(lab)
-        lab.step(1, Propose(b"a"))
-    assert lab.servers[1].running().status().protocol_state["state"] == state
-    bear(lab, 1, events)
+        settle(cluster)
+        cluster.step(1, Propose(b"a"))
+    assert cluster.servers[1].running().status().protocol_state["state"] == state
+    assert_handles_events(cluster, 1, events)
 
 
-def test_messages_say_what_they_carry_and_whether_they_count() -> None:
+def test_messages_report_their_payload_size_and_kind() -> None:
     entries = (Entry(1, B11, b"abc"), Entry(2, B11, b"de"))
     assert Accept(B11, 2, 0, 0, entries).payload_bytes() == 5
     assert Chosen(B11, 1).payload_bytes() == 0
@@ -104,68 +114,72 @@ def test_ballots_are_ordered_by_round_and_belong_to_one_node() -> None:
     assert (round_of(B23), owner_of(B23)) == (2, 3)
 
 
-def test_what_was_accepted_behind_a_gap_is_not_sent_again() -> None:
-    lab = group(PROTOCOL, 3)
-    elect(lab, 1)
-    lab.step(1, Propose(b"lost"))
-    lab.network.clear()
-    lab.step(1, Propose(b"kept"))
+def test_entries_accepted_after_a_gap_are_not_resent() -> None:
+    cluster = make_cluster(PROTOCOL, 3)
+    elect(cluster, 1)
+    cluster.step(1, Propose(b"lost"))
+    cluster.network.clear()
+    cluster.step(1, Propose(b"kept"))
     sent: list[bytes] = []
-    settle(lab, lambda flight: not isinstance(flight.message, Missing))
-    assert lab.servers[1].running().status().commit_index == 1
-    lab.send_watchers.append(
+    settle(cluster, lambda envelope: not isinstance(envelope.message, Missing))
+    assert cluster.servers[1].running().status().commit_index == 1
+    cluster.send_observers.append(
         lambda server, send: sent.extend(entry.payload for entry in getattr(send.message, "entries", ()))
     )
-    lab.tick(1)
-    settle(lab)
+    cluster.tick(1)
+    settle(cluster)
     assert sent == [b"lost", b"lost"]
-    assert all(len(server.applied) == 3 for server in lab.servers.values())
+    assert all(len(server.applied) == 3 for server in cluster.servers.values())
 
 
-def test_a_promise_that_tells_of_much_comes_in_parts() -> None:
-    lab = group(PROTOCOL, 3, max_message_bytes=8)
-    elect(lab, 1)
+def test_large_promise_is_split_into_parts() -> None:
+    cluster = make_cluster(PROTOCOL, 3, max_message_bytes=8)
+    elect(cluster, 1)
     for number in range(6):
-        lab.step(1, Propose(b"%04d" % number))
-    settle(lab, lambda flight: not isinstance(flight.message, Chosen | Accepted))
-    lab.network.clear()
-    lab.crash(1)
+        cluster.step(1, Propose(b"%04d" % number))
+    settle(cluster, lambda envelope: not isinstance(envelope.message, Chosen | Accepted))
+    cluster.network.clear()
+    cluster.crash(1)
     parts: list[Promise] = []
 
-    def note(flight: InFlight) -> bool:
-        if isinstance(flight.message, Promise):
-            parts.append(flight.message)
+    def record_promise(envelope: Envelope) -> bool:
+        if isinstance(envelope.message, Promise):
+            parts.append(envelope.message)
         return True
 
-    lab.tick(2)
-    settle(lab, note)
+    cluster.tick(2)
+    settle(cluster, record_promise)
     assert [(part.first_index, part.last_index, part.complete) for part in parts] == [
         (2, 3, False),
         (4, 5, False),
         (6, 7, True),
     ]
-    assert [entry.payload for entry in lab.servers[2].applied][1:7] == [b"%04d" % number for number in range(6)]
+    assert [entry.payload for entry in cluster.servers[2].applied][1:7] == [b"%04d" % number for number in range(6)]
 
 
-def test_a_promise_of_which_a_part_is_lost_does_not_count() -> None:
-    lab = group(PROTOCOL, 3, max_message_bytes=8)
-    elect(lab, 1)
+def test_promise_with_a_missing_part_does_not_count() -> None:
+    cluster = make_cluster(PROTOCOL, 3, max_message_bytes=8)
+    elect(cluster, 1)
     for number in range(6):
-        lab.step(1, Propose(b"%04d" % number))
-    settle(lab, lambda flight: not isinstance(flight.message, Chosen | Accepted))
-    lab.crash(1)
-    lab.tick(2)
-    settle(lab, lambda flight: not isinstance(flight.message, Promise) or flight.message.first_index != 4)
-    assert lab.servers[2].running().status().protocol_state["state"] == "candidate"
+        cluster.step(1, Propose(b"%04d" % number))
+    settle(cluster, lambda envelope: not isinstance(envelope.message, Chosen | Accepted))
+    cluster.crash(1)
+    cluster.tick(2)
+    settle(cluster, lambda envelope: not isinstance(envelope.message, Promise) or envelope.message.first_index != 4)
+    assert cluster.servers[2].running().status().protocol_state["state"] == "candidate"
 
 
-def test_what_an_acceptor_knows_to_be_chosen_outbids_every_ballot() -> None:
-    """Found by exploration: it had forgotten under which ballot, so a later ballot's other value was proposed."""
-    own = make_ballot(5, 1)
+def test_value_known_to_be_chosen_takes_precedence_over_any_ballot() -> None:
+    """Regression test for a bug that a random walk found.
+
+    The acceptor had forgotten the ballot of the chosen value, so the leader proposed a different value from a later
+    ballot.
+    """
+    own_ballot = make_ballot(5, 1)
     voters = Configuration.make(1, {1: "", 2: "", 3: ""})
     replica = PROTOCOL.build(
         ReplicaConfig(1, voters),
-        RecoveredState(PROTOCOL.hard_state_for_term(own), CompactedThrough(0, 0), (Entry(1, own, b""),)),
+        RecoveredState(PROTOCOL.hard_state_for_term(own_ballot), CompactedThrough(0, 0), (Entry(1, own_ballot, b""),)),
         Random(1),
         0,
     )
@@ -179,39 +193,39 @@ def test_what_an_acceptor_knows_to_be_chosen_outbids_every_ballot() -> None:
     assert SaveEntry(chosen) in effects.records
 
 
-def test_a_restart_learns_little_of_what_was_chosen_anew() -> None:
-    lab = group(PROTOCOL, 3)
-    elect(lab, 1)
+def test_restart_recovers_the_chosen_index_from_the_last_checkpoint() -> None:
+    cluster = make_cluster(PROTOCOL, 3)
+    elect(cluster, 1)
     for _ in range(CHECKPOINT_SLOTS + 10):
-        lab.step(1, Propose(b"a"))
-        settle(lab)
-    lab.crash(2)
-    lab.restart(2)
-    commit = lab.servers[2].running().status().commit_index
+        cluster.step(1, Propose(b"a"))
+        settle(cluster)
+    cluster.crash(2)
+    cluster.restart(2)
+    commit = cluster.servers[2].running().status().commit_index
     assert CHECKPOINT_SLOTS - 1 <= commit <= CHECKPOINT_SLOTS + 11
-    lab.step(2, Tick())
-    lab.tick(1)
-    settle(lab)
-    assert lab.servers[2].applied == lab.servers[1].applied
+    cluster.step(2, Tick())
+    cluster.tick(1)
+    settle(cluster)
+    assert cluster.servers[2].applied == cluster.servers[1].applied
 
 
-def test_nothing_is_marked_as_chosen_by_a_snapshot_that_is_not_durable() -> None:
-    lab = group(PROTOCOL, 3, max_log_cache_bytes=0)
-    elect(lab, 1)
-    settle(lab)
+def test_snapshot_does_not_advance_the_saved_chosen_index_until_durable() -> None:
+    cluster = make_cluster(PROTOCOL, 3, max_log_cache_bytes=0)
+    elect(cluster, 1)
+    settle(cluster)
     effects = (
-        lab.servers[3]
+        cluster.servers[3]
         .running()
-        .step(SnapshotReceived(1, B11, 5, B11, Configuration.make(1, {1: "", 2: "", 3: ""}).encode()), lab.now_ms)
+        .step(SnapshotReceived(1, B11, 5, B11, Configuration.make(1, {1: "", 2: "", 3: ""}).encode()), cluster.now_ms)
     )
     assert effects.install is not None
-    # Of what comes next the first record alone may survive a crash.
-    effects = lab.servers[3].running().step(Receive(2, Prepare(make_ballot(9, 2), 9, True)), lab.now_ms)
+    # A crash may preserve only the first of the next records.
+    effects = cluster.servers[3].running().step(Receive(2, Prepare(make_ballot(9, 2), 9, True)), cluster.now_ms)
     (record,) = effects.records
     assert isinstance(record, SaveState) and decode_hard_state(record.data).chosen_index <= 1
 
 
-def test_the_end_of_a_write_vouches_for_no_value_that_took_its_place() -> None:
+def test_completed_write_does_not_make_a_replacement_value_durable() -> None:
     config = ReplicaConfig(3, Configuration.make(1, {1: "", 2: "", 3: ""}))
     replica = PROTOCOL.build(config, RecoveredState(), Random(1), 0)
     first = replica.step(Receive(1, Accept(B11, 1, 0, 1, (Entry(1, B11, b""),))), 0)
@@ -220,71 +234,71 @@ def test_the_end_of_a_write_vouches_for_no_value_that_took_its_place() -> None:
     assert replica.step(Persisted(second.ticket), 0).committed == [Entry(1, B12, b"")]
 
 
-def test_a_learner_promises_to_whoever_asks() -> None:
-    lab = group(PROTOCOL, 2, learners=(3,))
-    elect(lab, 1)
-    lab.now_ms += 5_000
-    # It may vote by now, which it need not know itself.
-    (promised,) = lab.step(3, Receive(1, Prepare(make_ballot(9, 1), 4))).messages_after_persist
+def test_learner_responds_to_prepare_with_a_promise() -> None:
+    cluster = make_cluster(PROTOCOL, 2, learners=(3,))
+    elect(cluster, 1)
+    cluster.now_ms += 5_000
+    # The learner may have become a voter without knowing it yet.
+    (promised,) = cluster.step(3, Receive(1, Prepare(make_ballot(9, 1), 4))).messages_after_persist
     assert isinstance(promised.message, Promise)
 
 
-def test_while_a_configuration_waits_for_what_is_open_nothing_else_begins() -> None:
-    lab = group(PROTOCOL, 2, learners=(3,))
-    elect(lab, 1)
-    lab.step(1, Propose(b"under way"))
+def test_change_waiting_for_open_slots_blocks_other_changes_and_transfers() -> None:
+    cluster = make_cluster(PROTOCOL, 2, learners=(3,))
+    elect(cluster, 1)
+    cluster.step(1, Propose(b"under way"))
     change = ChangeMembers(Configuration.make(2, {1: ""}))
-    assert lab.step(1, change).rejected is None
-    assert lab.step(1, change).rejected is Rejection.CHANGE_IN_PROGRESS
-    assert lab.step(1, TransferLeadership(2)).rejected is Rejection.CHANGE_IN_PROGRESS
-    settle(lab)
-    assert lab.servers[1].running().committed_config_version() == 2
+    assert cluster.step(1, change).rejected is None
+    assert cluster.step(1, change).rejected is Rejection.CHANGE_IN_PROGRESS
+    assert cluster.step(1, TransferLeadership(2)).rejected is Rejection.CHANGE_IN_PROGRESS
+    settle(cluster)
+    assert cluster.servers[1].running().committed_config_version() == 2
 
 
-def test_with_flexible_quorums_two_of_five_choose_and_four_elect() -> None:
-    lab = group(flexible(phase_1_size=4, phase_2_size=2), 5)
-    elect(lab, 1)
+def test_flexible_quorums_commit_with_two_of_five_and_elect_with_four() -> None:
+    cluster = make_cluster(flexible(phase_1_size=4, phase_2_size=2), 5)
+    elect(cluster, 1)
     for node in (3, 4, 5):
-        lab.crash(node)
-    lab.step(1, Propose(b"a"))
-    settle(lab)
-    assert [entry.payload for entry in lab.servers[1].applied] == [b"", b"a"]
-    lab.step(1, ReadIndex(1))
-    lab.crash(1)
+        cluster.crash(node)
+    cluster.step(1, Propose(b"a"))
+    settle(cluster)
+    assert [entry.payload for entry in cluster.servers[1].applied] == [b"", b"a"]
+    cluster.step(1, ReadIndex(1))
+    cluster.crash(1)
     for node in (3, 4):
-        lab.restart(node)
-    lab.now_ms += 5_000
-    lab.tick(2)
-    settle(lab)
-    assert lab.leaders() == []  # three of five would not meet every two
-    lab.restart(5)
-    lab.now_ms += 5_000
-    lab.tick(3)
-    settle(lab)
-    assert lab.leaders() == [3]
-    assert lab.servers[3].applied[1].payload == b"a"
-    refused = lab.step(3, ChangeMembers(Configuration.make(2, {2: "", 3: "", 4: ""}))).rejected
-    assert refused is Rejection.UNSUPPORTED
+        cluster.restart(node)
+    cluster.now_ms += 5_000
+    cluster.tick(2)
+    settle(cluster)
+    assert cluster.leaders() == []  # A quorum of three out of five would not intersect every quorum of two.
+    cluster.restart(5)
+    cluster.now_ms += 5_000
+    cluster.tick(3)
+    settle(cluster)
+    assert cluster.leaders() == [3]
+    assert cluster.servers[3].applied[1].payload == b"a"
+    rejection = cluster.step(3, ChangeMembers(Configuration.make(2, {2: "", 3: "", 4: ""}))).rejected
+    assert rejection is Rejection.UNSUPPORTED
 
 
-def test_flexible_quorums_that_need_not_meet_are_refused_with_the_reason() -> None:
+def test_non_intersecting_flexible_quorums_are_rejected_with_a_reason() -> None:
     with pytest.raises(ValueError, match="must add up to more than 5"):
-        group(flexible(phase_1_size=3, phase_2_size=2), 5)
+        make_cluster(flexible(phase_1_size=3, phase_2_size=2), 5)
 
 
-def test_hard_state_is_read_back_and_nonsense_is_named() -> None:
+def test_hard_state_round_trips_and_corrupt_data_is_rejected() -> None:
     reaccepted = {(5, B11): B23, (6, B11): B23, (6, B12): B12 + 1, (9, B11): B23}
     data = encode_hard_state(B23, 4, reaccepted)
     assert decode_hard_state(data) == HardState(B23, 4, reaccepted)
-    assert len(data) == len(encode_hard_state(B23, 4, {})) + 3 * 32  # 5 and 6 are one run
+    assert len(data) == len(encode_hard_state(B23, 4, {})) + 3 * 32  # Slots 5 and 6 are encoded as one run.
     assert decode_hard_state(None) == HardState()
     assert PROTOCOL.term_of(PROTOCOL.hard_state_for_term(B23)) == B23
-    for nonsense in (b"", data[:12], data[:-1]):
+    for corrupt in (b"", data[:12], data[:-1]):
         with pytest.raises(InvalidHardStateError):
-            decode_hard_state(nonsense)
+            decode_hard_state(corrupt)
 
 
-def test_a_log_that_is_read_back_is_chosen_up_to_its_latest_configuration() -> None:
+def test_recovered_log_is_chosen_up_to_its_latest_configuration() -> None:
     configuration = Configuration.make(2, {1: "", 2: "", 3: ""})
     entries = (Entry(1, B11, b""), Entry(2, B11, b"a"), Entry(3, B11, configuration.encode()), Entry(5, B11, b"b"))
     config = ReplicaConfig(1, NO_CONFIGURATION)
@@ -297,7 +311,7 @@ def test_a_log_that_is_read_back_is_chosen_up_to_its_latest_configuration() -> N
     assert [entry.payload for entry in replica.step(Tick(), 0).committed] == [b"", b"a"]
 
 
-def test_slots_have_holes_and_keep_what_lies_behind_a_snapshot() -> None:
+def test_slots_allow_holes_and_keep_entries_after_a_snapshot() -> None:
     slots = Slots(0, 0, [Entry(1, B11, b"a"), Entry(3, B11, b"c"), Entry(4, B11, b"d")])
     assert slots.get(2) is None and slots.last_index == 4
     assert [entry.index for entry in slots.between(1, 4)] == [1, 3, 4]

@@ -1,4 +1,4 @@
-"""Raft under everything that a network and a disk may do to it, from seeds."""
+"""Seeded random tests of Raft under network and disk faults."""
 
 from __future__ import annotations
 
@@ -7,44 +7,46 @@ from dataclasses import dataclass
 import pytest
 
 from quorate.consensus.registry import PROTOCOLS
-from tests.support.consensus.invariants import Invariants
-from tests.support.consensus.raft_invariants import RaftInLab
-from tests.support.consensus.random_walk import CLIMATES, Walk, walk_until_passed
+from tests.support.consensus.invariants import InvariantChecker
+from tests.support.consensus.raft_invariants import RaftChecker
+from tests.support.consensus.random_walk import FAULT_PROFILES, RandomWalk, walk_until_covered
 from tests.support.marks import thorough
 
 
 @dataclass(frozen=True, slots=True)
-class Explored:
-    walk: Walk
-    handovers: int
+class WalkResult:
+    """A finished walk and the number of leadership transfers in it."""
+
+    walk: RandomWalk
+    leadership_transfers: int
 
     @property
-    def invariants(self) -> Invariants:
+    def invariants(self) -> InvariantChecker:
         return self.walk.invariants
 
     @property
-    def passed(self) -> dict[str, int]:
-        return self.walk.passed | {"hand-overs": self.handovers}
+    def coverage(self) -> dict[str, int]:
+        return self.walk.coverage | {"hand-overs": self.leadership_transfers}
 
 
-def explore(nodes: int, seed: int, steps: int) -> Explored:
-    walk = Walk(PROTOCOLS["raft"], nodes, seed)
-    watcher = RaftInLab(walk.lab, walk.invariants)
+def run_walk(nodes: int, seed: int, steps: int) -> WalkResult:
+    walk = RandomWalk(PROTOCOLS["raft"], nodes, seed)
+    checker = RaftChecker(walk.cluster, walk.invariants)
     walk.run(steps)
-    return Explored(walk, watcher.raft.counts["hand-overs"])
+    return WalkResult(walk, checker.raft.counts["hand-overs"])
 
 
 @pytest.mark.parametrize("nodes", [3, *thorough(5)])
-@pytest.mark.parametrize("climate", range(len(CLIMATES)))
-def test_every_invariant_holds_on_a_walk(nodes: int, climate: int) -> None:
-    wanted = {"leaderships": 4, "commits": 30, "barriers": 4}
-    wanted |= {"changes": 8} if CLIMATES[climate].change else {}
-    wanted |= {"hand-overs": 4} if CLIMATES[climate].hand_over else {}
-    seeds = range(climate, 15 * len(CLIMATES), len(CLIMATES))
-    walk_until_passed((explore(nodes, seed, steps=5000).passed for seed in seeds), wanted, at_least=2)
+@pytest.mark.parametrize("profile", range(len(FAULT_PROFILES)))
+def test_invariants_hold_on_random_walks(nodes: int, profile: int) -> None:
+    required = {"elections": 4, "commits": 30, "reads": 4}
+    required |= {"changes": 8} if FAULT_PROFILES[profile].change else {}
+    required |= {"hand-overs": 4} if FAULT_PROFILES[profile].hand_over else {}
+    seeds = range(profile, 15 * len(FAULT_PROFILES), len(FAULT_PROFILES))
+    walk_until_covered((run_walk(nodes, seed, steps=5000).coverage for seed in seeds), required, at_least=2)
 
 
-def test_the_same_seed_walks_the_same_way() -> None:
-    first, second = (explore(3, seed=5, steps=1500) for _ in range(2))
+def test_walk_is_deterministic() -> None:
+    first, second = (run_walk(3, seed=5, steps=1500) for _ in range(2))
     assert first.invariants.committed == second.invariants.committed
-    assert first.walk.lab.now_ms == second.walk.lab.now_ms
+    assert first.walk.cluster.now_ms == second.walk.cluster.now_ms

@@ -24,7 +24,7 @@ from quorate.net.http2.headers import encode_headers
 from quorate.net.http2.limits import Limits
 from quorate.net.server.errors import ContainedError
 from quorate.simulation.runtime.scheduler import Simulation
-from tests.support.event_loops import LOCAL, BuildLoop, on_every_loop, run
+from tests.support.event_loops import LOCALHOST, LoopFactory, on_every_loop, run
 from tests.support.net.grpc_echo_service import EchoService
 
 ECHO = "/test.Echo/Echo"
@@ -41,8 +41,8 @@ class Pair:
         self.client: Channel
 
     async def start(self) -> None:
-        await self.server.start(LOCAL, 0)
-        self.client = Channel(LOCAL, self.server.port)
+        await self.server.start(LOCALHOST, 0)
+        self.client = Channel(LOCALHOST, self.server.port)
         await self.client.connect()
 
     async def wait_for_event(self, event_name: str) -> None:
@@ -73,7 +73,7 @@ async def expect_error(client: Channel, path: str, message: bytes, timeout_s: fl
 
 
 @on_every_loop
-def test_unary_and_streaming_calls(build: BuildLoop) -> None:
+def test_unary_and_streaming_calls(build: LoopFactory) -> None:
     async def work() -> None:
         async with pair() as endpoints:
             client = endpoints.client
@@ -104,7 +104,7 @@ def test_unary_and_streaming_calls(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_errors_carry_code_and_message(build: BuildLoop) -> None:
+def test_errors_carry_code_and_message(build: LoopFactory) -> None:
     async def work() -> None:
         async with pair() as endpoints:
             error = await expect_error(endpoints.client, "/test.Echo/Fail", "11 schön 100 %".encode())
@@ -122,7 +122,7 @@ def test_errors_carry_code_and_message(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_metadata_and_timeout_reach_the_service(build: BuildLoop) -> None:
+def test_metadata_and_timeout_reach_the_service(build: LoopFactory) -> None:
     async def work() -> None:
         async with pair() as endpoints:
             response = await endpoints.client.unary(
@@ -137,7 +137,7 @@ def test_metadata_and_timeout_reach_the_service(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_a_deadline_ends_the_call_on_both_sides(build: BuildLoop) -> None:
+def test_a_deadline_ends_the_call_on_both_sides(build: LoopFactory) -> None:
     async def work() -> None:
         async with pair() as endpoints:
             error = await expect_error(endpoints.client, KEEP, b"", timeout_s=0.1)
@@ -150,7 +150,7 @@ def test_a_deadline_ends_the_call_on_both_sides(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_server_enforces_deadline_independently_of_client(build: BuildLoop) -> None:
+def test_server_enforces_deadline_independently_of_client(build: LoopFactory) -> None:
     """The client sends the deadline only as metadata and would otherwise wait forever."""
 
     async def work() -> None:
@@ -171,7 +171,7 @@ def test_server_enforces_deadline_independently_of_client(build: BuildLoop) -> N
 
 
 @on_every_loop
-def test_a_cancelled_task_cancels_its_call(build: BuildLoop) -> None:
+def test_a_cancelled_task_cancels_its_call(build: LoopFactory) -> None:
     async def work() -> None:
         async with pair() as endpoints:
             task = asyncio.ensure_future(endpoints.client.unary(KEEP, b""))
@@ -192,7 +192,7 @@ def test_a_cancelled_task_cancels_its_call(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_small_requests_can_total_more_than_connection_window(build: BuildLoop) -> None:
+def test_small_requests_can_total_more_than_connection_window(build: LoopFactory) -> None:
     async def work() -> None:
         async with pair() as endpoints:
             message = bytes(15_000)
@@ -204,7 +204,7 @@ def test_small_requests_can_total_more_than_connection_window(build: BuildLoop) 
 
 
 @on_every_loop
-def test_calls_over_stream_limit_wait_or_fail_as_not_sent(build: BuildLoop) -> None:
+def test_calls_over_stream_limit_wait_or_fail_as_not_sent(build: LoopFactory) -> None:
     async def work() -> None:
         async with pair(ServerOptions(max_streams=2, drain_timeout_s=1)) as endpoints:
             responses = await asyncio.gather(*(endpoints.client.unary(ECHO, b"%d" % number) for number in range(20)))
@@ -224,9 +224,9 @@ def test_calls_over_stream_limit_wait_or_fail_as_not_sent(build: BuildLoop) -> N
 
 
 @on_every_loop
-def test_connection_refused_raises_not_sent_error(build: BuildLoop) -> None:
+def test_connection_refused_raises_not_sent_error(build: LoopFactory) -> None:
     async def work() -> None:
-        client = Channel(LOCAL, 1)
+        client = Channel(LOCALHOST, 1)
         with pytest.raises(NotSentError, match="UNAVAILABLE: cannot connect to"):
             await client.connect()
         assert isinstance(await expect_error(client, ECHO, b""), NotSentError)
@@ -235,7 +235,7 @@ def test_connection_refused_raises_not_sent_error(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_lost_connection_gives_unknown_outcome_and_allows_reconnect(build: BuildLoop) -> None:
+def test_lost_connection_gives_unknown_outcome_and_allows_reconnect(build: LoopFactory) -> None:
     async def work() -> None:
         async with pair(ServerOptions(drain_timeout_s=0.01)) as endpoints:
             client = endpoints.client
@@ -259,7 +259,7 @@ def test_lost_connection_gives_unknown_outcome_and_allows_reconnect(build: Build
 
 
 @on_every_loop
-def test_stopping_server_drains_in_flight_unary_calls(build: BuildLoop) -> None:
+def test_stopping_server_drains_in_flight_unary_calls(build: LoopFactory) -> None:
     async def work() -> None:
         async with pair(ServerOptions(drain_timeout_s=10)) as endpoints:
             call = asyncio.ensure_future(endpoints.client.unary(KEEP, b""))
@@ -275,7 +275,7 @@ def test_stopping_server_drains_in_flight_unary_calls(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_stopping_server_does_not_wait_for_streams(build: BuildLoop) -> None:
+def test_stopping_server_does_not_wait_for_streams(build: LoopFactory) -> None:
     async def work() -> None:
         async with pair(ServerOptions(drain_timeout_s=1000)) as endpoints:
             streams = [endpoints.client.stream(path) for path in (BIDI, BIDI, "/test.Echo/Flood")]
@@ -291,7 +291,7 @@ def test_stopping_server_does_not_wait_for_streams(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_large_messages_both_ways(build: BuildLoop) -> None:
+def test_large_messages_both_ways(build: LoopFactory) -> None:
     async def work() -> None:
         async with pair(ServerOptions(max_message_bytes=8 << 20, max_unread_bytes=1 << 20)) as endpoints:
             message = bytes(range(256)) * (5 << 12)
@@ -306,7 +306,7 @@ def test_large_messages_both_ways(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_slow_reader_applies_backpressure_to_service(build: BuildLoop) -> None:
+def test_slow_reader_applies_backpressure_to_service(build: LoopFactory) -> None:
     async def work() -> None:
         async with pair() as endpoints:
             stream = endpoints.client.stream("/test.Echo/Flood")
@@ -320,14 +320,14 @@ def test_slow_reader_applies_backpressure_to_service(build: BuildLoop) -> None:
 
 
 @on_every_loop
-def test_responses_of_one_loop_iteration_are_sent_in_one_write(build: BuildLoop) -> None:
+def test_responses_of_one_loop_iteration_are_sent_in_one_write(build: LoopFactory) -> None:
     """This is the case for calls that wait for the same event, such as the commit of one batch."""
 
     async def work() -> None:
         waiting: list[Call] = []
         server = GrpcServer({"/a.B/C": Unary(lambda call, _: waiting.append(call))}, ServerOptions(drain_timeout_s=1))
-        await server.start(LOCAL, 0)
-        client = Channel(LOCAL, server.port)
+        await server.start(LOCALHOST, 0)
+        client = Channel(LOCALHOST, server.port)
         await client.connect()
         calls = [asyncio.ensure_future(client.unary("/a.B/C", b"")) for _ in range(50)]
         await until(lambda: len(waiting) == 50)
@@ -375,8 +375,8 @@ def test_handler_exception_does_not_affect_other_clients() -> None:
             "/a.B/C": Unary(lambda call, _: waiting.update(good=call)),
         }
         server = GrpcServer(methods, ServerOptions(drain_timeout_s=1))
-        await server.start(LOCAL, 0)
-        clients = [Channel(LOCAL, server.port) for _ in range(2)]
+        await server.start(LOCALHOST, 0)
+        clients = [Channel(LOCALHOST, server.port) for _ in range(2)]
         for client in clients:
             await client.connect()
         clients[0].stream("/a.B/Trap")
@@ -408,7 +408,7 @@ class WriteSpy:
 
 
 @on_every_loop
-def test_data_for_cancelled_calls_does_not_leak_window(build: BuildLoop) -> None:
+def test_data_for_cancelled_calls_does_not_leak_window(build: LoopFactory) -> None:
     async def work() -> None:
         async with pair() as endpoints:
             for _ in range(30):
@@ -488,8 +488,8 @@ def respond_with(
 )
 def test_invalid_responses_raise_errors(steps: Callable[[Http2Connection, int], None], error: str) -> None:
     async def work() -> None:
-        server = await asyncio.get_running_loop().create_server(lambda: ScriptedServer(steps), LOCAL, 0)
-        client = Channel(LOCAL, server.sockets[0].getsockname()[1])
+        server = await asyncio.get_running_loop().create_server(lambda: ScriptedServer(steps), LOCALHOST, 0)
+        client = Channel(LOCALHOST, server.sockets[0].getsockname()[1])
         await client.connect()
         raised = await expect_error(client, ECHO, b"", timeout_s=10)
         description = f"not sent: {raised}" if isinstance(raised, NotSentError) else str(raised)
@@ -513,8 +513,8 @@ def test_queued_call_fails_as_not_sent_when_connection_is_lost() -> None:
             transport.pause_reading()
 
     async def work() -> None:
-        server = await asyncio.get_running_loop().create_server(NonReadingServer, LOCAL, 0)
-        client = Channel(LOCAL, server.sockets[0].getsockname()[1])
+        server = await asyncio.get_running_loop().create_server(NonReadingServer, LOCALHOST, 0)
+        client = Channel(LOCALHOST, server.sockets[0].getsockname()[1])
         await client.connect()
         large = asyncio.ensure_future(client.unary(ECHO, bytes(32 << 20)))
         await asyncio.sleep(0)
@@ -538,9 +538,9 @@ def test_connect_to_non_http2_server_raises_not_sent_error() -> None:
             transport.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
 
     async def work() -> None:
-        server = await asyncio.get_running_loop().create_server(Http1Server, LOCAL, 0)
+        server = await asyncio.get_running_loop().create_server(Http1Server, LOCALHOST, 0)
         with pytest.raises(NotSentError):
-            await Channel(LOCAL, server.sockets[0].getsockname()[1]).connect()
+            await Channel(LOCALHOST, server.sockets[0].getsockname()[1]).connect()
         server.close()
 
     asyncio.run(work())
@@ -606,7 +606,7 @@ def test_keep_alive_detects_dead_server() -> None:
 
 
 @on_every_loop
-def test_concurrent_connects_share_one_connection(build: BuildLoop) -> None:
+def test_concurrent_connects_share_one_connection(build: LoopFactory) -> None:
     async def work() -> None:
         async with pair() as endpoints:
             await endpoints.client.close()

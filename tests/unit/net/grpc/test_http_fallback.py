@@ -20,7 +20,7 @@ from quorate.net.http2.headers import encode_headers
 from quorate.net.http2.limits import Limits
 from quorate.net.server import input_scheduler
 from quorate.net.server.protocol_sniffer import FIRST_READ_BYTES
-from tests.support.gc_checks import alive, without_collector
+from tests.support.gc_checks import count_instances, gc_disabled
 from tests.support.net.raw_grpc_clients import (
     EMPTY_SETTINGS,
     PORT,
@@ -192,11 +192,11 @@ def test_request_is_freed_without_gc_after_disconnect() -> None:
         async with bad_client() as client:
             send_request(client, "/slow")
             await settle()
-            assert alive(http_fallback._Exchange)
+            assert count_instances(http_fallback._Exchange)
         await settle()
-        assert not alive(http_fallback._Exchange)
+        assert not count_instances(http_fallback._Exchange)
 
-    with without_collector():
+    with gc_disabled():
         SimulatedServer(http=pages.http).run_bad_client(work)
 
 

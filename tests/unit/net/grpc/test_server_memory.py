@@ -22,7 +22,7 @@ from quorate.net.http2.connection import Http2Connection, Role
 from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.headers import encode_headers
 from quorate.net.http2.limits import Limits
-from tests.support.gc_checks import alive, without_collector
+from tests.support.gc_checks import count_instances, gc_disabled
 from tests.support.net.grpc_echo_service import HOST, EchoService
 from tests.support.net.raw_grpc_clients import SimulatedServer, bad_client, request_headers, settle, until
 
@@ -42,14 +42,14 @@ def test_lost_connection_is_freed_without_gc() -> None:
             )
         page = [(":method", "GET"), (":scheme", "http"), (":path", "/"), (":authority", "a")]
         client.open_stream(encode_headers(page), True)
-        with without_collector():
+        with gc_disabled():
             with socket.create_connection((HOST, server.port)) as connection:
                 connection.sendall(client.take_output())
                 await until(lambda: server.counters.calls == 4)
-                assert alive(ServerConnection, ServerCall)
+                assert count_instances(ServerConnection, ServerCall)
             await until(lambda: not server.connection_count())
             await asyncio.sleep(0.05)
-            assert not alive(ServerConnection, ServerCall)
+            assert not count_instances(ServerConnection, ServerCall)
         await server.stop()
 
     uvloop.run(work())

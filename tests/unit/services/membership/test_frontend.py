@@ -16,14 +16,14 @@ from quorate.services.membership.commands import Add, FormCluster, Member, Remov
 from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError, Waiter
 from quorate.services.membership.service import CLUSTER
 from quorate.services.membership.store import ClusterStore, MembershipResult
-from tests.support.event_loops import BuildLoop, on_every_loop, run
-from tests.support.fake_groups import NoFreshReads
-from tests.support.membership_store import Story, address, voter
+from tests.support.event_loops import LoopFactory, on_every_loop, run
+from tests.support.fake_groups import FakeGroupBase
+from tests.support.membership_store import MembershipHarness, address, voter
 
 FORM = FormCluster("c" * 32, [voter(1), voter(2)], [0, 1])
 
 
-class SingleNodeGroup(NoFreshReads):
+class SingleNodeGroup(FakeGroupBase):
     """A single-node `quorate.services.api.Group` that applies commands in the next event loop iteration."""
 
     def __init__(self) -> None:
@@ -71,7 +71,7 @@ class SingleNodeGroup(NoFreshReads):
 
 
 @on_every_loop
-def test_listeners_are_notified_before_the_future_resolves(build: BuildLoop) -> None:
+def test_listeners_are_notified_before_the_future_resolves(build: LoopFactory) -> None:
     async def work() -> None:
         group = SingleNodeGroup()
         notifications: list[object] = []
@@ -91,7 +91,7 @@ def test_listeners_are_notified_before_the_future_resolves(build: BuildLoop) -> 
 
 
 @on_every_loop
-def test_rejected_and_lost_commands_raise_errors(build: BuildLoop) -> None:
+def test_rejected_and_lost_commands_raise_errors(build: LoopFactory) -> None:
     async def work() -> None:
         group = SingleNodeGroup()
         group.outcome = RejectReason.NO_LEADER
@@ -108,7 +108,7 @@ def test_rejected_and_lost_commands_raise_errors(build: BuildLoop) -> None:
 
 @on_every_loop
 @pytest.mark.parametrize("outcome", [None, RejectReason.STOPPING, "lost"])
-def test_abandoned_futures_cause_no_errors(build: BuildLoop, outcome: RejectReason | str | None) -> None:
+def test_abandoned_futures_cause_no_errors(build: LoopFactory, outcome: RejectReason | str | None) -> None:
     """Futures that are cancelled or never awaited must not reach the event loop's exception handler."""
 
     async def work() -> None:
@@ -127,7 +127,7 @@ def test_abandoned_futures_cause_no_errors(build: BuildLoop, outcome: RejectReas
 
 
 @on_every_loop
-def test_listener_can_submit_another_command(build: BuildLoop) -> None:
+def test_listener_can_submit_another_command(build: LoopFactory) -> None:
     async def work() -> None:
         group = SingleNodeGroup()
         futures: list[asyncio.Future[MembershipResult]] = []
@@ -151,7 +151,7 @@ def test_listeners_are_notified_of_remote_changes_and_snapshots() -> None:
     assert notifications == []
     group.frontend.on_applied([MembershipResult(0, "no"), MembershipResult(1, None, True), MembershipResult(1)], None)
     loader = group.store.restore()
-    loader.feed(Story(3).store.serialize())
+    loader.feed(MembershipHarness(3).store.serialize())
     loader.finish()
     group.frontend.on_restored()
     assert notifications == [0, 1]

@@ -15,11 +15,11 @@ from quorate.services.membership.safety_check import (
     Transfer,
     assess_change,
 )
-from tests.support.membership_store import Story, address
+from tests.support.membership_store import MembershipHarness, address
 
 
 def assess(
-    harness: Story, change: Change, *, down: tuple[int, ...] = (), lag: dict[int, int | None] | None = None
+    harness: MembershipHarness, change: Change, *, down: tuple[int, ...] = (), lag: dict[int, int | None] | None = None
 ) -> Assessment:
     """Assess `change`, assuming that members are reachable unless in `down` and caught up unless in `lag`."""
     before = harness.store.serialize()
@@ -31,16 +31,16 @@ def assess(
     return assessment
 
 
-def with_learner(voters: int) -> Story:
-    harness = Story(voters)
-    harness.do(Add(0, 9, address(9)))
-    harness.come(9)
+def with_learner(voters: int) -> MembershipHarness:
+    harness = MembershipHarness(voters)
+    harness.apply_ok(Add(0, 9, address(9)))
+    harness.bind_incarnation(9)
     harness.settle()
     return harness
 
 
 def test_adding_a_learner_does_not_change_the_quorum() -> None:
-    assessment = assess(Story(3), Add(0, 4, address(4)))
+    assessment = assess(MembershipHarness(3), Add(0, 4, address(4)))
     assert assessment.before == QuorumSummary([1, 2, 3], [], 2, 1, [], 1)
     assert assessment.after == QuorumSummary([1, 2, 3], [4], 2, 1, [], 1)
     assert assessment.problem is assessment.danger is None
@@ -52,7 +52,7 @@ def test_adding_a_learner_does_not_change_the_quorum() -> None:
 
 
 def test_change_rejected_by_the_store_cannot_be_forced() -> None:
-    assessment = assess(Story(3), Add(0, 3, address(3)))
+    assessment = assess(MembershipHarness(3), Add(0, 3, address(3)))
     assert assessment.problem == "node 3 is already a member, at 10.0.0.3:3181"
     assert assessment.lines == [f"refused: {assessment.problem}"] and assessment.after == assessment.before
 
@@ -82,13 +82,13 @@ def test_promoting_an_unreachable_learner_can_lose_the_quorum() -> None:
 
 
 def test_removing_an_unreachable_voter_is_safe() -> None:
-    assessment = assess(Story(3), Remove(0, 3), down=(3,))
+    assessment = assess(MembershipHarness(3), Remove(0, 3), down=(3,))
     assert assessment.problem is assessment.danger is None
     assert assessment.after == QuorumSummary([1, 2], [], 2, 0, [], 0)
 
 
 def test_removing_a_reachable_voter_while_another_is_down_loses_the_quorum() -> None:
-    assessment = assess(Story(3), Remove(0, 2), down=(3,))
+    assessment = assess(MembershipHarness(3), Remove(0, 2), down=(3,))
     assert assessment.after.spare == -1 and assessment.problem is None
     assert assessment.danger == (
         "the quorum would be lost: of the voters 1, 3, only 1 can be reached, and 2 are needed. Writes, session "
@@ -100,16 +100,16 @@ def test_removing_a_reachable_voter_while_another_is_down_loses_the_quorum() -> 
 
 
 def test_removal_that_leaves_no_fault_tolerance_is_dangerous() -> None:
-    assert "no further failure would be tolerated" in str(assess(Story(3), Remove(0, 3)).danger)
+    assert "no further failure would be tolerated" in str(assess(MembershipHarness(3), Remove(0, 3)).danger)
     for voters in (5, 4, 2):
-        assert assess(Story(voters), Remove(0, 2)).danger is None
-    assert "no further failure would be tolerated" in str(assess(Story(5), Remove(0, 2), down=(5,)).danger)
-    assert assess(Story(5), Remove(0, 2), down=(4, 5)).after.spare == -1
+        assert assess(MembershipHarness(voters), Remove(0, 2)).danger is None
+    assert "no further failure would be tolerated" in str(assess(MembershipHarness(5), Remove(0, 2), down=(5,)).danger)
+    assert assess(MembershipHarness(5), Remove(0, 2), down=(4, 5)).after.spare == -1
 
 
 def test_every_change_is_rejected_without_a_quorum() -> None:
     for change in (Remove(0, 3), Add(0, 4, address(4)), Transfer(1)):
-        assessment = assess(Story(3), change, down=(2, 3))
+        assessment = assess(MembershipHarness(3), change, down=(2, 3))
         assert "nodes 2, 3 cannot be reached, and nothing can be committed without 2 of 3 voters" in str(
             assessment.problem
         )
@@ -119,7 +119,7 @@ def test_every_change_is_rejected_without_a_quorum() -> None:
 @pytest.mark.parametrize(("voters", "down"), [(1, ()), (3, ()), (3, (3,)), (3, (2,))])
 def test_replacement_is_assessed_by_its_final_membership(voters: int, down: tuple[int, ...]) -> None:
     old = 3 if voters == 3 else 1
-    assessment = assess(Story(voters), Add(0, 9, address(9), replaces=old), down=down)
+    assessment = assess(MembershipHarness(voters), Add(0, 9, address(9), replaces=old), down=down)
     assert assessment.problem is assessment.danger is None
     assert assessment.after.voters == [node for node in range(1, voters + 1) if node != old] + [9]
     assert assessment.after.learners == [] and assessment.after.quorum == assessment.before.quorum
@@ -130,12 +130,12 @@ def test_replacement_is_assessed_by_its_final_membership(voters: int, down: tupl
 
 
 def test_removing_the_new_node_cancels_a_replacement() -> None:
-    harness = Story(1)
-    harness.do(Add(0, 9, address(9), replaces=1))
-    harness.come(9)
+    harness = MembershipHarness(1)
+    harness.apply_ok(Add(0, 9, address(9), replaces=1))
+    harness.bind_incarnation(9)
     harness.settle()
     assert "would be removed: it is a learner" in assess(harness, Remove(0, 9), down=(9,)).lines[0]
-    harness.do(Swap(0, 9))
+    harness.apply_ok(Swap(0, 9))
     assessment = assess_change(harness.store, Remove(0, 9), {1, 9}, {})
     assert assessment.problem is assessment.danger is None and assessment.after.voters == [1]
     assert assessment.lines[:2] == [

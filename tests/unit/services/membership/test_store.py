@@ -24,11 +24,13 @@ from quorate.services.membership.commands import (
     encode,
 )
 from quorate.services.membership.store import MAX_MEMBERS, ClusterStore
-from tests.support.membership_store import GROUPS, Story, address, folder, voter
+from tests.support.membership_store import GROUPS, MembershipHarness, address, incarnation_of, voter
 
 
 def configuration(version: int, voters: list[int], learners: list[int] | None = None) -> Configuration:
-    return Configuration.make(version, {n: folder(n) for n in voters}, {n: folder(n) for n in learners or []})
+    return Configuration.make(
+        version, {n: incarnation_of(n) for n in voters}, {n: incarnation_of(n) for n in learners or []}
+    )
 
 
 def test_cluster_store_implements_the_store_protocol() -> None:
@@ -40,21 +42,26 @@ def test_cluster_store_implements_the_store_protocol() -> None:
 
 
 def test_form_cluster_sets_the_membership_and_is_idempotent() -> None:
-    harness = Story(3)
+    harness = MembershipHarness(3)
     assert harness.store.target_configuration() == configuration(1, [1, 2, 3])
     assert harness.store.pending_groups() == {} and harness.store.groups == GROUPS
-    assert harness.tell(FormCluster("c" * 32, [voter(9)], [7])).problem is None, (
+    assert harness.apply(FormCluster("c" * 32, [voter(9)], [7])).problem is None, (
         "forming the same cluster again must be a no-op"
     )
     assert harness.store.target_configuration() == configuration(1, [1, 2, 3])
-    assert harness.refused(FormCluster("d" * 32, [voter(1)], [0])) == f"this is cluster {'c' * 32}, not {'d' * 32}"
+    assert (
+        harness.apply_rejected(FormCluster("d" * 32, [voter(1)], [0])) == f"this is cluster {'c' * 32}, not {'d' * 32}"
+    )
 
 
 def test_commands_are_rejected_before_the_cluster_is_formed() -> None:
-    harness = Story(0)
+    harness = MembershipHarness(0)
     assert harness.store.target_configuration() == NO_CONFIGURATION and harness.store.next_automatic_command() is None
     for command in (Add(0, 4, address(4)), Remove(0, 1), VersionReached(0, 1), BindIncarnation(1, "x", address(1), "")):
-        assert harness.refused(command) == "the cluster has not been formed yet: its founding members have not all met"
+        assert (
+            harness.apply_rejected(command)
+            == "the cluster has not been formed yet: its founding members have not all met"
+        )
 
 
 @pytest.mark.parametrize(
@@ -65,7 +72,7 @@ def test_commands_are_rejected_before_the_cluster_is_formed() -> None:
         ([voter(1)], [], "at least one group"),
         ([voter(1), voter(1)], [0], "two members have the same id"),
         ([voter(1), Member(2, "10.0.0.1:03181", "", "b", True)], [0], "two members have the same address"),
-        ([voter(1), Member(2, address(2), "", folder(1), True)], [0], "two members have the same incarnation"),
+        ([voter(1), Member(2, address(2), "", incarnation_of(1), True)], [0], "two members have the same incarnation"),
         ([voter(1), Member(2, address(2), "", "", True)], [0], "nodes 2 have no incarnation"),
         ([voter(1), Member(2, "nowhere", "", "b", True)], [0], "'nowhere' is not \"host:port\""),
         ([Member(-1, address(2), "", "b", True)], [0], "not -1"),
@@ -73,86 +80,86 @@ def test_commands_are_rejected_before_the_cluster_is_formed() -> None:
     ],
 )
 def test_invalid_form_cluster_is_rejected(members: list[Member], groups: list[int], problem: str) -> None:
-    assert problem in Story(0).refused(FormCluster("c" * 32, members, groups))
+    assert problem in MembershipHarness(0).apply_rejected(FormCluster("c" * 32, members, groups))
 
 
 # --- single changes --------------------------------------------------------------------------
 
 
 def test_added_node_joins_as_learner_and_can_be_promoted() -> None:
-    harness = Story(3)
-    assert harness.do(Add(1, 4, address(4))) == 2
+    harness = MembershipHarness(3)
+    assert harness.apply_ok(Add(1, 4, address(4))) == 2
     assert harness.store.target_configuration() == configuration(2, [1, 2, 3]), "the new node has no incarnation yet"
-    assert harness.come(4) == 3, "a learner may join while a change is pending"
+    assert harness.bind_incarnation(4) == 3, "a learner may join while a change is pending"
     assert harness.store.target_configuration() == configuration(3, [1, 2, 3], [4])
     assert harness.store.pending_groups() == {0: 1, 1: 1}
     harness.settle()
     assert harness.store.next_automatic_command() is None, "a plain learner must not be promoted automatically"
-    assert harness.do(Promote(3, 4)) == 4
+    assert harness.apply_ok(Promote(3, 4)) == 4
     assert harness.store.target_configuration() == configuration(4, [1, 2, 3, 4])
 
 
 def test_removed_node_is_leaving_until_all_groups_reach_the_version() -> None:
-    harness = Story(3)
-    harness.do(Remove(1, 3))
+    harness = MembershipHarness(3)
+    harness.apply_ok(Remove(1, 3))
     assert harness.store.target_configuration() == configuration(2, [1, 2])
-    assert list(harness.store.leaving) == [3] and harness.store.removal_reason(folder(3)) is None, (
+    assert list(harness.store.leaving) == [3] and harness.store.removal_reason(incarnation_of(3)) is None, (
         "a leaving member may still be needed for a quorum"
     )
-    harness.do(VersionReached(0, 2))
+    harness.apply_ok(VersionReached(0, 2))
     assert harness.store.pending_groups() == {1: 1} and list(harness.store.leaving) == [3]
-    harness.do(VersionReached(1, 2))
+    harness.apply_ok(VersionReached(1, 2))
     assert not harness.store.leaving
-    assert "node 3 was removed from the cluster" in str(harness.store.removal_reason(folder(3)))
-    harness.do(Add(0, 3, address(3)))
-    assert "was removed" in harness.refused(BindIncarnation(3, folder(3), address(3), ""))
-    harness.come(3, number=2)
+    assert "node 3 was removed from the cluster" in str(harness.store.removal_reason(incarnation_of(3)))
+    harness.apply_ok(Add(0, 3, address(3)))
+    assert "was removed" in harness.apply_rejected(BindIncarnation(3, incarnation_of(3), address(3), ""))
+    harness.bind_incarnation(3, number=2)
 
 
 def test_removal_reason_reflects_whether_the_node_was_added_again() -> None:
-    harness = Story(3)
-    harness.do(Remove(0, 3))
+    harness = MembershipHarness(3)
+    harness.apply_ok(Remove(0, 3))
     harness.settle()
-    assert str(harness.store.removal_reason(folder(3))) == (
+    assert str(harness.store.removal_reason(incarnation_of(3))) == (
         "node 3 was removed from the cluster; to rejoin, it must be added again with an empty data directory"
     )
-    harness.do(Add(0, 3, address(3)))
-    assert str(harness.store.removal_reason(folder(3))) == (
+    harness.apply_ok(Add(0, 3, address(3)))
+    assert str(harness.store.removal_reason(incarnation_of(3))) == (
         "this data directory belongs to an earlier membership of node 3, which was removed from the cluster and "
         "added again: start it with an empty data directory"
     )
-    harness.come(3, number=2)
-    assert "the node has since joined with a different one" in str(harness.store.removal_reason(folder(3)))
-    assert harness.store.removal_reason(folder(3, 2)) is None
+    harness.bind_incarnation(3, number=2)
+    assert "the node has since joined with a different one" in str(harness.store.removal_reason(incarnation_of(3)))
+    assert harness.store.removal_reason(incarnation_of(3, 2)) is None
 
 
 def test_previous_incarnation_of_a_learner_is_permanently_rejected() -> None:
-    harness = Story(3)
-    harness.do(Add(0, 4, address(4)))
-    harness.come(4)
+    harness = MembershipHarness(3)
+    harness.apply_ok(Add(0, 4, address(4)))
+    harness.bind_incarnation(4)
     assert not harness.store.removed, "a first join must not retire an incarnation"
-    assert not harness.tell(BindIncarnation(4, folder(4), address(4), voter(4).admin)).changed
-    harness.come(4, number=2)
-    assert harness.store.removed == {folder(4): 4}
-    assert harness.store.removal_reason(folder(4)) == (
+    assert not harness.apply(BindIncarnation(4, incarnation_of(4), address(4), voter(4).admin)).changed
+    harness.bind_incarnation(4, number=2)
+    assert harness.store.removed == {incarnation_of(4): 4}
+    assert harness.store.removal_reason(incarnation_of(4)) == (
         "this data directory of node 4 is obsolete: the node has since joined with a different one"
     )
-    assert "start it with an empty one" in harness.refused(BindIncarnation(4, folder(4), address(4), ""))
-    assert harness.store.removal_reason(folder(4, 2)) is None
+    assert "start it with an empty one" in harness.apply_rejected(BindIncarnation(4, incarnation_of(4), address(4), ""))
+    assert harness.store.removal_reason(incarnation_of(4, 2)) is None
     harness.settle()
-    harness.do(Promote(0, 4))
-    assert harness.store.target_configuration().voters[4] == folder(4, 2)
+    harness.apply_ok(Promote(0, 4))
+    assert harness.store.target_configuration().voters[4] == incarnation_of(4, 2)
 
 
 def test_replacement_proceeds_automatically() -> None:
-    harness = Story(3)
-    harness.do(Add(0, 4, address(4), replaces=3))
+    harness = MembershipHarness(3)
+    harness.apply_ok(Add(0, 4, address(4), replaces=3))
     harness.settle()
     assert harness.store.next_automatic_command() is None
-    harness.come(4)
+    harness.bind_incarnation(4)
     assert harness.store.next_automatic_command() is None, "the swap must wait for the pending change"
     harness.settle()
-    assert harness.step() == Swap(3, 4)
+    assert harness.apply_automatic_command() == Swap(3, 4)
     assert (
         harness.store.target_configuration() == configuration(4, [1, 2, 4])
         and harness.store.next_automatic_command() is None
@@ -161,135 +168,148 @@ def test_replacement_proceeds_automatically() -> None:
 
 
 def test_the_only_voter_can_be_replaced() -> None:
-    harness = Story(1)
-    harness.do(Add(0, 2, address(2), replaces=1))
-    harness.come(2)
+    harness = MembershipHarness(1)
+    harness.apply_ok(Add(0, 2, address(2), replaces=1))
+    harness.bind_incarnation(2)
     harness.settle()
-    harness.step()
+    harness.apply_automatic_command()
     assert harness.store.target_configuration() == configuration(4, [2])
 
 
 def test_wiped_voter_is_resynced_and_promoted_again() -> None:
-    harness = Story(3)
-    harness.do(Resync(2, folder(2, 2), address(2), ""))
+    harness = MembershipHarness(3)
+    harness.apply_ok(Resync(2, incarnation_of(2, 2), address(2), ""))
     assert harness.store.target_configuration() == Configuration.make(
-        2, {1: folder(1), 3: folder(3)}, {2: folder(2, 2)}
+        2, {1: incarnation_of(1), 3: incarnation_of(3)}, {2: incarnation_of(2, 2)}
     )
-    assert "is obsolete" in str(harness.store.removal_reason(folder(2)))
-    assert not harness.tell(UpdateAddresses(2, folder(2, 2), address(2), "")).changed
+    assert "is obsolete" in str(harness.store.removal_reason(incarnation_of(2)))
+    assert not harness.apply(UpdateAddresses(2, incarnation_of(2, 2), address(2), "")).changed
     assert harness.store.next_automatic_command() is None
     harness.settle()
-    assert harness.step() == Promote(2, 2)
-    assert harness.store.target_configuration() == Configuration.make(3, {1: folder(1), 2: folder(2, 2), 3: folder(3)})
+    assert harness.apply_automatic_command() == Promote(2, 2)
+    assert harness.store.target_configuration() == Configuration.make(
+        3, {1: incarnation_of(1), 2: incarnation_of(2, 2), 3: incarnation_of(3)}
+    )
 
 
 def test_node_wiped_again_during_resync_restarts_the_resync() -> None:
-    harness = Story(3)
-    harness.do(Resync(2, folder(2, 2), address(2), ""))
-    harness.come(2, number=3)
+    harness = MembershipHarness(3)
+    harness.apply_ok(Resync(2, incarnation_of(2, 2), address(2), ""))
+    harness.bind_incarnation(2, number=3)
     harness.settle()
-    harness.do(Promote(0, 2))
+    harness.apply_ok(Promote(0, 2))
     # The resync must be accepted, because the pending promotion would wait forever for the lost data directory.
-    harness.do(Resync(2, folder(2, 4), address(2), ""))
+    harness.apply_ok(Resync(2, incarnation_of(2, 4), address(2), ""))
     assert harness.store.target_configuration() == Configuration.make(
-        5, {1: folder(1), 3: folder(3)}, {2: folder(2, 4)}
+        5, {1: incarnation_of(1), 3: incarnation_of(3)}, {2: incarnation_of(2, 4)}
     )
     harness.settle()
-    assert harness.step() == Promote(5, 2)
+    assert harness.apply_automatic_command() == Promote(5, 2)
 
 
 def test_command_with_stale_previous_incarnation_is_rejected() -> None:
-    harness = Story(3)
-    harness.do(Resync(2, folder(2, 3), address(2), "", previous_incarnation=folder(2)))
-    problem = harness.refused(BindIncarnation(2, folder(2, 2), address(2), "", previous_incarnation=folder(2)))
+    harness = MembershipHarness(3)
+    harness.apply_ok(Resync(2, incarnation_of(2, 3), address(2), "", previous_incarnation=incarnation_of(2)))
+    problem = harness.apply_rejected(
+        BindIncarnation(2, incarnation_of(2, 2), address(2), "", previous_incarnation=incarnation_of(2))
+    )
     assert problem == "node 2 has since joined with a different data directory: it must reconnect"
-    assert not harness.tell(BindIncarnation(2, folder(2, 3), address(2), "", previous_incarnation=folder(2))).changed
-    harness.do(BindIncarnation(2, folder(2, 4), address(2), "", previous_incarnation=folder(2, 3)))
+    assert not harness.apply(
+        BindIncarnation(2, incarnation_of(2, 3), address(2), "", previous_incarnation=incarnation_of(2))
+    ).changed
+    harness.apply_ok(
+        BindIncarnation(2, incarnation_of(2, 4), address(2), "", previous_incarnation=incarnation_of(2, 3))
+    )
     harness.settle()
-    harness.do(Promote(0, 2))
-    assert harness.refused(Resync(2, folder(2, 2), address(2), "", previous_incarnation=folder(2))) == problem
+    harness.apply_ok(Promote(0, 2))
+    assert (
+        harness.apply_rejected(Resync(2, incarnation_of(2, 2), address(2), "", previous_incarnation=incarnation_of(2)))
+        == problem
+    )
 
 
 def test_automatic_commands_start_with_the_lowest_node_id() -> None:
-    harness = Story(5)
-    harness.do(Add(0, 6, address(6), replaces=1))
-    harness.come(6)
+    harness = MembershipHarness(5)
+    harness.apply_ok(Add(0, 6, address(6), replaces=1))
+    harness.bind_incarnation(6)
     harness.settle()
-    harness.do(Resync(2, folder(2, 2), address(2), ""))
+    harness.apply_ok(Resync(2, incarnation_of(2, 2), address(2), ""))
     harness.settle()
-    assert [harness.step(), harness.step()] == [Promote(4, 2), Swap(5, 6)]
+    assert [harness.apply_automatic_command(), harness.apply_automatic_command()] == [Promote(4, 2), Swap(5, 6)]
 
 
 def test_updating_addresses_keeps_the_version() -> None:
-    harness = Story(3)
-    assert harness.do(UpdateAddresses(2, folder(2), "node-2:3181", "node-2:4181")) == 1
+    harness = MembershipHarness(3)
+    assert harness.apply_ok(UpdateAddresses(2, incarnation_of(2), "node-2:3181", "node-2:4181")) == 1
     member = harness.store.member(2)
     assert member is not None and (member.address, member.admin) == ("node-2:3181", "node-2:4181")
     assert harness.store.pending_groups() == {}
-    assert not harness.tell(UpdateAddresses(2, folder(2), "node-2:3181", "node-2:4181")).changed
-    assert "registered with a different data directory" in harness.refused(
-        UpdateAddresses(2, folder(2, 2), address(2), "")
+    assert not harness.apply(UpdateAddresses(2, incarnation_of(2), "node-2:3181", "node-2:4181")).changed
+    assert "registered with a different data directory" in harness.apply_rejected(
+        UpdateAddresses(2, incarnation_of(2, 2), address(2), "")
     )
-    assert "is already the address of node 1" in harness.refused(UpdateAddresses(2, folder(2), address(1), ""))
+    assert "is already the address of node 1" in harness.apply_rejected(
+        UpdateAddresses(2, incarnation_of(2), address(1), "")
+    )
 
 
 # --- cancelled changes -----------------------------------------------------------------------
 
 
 def test_pending_promotion_can_be_cancelled() -> None:
-    harness = Story(3)
-    harness.do(Add(0, 4, address(4)))
-    harness.come(4)
+    harness = MembershipHarness(3)
+    harness.apply_ok(Add(0, 4, address(4)))
+    harness.bind_incarnation(4)
     harness.settle()
-    harness.do(Promote(0, 4))
-    harness.do(VersionReached(0, harness.store.version))
+    harness.apply_ok(Promote(0, 4))
+    harness.apply_ok(VersionReached(0, harness.store.version))
     assert harness.store.is_promotion_pending(4) and not harness.store.is_promotion_pending(3)
-    assert "another membership change is in progress" in harness.refused(Remove(0, 3))
-    harness.do(Remove(0, 4))
+    assert "another membership change is in progress" in harness.apply_rejected(Remove(0, 3))
+    harness.apply_ok(Remove(0, 4))
     assert harness.store.target_configuration() == configuration(5, [1, 2, 3])
 
 
 def test_learner_can_be_removed_while_a_change_is_pending() -> None:
-    harness = Story(3)
-    harness.do(Add(0, 4, address(4)))
-    harness.do(Remove(2, 4))
+    harness = MembershipHarness(3)
+    harness.apply_ok(Add(0, 4, address(4)))
+    harness.apply_ok(Remove(2, 4))
     assert harness.store.target_configuration() == configuration(3, [1, 2, 3]) and not harness.store.leaving
 
 
 @pytest.mark.parametrize("voters", [1, 3])
 def test_cancelling_a_swap_reinstates_the_replaced_voter(voters: int) -> None:
-    harness = Story(voters)
-    harness.do(Add(0, 4, address(4), replaces=1))
-    harness.come(4)
+    harness = MembershipHarness(voters)
+    harness.apply_ok(Add(0, 4, address(4), replaces=1))
+    harness.bind_incarnation(4)
     harness.settle()
-    harness.do(Swap(0, 4))
-    harness.do(VersionReached(0, harness.store.version))
+    harness.apply_ok(Swap(0, 4))
+    harness.apply_ok(VersionReached(0, harness.store.version))
     assert 1 not in harness.store.target_configuration().voters
-    harness.do(Remove(0, 4))
+    harness.apply_ok(Remove(0, 4))
     assert harness.store.target_configuration() == configuration(5, list(range(1, voters + 1)))
-    assert list(harness.store.leaving) == [4] and folder(1) not in harness.store.removed
+    assert list(harness.store.leaving) == [4] and incarnation_of(1) not in harness.store.removed
     harness.settle()
-    assert not harness.store.leaving and harness.store.removal_reason(folder(1)) is None
+    assert not harness.store.leaving and harness.store.removal_reason(incarnation_of(1)) is None
 
 
 @pytest.mark.parametrize("voters", [1, 3])
 def test_swap_restarts_if_the_new_node_loses_its_data_directory(voters: int) -> None:
-    harness = Story(voters)
-    harness.do(Add(0, 4, address(4), replaces=1))
-    harness.come(4)
+    harness = MembershipHarness(voters)
+    harness.apply_ok(Add(0, 4, address(4), replaces=1))
+    harness.bind_incarnation(4)
     harness.settle()
-    harness.do(Swap(0, 4))
-    harness.do(Resync(4, folder(4, 2), address(4), "10.0.0.4:4181"))
+    harness.apply_ok(Swap(0, 4))
+    harness.apply_ok(Resync(4, incarnation_of(4, 2), address(4), "10.0.0.4:4181"))
     # The replaced voter is reinstated, because it may be needed for a quorum.
     assert set(harness.store.target_configuration().voters) == set(range(1, voters + 1)) and not harness.store.leaving
     assert (
-        harness.store.target_configuration().learners == {4: folder(4, 2)}
-        and harness.store.removal_reason(folder(1)) is None
+        harness.store.target_configuration().learners == {4: incarnation_of(4, 2)}
+        and harness.store.removal_reason(incarnation_of(1)) is None
     )
     harness.settle()
     step = harness.store.next_automatic_command()
     assert step == Swap(harness.store.version, 4)
-    harness.do(step)
+    harness.apply_ok(step)
     harness.settle()
     assert set(harness.store.target_configuration().voters) == {*range(2, voters + 1), 4}
 
@@ -298,101 +318,107 @@ def test_swap_restarts_if_the_new_node_loses_its_data_directory(voters: int) -> 
 
 
 def test_invalid_add_is_rejected() -> None:
-    harness = Story(3)
-    assert harness.refused(Add(0, 3, address(7))) == "node 3 is already a member, at 10.0.0.3:3181"
-    assert harness.refused(Add(0, 4, "10.0.0.3:03181")) == "10.0.0.3:03181 is already the address of node 3"
-    assert "can connect to" in harness.refused(Add(0, 4, "0.0.0.0:3181"))
-    assert 'is not "host:port"' in harness.refused(Add(0, 4, "here"))
-    assert "from 0 to 999999999, not -4" in harness.refused(Add(0, -4, address(4)))
-    assert harness.refused(Add(0, 4, address(4), replaces=8)) == "there is no node 8; the members are 1, 2, 3"
-    assert "the membership has changed" in harness.refused(Add(7, 4, address(4)))
-    harness.do(Remove(0, 3))
-    assert "node 3 is still leaving: group 0 is at version 1" in harness.refused(Add(0, 3, address(3)))
-    assert "is already the address of node 3" in harness.refused(Add(0, 4, address(3)))
-    assert harness.refused(Add(0, 4, address(4))) == (
+    harness = MembershipHarness(3)
+    assert harness.apply_rejected(Add(0, 3, address(7))) == "node 3 is already a member, at 10.0.0.3:3181"
+    assert harness.apply_rejected(Add(0, 4, "10.0.0.3:03181")) == "10.0.0.3:03181 is already the address of node 3"
+    assert "can connect to" in harness.apply_rejected(Add(0, 4, "0.0.0.0:3181"))
+    assert 'is not "host:port"' in harness.apply_rejected(Add(0, 4, "here"))
+    assert "from 0 to 999999999, not -4" in harness.apply_rejected(Add(0, -4, address(4)))
+    assert harness.apply_rejected(Add(0, 4, address(4), replaces=8)) == "there is no node 8; the members are 1, 2, 3"
+    assert "the membership has changed" in harness.apply_rejected(Add(7, 4, address(4)))
+    harness.apply_ok(Remove(0, 3))
+    assert "node 3 is still leaving: group 0 is at version 1" in harness.apply_rejected(Add(0, 3, address(3)))
+    assert "is already the address of node 3" in harness.apply_rejected(Add(0, 4, address(3)))
+    assert harness.apply_rejected(Add(0, 4, address(4))) == (
         "another membership change is in progress: group 0 is at version 1, group 1 is at version 1, and the "
         "membership is at version 2"
     )
 
 
 def test_member_count_is_limited() -> None:
-    harness = Story(MAX_MEMBERS)
-    assert "the maximum is 9" in harness.refused(Add(0, 10, address(10)))
-    harness.do(Add(0, 10, address(10), replaces=9))
+    harness = MembershipHarness(MAX_MEMBERS)
+    assert "the maximum is 9" in harness.apply_rejected(Add(0, 10, address(10)))
+    harness.apply_ok(Add(0, 10, address(10), replaces=9))
     harness.settle()
-    assert "the maximum is 9" in harness.refused(Add(0, 11, address(11)))
-    assert "node 9 is already being replaced" in harness.refused(Add(0, 11, address(11), replaces=9))
-    assert "is not a voter" in harness.refused(Add(0, 11, address(11), replaces=10))
+    assert "the maximum is 9" in harness.apply_rejected(Add(0, 11, address(11)))
+    assert "node 9 is already being replaced" in harness.apply_rejected(Add(0, 11, address(11), replaces=9))
+    assert "is not a voter" in harness.apply_rejected(Add(0, 11, address(11), replaces=10))
 
 
 def test_invalid_promote_or_swap_is_rejected() -> None:
-    harness = Story(3)
-    harness.do(Add(0, 4, address(4)))
+    harness = MembershipHarness(3)
+    harness.apply_ok(Add(0, 4, address(4)))
     harness.settle()
-    assert harness.refused(Promote(0, 7)) == "there is no node 7; the members are 1, 2, 3, 4"
-    assert harness.refused(Promote(0, 1)) == "node 1 is already a voter"
-    assert harness.refused(Promote(0, 4)) == "node 4 has not joined yet: start it at 10.0.0.4:3181 first"
-    harness.come(4)
-    assert "another membership change is in progress" in harness.refused(Promote(0, 4))
+    assert harness.apply_rejected(Promote(0, 7)) == "there is no node 7; the members are 1, 2, 3, 4"
+    assert harness.apply_rejected(Promote(0, 1)) == "node 1 is already a voter"
+    assert harness.apply_rejected(Promote(0, 4)) == "node 4 has not joined yet: start it at 10.0.0.4:3181 first"
+    harness.bind_incarnation(4)
+    assert "another membership change is in progress" in harness.apply_rejected(Promote(0, 4))
     harness.settle()
-    assert "the membership has changed: it is at version 3, not 2" in harness.refused(Promote(2, 4))
-    assert harness.refused(Swap(0, 4)) == "node 4 does not replace another member: promote it instead"
-    harness.do(Add(0, 5, address(5), replaces=1))
-    harness.come(5)
-    assert "another membership change is in progress" in harness.refused(Swap(0, 5)), (
+    assert "the membership has changed: it is at version 3, not 2" in harness.apply_rejected(Promote(2, 4))
+    assert harness.apply_rejected(Swap(0, 4)) == "node 4 does not replace another member: promote it instead"
+    harness.apply_ok(Add(0, 5, address(5), replaces=1))
+    harness.bind_incarnation(5)
+    assert "another membership change is in progress" in harness.apply_rejected(Swap(0, 5)), (
         "the swap must wait for the pending change"
     )
     assert harness.store.target_configuration() == configuration(5, [1, 2, 3], [4, 5])
 
 
 def test_invalid_remove_is_rejected() -> None:
-    harness = Story(2)
-    assert harness.refused(Remove(0, 7)) == "there is no node 7; the members are 1, 2"
-    harness.do(Remove(0, 2))
-    assert "node 2 is already leaving" in harness.refused(Remove(0, 2))
+    harness = MembershipHarness(2)
+    assert harness.apply_rejected(Remove(0, 7)) == "there is no node 7; the members are 1, 2"
+    harness.apply_ok(Remove(0, 2))
+    assert "node 2 is already leaving" in harness.apply_rejected(Remove(0, 2))
     harness.settle()
-    assert "node 1 is the last voter" in harness.refused(Remove(0, 1))
+    assert "node 1 is the last voter" in harness.apply_rejected(Remove(0, 1))
 
 
 def test_invalid_resync_or_bind_is_rejected() -> None:
-    harness = Story(3)
-    assert "there is no node 7" in harness.refused(Resync(7, "x", address(7), ""))
-    assert not harness.tell(Resync(2, folder(2), address(2), "")).changed
-    assert harness.refused(BindIncarnation(2, folder(2, 2), address(2), "")) == (
+    harness = MembershipHarness(3)
+    assert "there is no node 7" in harness.apply_rejected(Resync(7, "x", address(7), ""))
+    assert not harness.apply(Resync(2, incarnation_of(2), address(2), "")).changed
+    assert harness.apply_rejected(BindIncarnation(2, incarnation_of(2, 2), address(2), "")) == (
         "node 2 is a voter: it must be resynced before it can use a different data directory"
     )
-    assert harness.refused(Resync(2, folder(1), address(2), "")) == "node 2 is using the data directory of node 1"
-    assert "has no incarnation" in harness.refused(Resync(2, "", address(2), ""))
-    harness.do(Resync(2, folder(2, 2), address(2), ""))
-    assert "another membership change is in progress" in harness.refused(Resync(3, folder(3, 2), address(3), ""))
-    assert "was removed" in harness.refused(BindIncarnation(2, folder(2), address(2), ""))
-    assert "is not a voter" in harness.refused(Resync(2, folder(2, 3), address(2), ""))
-    single_voter = Story(1)
-    assert "node 1 is the last voter" in single_voter.refused(Resync(1, folder(1, 2), address(1), ""))
+    assert (
+        harness.apply_rejected(Resync(2, incarnation_of(1), address(2), ""))
+        == "node 2 is using the data directory of node 1"
+    )
+    assert "has no incarnation" in harness.apply_rejected(Resync(2, "", address(2), ""))
+    harness.apply_ok(Resync(2, incarnation_of(2, 2), address(2), ""))
+    assert "another membership change is in progress" in harness.apply_rejected(
+        Resync(3, incarnation_of(3, 2), address(3), "")
+    )
+    assert "was removed" in harness.apply_rejected(BindIncarnation(2, incarnation_of(2), address(2), ""))
+    assert "is not a voter" in harness.apply_rejected(Resync(2, incarnation_of(2, 3), address(2), ""))
+    single_voter = MembershipHarness(1)
+    assert "node 1 is the last voter" in single_voter.apply_rejected(Resync(1, incarnation_of(1, 2), address(1), ""))
 
 
 def test_invalid_version_reached_is_rejected_and_stale_one_is_ignored() -> None:
-    harness = Story(3)
-    assert harness.refused(VersionReached(7, 1)) == "there is no group 7; the groups are 0, 1"
+    harness = MembershipHarness(3)
+    assert harness.apply_rejected(VersionReached(7, 1)) == "there is no group 7; the groups are 0, 1"
     assert (
-        harness.refused(VersionReached(0, 2)) == "group 0 cannot have reached version 2: the membership is at version 1"
+        harness.apply_rejected(VersionReached(0, 2))
+        == "group 0 cannot have reached version 2: the membership is at version 1"
     )
-    harness.do(Remove(0, 3))
-    harness.do(VersionReached(0, 2))
-    assert not harness.tell(VersionReached(0, 1)).changed, "a group's version must not decrease"
+    harness.apply_ok(Remove(0, 3))
+    harness.apply_ok(VersionReached(0, 2))
+    assert not harness.apply(VersionReached(0, 1)).changed, "a group's version must not decrease"
 
 
 def test_replacement_for_a_manually_removed_node_stays_a_learner() -> None:
     """Otherwise it would replace the next node that is added with the same ID."""
-    harness = Story(3)
-    harness.do(Add(0, 4, address(4), replaces=3))
+    harness = MembershipHarness(3)
+    harness.apply_ok(Add(0, 4, address(4), replaces=3))
     harness.settle()
-    harness.do(Remove(0, 3))
+    harness.apply_ok(Remove(0, 3))
     harness.settle()
-    harness.come(4)
+    harness.bind_incarnation(4)
     harness.settle()
     assert harness.store.next_automatic_command() is None
-    harness.do(Add(0, 3, address(3)))
+    harness.apply_ok(Add(0, 3, address(3)))
     harness.settle()
     assert harness.store.next_automatic_command() is None
 
@@ -401,20 +427,23 @@ def test_replacement_for_a_manually_removed_node_stays_a_learner() -> None:
 
 
 def test_recover_keeps_only_the_survivor_under_a_new_cluster_id() -> None:
-    harness = Story(3)
-    harness.do(Remove(0, 3))
-    survivor = Member(1, address(1), "", folder(1, 2), voter=False)
-    assert "needs a new id" in harness.refused(Recover("c" * 32, survivor, GROUPS))
-    stale = Member(1, address(1), "", folder(3), voter=True)
-    assert "was removed" in harness.refused(Recover("d" * 32, stale, GROUPS))
-    assert harness.do(Recover("d" * 32, survivor, [0, 1, 2])) == 3
+    harness = MembershipHarness(3)
+    harness.apply_ok(Remove(0, 3))
+    survivor = Member(1, address(1), "", incarnation_of(1, 2), voter=False)
+    assert "needs a new id" in harness.apply_rejected(Recover("c" * 32, survivor, GROUPS))
+    stale = Member(1, address(1), "", incarnation_of(3), voter=True)
+    assert "was removed" in harness.apply_rejected(Recover("d" * 32, stale, GROUPS))
+    assert harness.apply_ok(Recover("d" * 32, survivor, [0, 1, 2])) == 3
     store = harness.store
-    assert store.target_configuration() == Configuration.make(3, {1: folder(1, 2)}) and store.cluster_id == "d" * 32
+    assert (
+        store.target_configuration() == Configuration.make(3, {1: incarnation_of(1, 2)})
+        and store.cluster_id == "d" * 32
+    )
     assert store.pending_groups() == {} and store.groups == [0, 1, 2] and not store.leaving
-    assert store.removed == {folder(1): 1, folder(2): 2, folder(3): 3}
-    harness.do(Add(0, 2, address(2)))
-    assert "was removed" in harness.refused(BindIncarnation(2, folder(2), address(2), ""))
-    harness.come(2, number=2)
+    assert store.removed == {incarnation_of(1): 1, incarnation_of(2): 2, incarnation_of(3): 3}
+    harness.apply_ok(Add(0, 2, address(2)))
+    assert "was removed" in harness.apply_rejected(BindIncarnation(2, incarnation_of(2), address(2), ""))
+    harness.bind_incarnation(2, number=2)
 
 
 # --- encoding and addresses ------------------------------------------------------------------
@@ -424,7 +453,7 @@ def test_recover_keeps_only_the_survivor_under_a_new_cluster_id() -> None:
 def test_malformed_command_returns_an_error_result(data: bytes) -> None:
     with pytest.raises(ValueError, match="invalid membership command"):
         decode(data)
-    harness = Story(3)
+    harness = MembershipHarness(3)
     before = harness.store.serialize()
     first, second = harness.store.apply([data, encode(Remove(0, 3))], 0)
     assert first.version == 1 and "invalid membership command" in str(first.problem) and not first.changed
@@ -432,7 +461,7 @@ def test_malformed_command_returns_an_error_result(data: bytes) -> None:
 
 
 def test_invalid_snapshot_is_rejected_and_leaves_store_unchanged() -> None:
-    harness = Story(3)
+    harness = MembershipHarness(3)
     before = harness.store.serialize()
     with pytest.raises(ValueError, match="but it has none"):
         harness.store.restore().finish()

@@ -23,10 +23,10 @@ from quorate.services.membership.commands import (
     encode,
 )
 from quorate.services.membership.store import MAX_MEMBERS, ClusterStore
-from tests.support.membership_store import Story, address, folder
+from tests.support.membership_store import MembershipHarness, address, incarnation_of
 
 nodes = st.integers(1, 5)
-incarnations = st.builds(folder, nodes, st.integers(1, 3))
+incarnations = st.builds(incarnation_of, nodes, st.integers(1, 3))
 addresses = st.one_of(nodes.map(address), st.sampled_from(["Name:1", "name:01", "nowhere", ""]))
 expected_versions = st.sampled_from([0, 0, 0, 1, 2])
 members = st.builds(
@@ -47,7 +47,9 @@ def realistic_node_command(
     command: type[BindIncarnation] | type[Resync] | type[UpdateAddresses],
 ) -> st.SearchStrategy[AnyCommand]:
     """Return a strategy for commands in which a node uses its own address and one of its own incarnations."""
-    return st.tuples(nodes, st.integers(1, 3)).map(lambda pair: command(pair[0], folder(*pair), address(pair[0]), ""))
+    return st.tuples(nodes, st.integers(1, 3)).map(
+        lambda pair: command(pair[0], incarnation_of(*pair), address(pair[0]), "")
+    )
 
 
 commands: st.SearchStrategy[AnyCommand] = st.one_of(
@@ -70,7 +72,7 @@ SETTLE, STEP, CANCEL_PROMOTION = "settle", "step", "cancel promotion"
 
 
 def join_actions(node: int, replaces: int, number: int) -> list[AnyCommand | str]:
-    bind = BindIncarnation(node, folder(node, number), address(node), "")
+    bind = BindIncarnation(node, incarnation_of(node, number), address(node), "")
     return [SETTLE, Add(0, node, address(node), replaces), bind, SETTLE, STEP]
 
 
@@ -146,12 +148,12 @@ def retired_incarnations(before: ClusterStore, after: ClusterStore, command: Any
 @settings(max_examples=100, deadline=None)
 @given(st.integers(0, 4), action_lists)
 def test_invariants_hold_for_any_command_sequence(voters: int, actions: list[AnyCommand | str]) -> None:
-    harness, replica = Story(voters), Story(voters).store
+    harness, replica = MembershipHarness(voters), MembershipHarness(voters).store
     store = harness.store
     for action in actions:
         for command in expand_action(store, action):
             before = ClusterStore.deserialize(store.serialize())
-            result = harness.tell(command)
+            result = harness.apply(command)
             assert not (isinstance(action, str) and result.problem), (
                 "a command derived from the current state must not be rejected"
             )
@@ -187,15 +189,15 @@ def test_invariants_hold_for_any_command_sequence(voters: int, actions: list[Any
 @given(st.integers(1, 3), action_lists)
 def test_automatic_commands_always_terminate(voters: int, actions: list[AnyCommand | str]) -> None:
     """Once the groups keep up, the leader runs out of automatic commands, and every resynced node is a voter again."""
-    harness = Story(voters)
+    harness = MembershipHarness(voters)
     for action in actions:
         for command in expand_action(harness.store, action):
-            harness.tell(command)
+            harness.apply(command)
     harness.settle()
     for _ in range(2 * MAX_MEMBERS):
         if harness.store.next_automatic_command() is None:
             break
-        harness.step()
+        harness.apply_automatic_command()
     assert harness.store.next_automatic_command() is None and not harness.store.leaving
     for member in harness.store.members.values():
         assert member.voter or not member.incarnation or not (member.auto_promote or member.replaces != NO_NODE)
@@ -209,7 +211,7 @@ def test_commands_round_trip_through_encoding(command: AnyCommand) -> None:
 @given(st.binary(max_size=60))
 def test_arbitrary_bytes_produce_a_result(data: bytes) -> None:
     """Any input is either applied as a command or produces an error result. It never crashes the node."""
-    harness = Story(3)
+    harness = MembershipHarness(3)
     before = harness.store.serialize()
     (result,) = harness.store.apply([data], 0)
     assert result.changed is (harness.store.serialize() != before)
@@ -219,7 +221,7 @@ def test_arbitrary_bytes_produce_a_result(data: bytes) -> None:
 def test_corrupt_commands_leave_a_valid_state(command: AnyCommand, data: st.DataObject) -> None:
     corrupt = bytearray(encode(command))
     corrupt[data.draw(st.integers(0, len(corrupt) - 1))] = data.draw(st.integers(0, 255))
-    store = Story(3).store
+    store = MembershipHarness(3).store
     store.apply([bytes(corrupt)], 0)
     assert store.voters and store.groups
     assert ClusterStore.deserialize(store.serialize()).serialize() == store.serialize()

@@ -56,7 +56,7 @@ def old_nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[int]]:
 
 def stored_items(cluster: Cluster, n: int) -> list[int]:
     """Store a shared list by a call and by a transaction, and return the number of items in each stored state."""
-    frontend, arguments = cluster.door(0), b'{"n": %d}' % n
+    frontend, arguments = cluster.frontend(0), b'{"n": %d}' % n
     assert error_of(cluster.run(0, frontend.call(ObjectName("pair", "a"), "share", arguments))) is None
     assert error_of(cluster.run(0, frontend.run("share", arguments))) is None
     sleep(cluster, 0.2)
@@ -81,7 +81,9 @@ def test_format_4_is_used_only_after_the_last_member_is_upgraded(
     for node in range(2):
         assert error_of(cluster.add(node, APPLES, 1, UUID)) == "UpgradeIncomplete"
         assert error_of(cluster.move(node, "apples", "pears", 0, request_id=UUID)) == "UpgradeIncomplete"
-        assert error_of(cluster.run(node, cluster.door(node).delete(APPLES, request_id=UUID))) == "UpgradeIncomplete"
+        assert (
+            error_of(cluster.run(node, cluster.frontend(node).delete(APPLES, request_id=UUID))) == "UpgradeIncomplete"
+        )
     assert stored_items(cluster, 1) == [2, 2]
 
     cluster.nodes.kill(2)

@@ -57,15 +57,15 @@ def test_contending_transactions_are_serialized_with_few_retries(cluster: Cluste
     cluster.add(0, APPLES, 90)
     arguments = b'{"source": "apples", "to": "pears", "n": 1}'
     runs = [
-        cluster.simulation.start(cluster.nodes.machine(node), cluster.door(node).run("move", arguments))
+        cluster.simulation.start(cluster.nodes.machine(node), cluster.frontend(node).run("move", arguments))
         for node in range(3)
         for _ in range(30)
     ]
-    calls = [cluster.simulation.start(cluster.nodes.machine(0), cluster.door(0).call(APPLES, "count", b"{}"))] * 9
+    calls = [cluster.simulation.start(cluster.nodes.machine(0), cluster.frontend(0).call(APPLES, "count", b"{}"))] * 9
     cluster.simulation.step_while(lambda: not all(task.done() for task in [*runs, *calls]))
     assert sorted(run.result().value for run in runs) == sorted(b"[%d,%d]" % (90 - n, n) for n in range(1, 91))
     # Without queueing, each transaction would be re-executed once for every transaction that commits before it.
-    assert sum(cluster.door(node).stats()["reexecutions"] for node in range(3)) < 3 * len(runs)
+    assert sum(cluster.frontend(node).stats()["reexecutions"] for node in range(3)) < 3 * len(runs)
 
 
 def _is_pending(task: asyncio.Task[RequestResult]) -> bool:
@@ -78,12 +78,14 @@ def test_no_commit_depends_on_a_discarded_execution(cluster: Cluster) -> None:
     for delay_us in range(600, 1600, 100):
         request_id = f"{cluster.time_ms()}-roll-{delay_us:05}"
         attempts = [
-            simulation.start(cluster.nodes.machine(node), cluster.door(node).run("roll", b"{}", request_id=request_id))
+            simulation.start(
+                cluster.nodes.machine(node), cluster.frontend(node).run("roll", b"{}", request_id=request_id)
+            )
         ]
         simulation.run_until(simulation.now_s + delay_us / 1e6)
         # The client also sends the request to the leader. Two executions of it are now in flight, and the next
         # transaction sees the result of one of them.
-        frontend, machine = cluster.door(leader), cluster.nodes.machine(leader)
+        frontend, machine = cluster.frontend(leader), cluster.nodes.machine(leader)
         attempts.append(simulation.start(machine, frontend.run("roll", b"{}", request_id=request_id, is_retry=True)))
         simulation.run_until(simulation.now_s + 0.0005)
         move_task = simulation.start(machine, frontend.run("move", b'{"source":"apples","to":"pears","n":1}'))
@@ -110,7 +112,7 @@ def test_repeated_request_takes_effect_once(cluster: Cluster) -> None:
 
 
 def test_rejection_of_a_retried_request_is_final(cluster: Cluster) -> None:
-    frontend = cluster.door(1)
+    frontend = cluster.frontend(1)
     cluster.add(0, PEARS, 0)
     request_id = f"{cluster.time_ms()}-take-five"
 
@@ -127,7 +129,7 @@ def test_rejection_of_a_retried_request_is_final(cluster: Cluster) -> None:
 
 def test_calls_survive_a_leader_crash(cluster: Cluster) -> None:
     leader, node = cluster.leader, cluster.follower
-    frontend = cluster.door(node)
+    frontend = cluster.frontend(node)
     machine = cluster.nodes.machine(node)
     calls = [cluster.simulation.start(machine, frontend.call(APPLES, "add", b'{"n":1}')) for _ in range(50)]
     runs = [cluster.simulation.start(machine, frontend.run("move", b'{"source":"x","to":"y","n":0}')) for _ in range(9)]
@@ -143,7 +145,7 @@ def test_large_calls_are_not_forwarded_out_of_order_or_after_their_deadline(
 ) -> None:
     lost: set[int] = set()
     monkeypatch.setattr(PeerMessenger, "send", lambda messenger, node, message: lost.add(message.call_id))
-    machine, frontend = cluster.nodes.machine(cluster.follower), cluster.door(cluster.follower)
+    machine, frontend = cluster.nodes.machine(cluster.follower), cluster.frontend(cluster.follower)
     calls = [
         cluster.simulation.start(machine, frontend.call(APPLES, "add", bytes(size), timeout_s=1.0))
         for size in (MAX_IN_FLIGHT_BYTES // 4, MAX_IN_FLIGHT_BYTES, MAX_IN_FLIGHT_BYTES // 4)
@@ -167,7 +169,7 @@ def test_large_calls_are_forwarded_one_at_a_time(cluster: Cluster, monkeypatch: 
     node = cluster.follower
     large = json.dumps({"n": 1, "more": "x" * MAX_IN_FLIGHT_BYTES}).encode()
     calls = [
-        cluster.simulation.start(cluster.nodes.machine(node), cluster.door(node).call(APPLES, "add", arguments))
+        cluster.simulation.start(cluster.nodes.machine(node), cluster.frontend(node).call(APPLES, "add", arguments))
         for arguments in (large, large, b'{"n":1}', large)
     ]
     cluster.simulation.step_while(lambda: not forwarded_sizes)
@@ -182,7 +184,7 @@ def test_large_calls_are_forwarded_one_at_a_time(cluster: Cluster, monkeypatch: 
 def test_possibly_executed_request_is_reported_as_unknown_not_too_old(cluster: Cluster, name: str) -> None:
     cluster.add(0, PEARS, 5)
     leader, node = cluster.leader, cluster.follower
-    frontend, machine, group = cluster.door(node), cluster.nodes.machine(node), cluster.nodes.group(leader)
+    frontend, machine, group = cluster.frontend(node), cluster.nodes.machine(node), cluster.nodes.group(leader)
     assert group is not None
     request_id = f"{cluster.time_ms() - 59_000}-by-a-slow-clock"
     if name == "call":
@@ -190,7 +192,7 @@ def test_possibly_executed_request_is_reported_as_unknown_not_too_old(cluster: C
     else:
         operation = frontend.run("move", b'{"source":"pears","to":"apples","n":1}', request_id=request_id)
     call = cluster.simulation.start(machine, operation)
-    leader_frontend = cluster.door(leader)
+    leader_frontend = cluster.frontend(leader)
     cluster.simulation.step_while(lambda: not leader_frontend.stats()["waiting"] and group.store.stats()["objects"] < 2)
     # Partition the node from the leader until the stored result has expired.
     cluster.simulation.network.cut(node_host(leader), node_host(node))
@@ -210,7 +212,7 @@ def test_requests_without_a_quorum_fail_as_not_executed(cluster: Cluster) -> Non
     for other in {0, 1, 2} - {node}:
         cluster.nodes.kill(other)
     cluster.simulation.run_until(cluster.simulation.now_s + 3)
-    frontend = cluster.door(node)
+    frontend = cluster.frontend(node)
     message = "not executed: there is no leader"
     for operation in (
         frontend.call(APPLES, "add", b'{"n":1}', timeout_s=1),
@@ -225,7 +227,7 @@ def test_request_id_from_the_future_is_rejected_with_the_current_time(cluster: C
     cluster.add(0, APPLES, 5)
     node = cluster.follower
     cluster.nodes.machine(node).wall_offset_ms = 2 * MAX_CLOCK_SKEW_MS
-    frontend, now_ms = cluster.door(node), cluster.time_ms()
+    frontend, now_ms = cluster.frontend(node), cluster.time_ms()
     arguments = b'{"source":"apples","to":"pears","n":1}'
     for operation in (
         frontend.run("move", arguments, request_id=f"{now_ms + 2 * MAX_CLOCK_SKEW_MS}-tomorrow"),
@@ -239,7 +241,7 @@ def test_request_id_from_the_future_is_rejected_with_the_current_time(cluster: C
 
 
 def test_call_that_kills_the_worker_does_not_fail_other_calls(cluster: Cluster) -> None:
-    frontend, machine = cluster.door(cluster.leader), cluster.nodes.machine(cluster.leader)
+    frontend, machine = cluster.frontend(cluster.leader), cluster.nodes.machine(cluster.leader)
     methods = [("add", b'{"n":1}'), ("hang", b"{}"), ("add", b'{"n":1}'), ("grow", b'{"bytes":2000000}')]
     calls = [cluster.simulation.start(machine, frontend.call(APPLES, *method)) for method in methods]
     cluster.simulation.step_while(lambda: not all(call.done() for call in calls))
@@ -251,7 +253,7 @@ def test_call_that_kills_the_worker_does_not_fail_other_calls(cluster: Cluster) 
 
 def test_leader_that_cannot_load_the_code_gives_up_leadership(cluster: Cluster) -> None:
     leader = cluster.leader
-    cluster.pace.can_load = False
+    cluster.process_behavior.can_load = False
     for node in range(3):
         if node != leader:
             cluster.nodes.kill(node)
@@ -270,7 +272,7 @@ def test_reads_report_their_consistency_level_and_age(cluster: Cluster) -> None:
 
     def read(read_options: ReadOptions) -> RequestResult:
         node = cluster.follower
-        return cluster.run(node, cluster.door(node).call(APPLES, "count", b"{}", read_options=read_options))
+        return cluster.run(node, cluster.frontend(node).call(APPLES, "count", b"{}", read_options=read_options))
 
     assert read(ReadOptions(ConsistencyLevel.SESSION, token=written.token)).value == b"5"
     strong = read(ReadOptions())
@@ -281,7 +283,8 @@ def test_reads_report_their_consistency_level_and_age(cluster: Cluster) -> None:
     # A method that turns out to change the object is forwarded to the leader.
     node = cluster.follower
     changed = cluster.run(
-        node, cluster.door(node).call(APPLES, "add", b'{"n":1}', read_options=ReadOptions(ConsistencyLevel.EVENTUAL))
+        node,
+        cluster.frontend(node).call(APPLES, "add", b'{"n":1}', read_options=ReadOptions(ConsistencyLevel.EVENTUAL)),
     )
     assert (changed.value, changed.level) == (b"6", ConsistencyLevel.STRONG)
 
@@ -295,7 +298,7 @@ def test_tasks_run_when_they_are_due(cluster: Cluster) -> None:
         {"at_ms": at_ms, "url": "https://bank.example/charge", "body": {"sum": 5}},
     ]
     arguments = json.dumps({"n": 1, "later": later}).encode()
-    cluster.run(0, cluster.door(0).call(APPLES, "add", arguments))
+    cluster.run(0, cluster.frontend(0).call(APPLES, "add", arguments))
     assert cluster.add(0, PEARS, 0).value == b"0"
     cluster.simulation.run_until(cluster.simulation.now_s + 6)
     assert cluster.add(0, PEARS, 0).value == b"4"
@@ -311,8 +314,8 @@ def test_scheduled_transaction_runs_once_on_a_leader_that_recently_forwarded_it(
     group = cluster.nodes.group(leader)
     assert group is not None
     # A node has this state if it forwarded a contended transaction just before it became the leader.
-    cluster.door(leader)._transactions._last_forwarded_ms["move"] = group.now_ms()
-    cluster.run(leader, cluster.door(leader).call(APPLES, "add", json.dumps({"n": 5, "later": [task]}).encode()))
+    cluster.frontend(leader)._transactions._last_forwarded_ms["move"] = group.now_ms()
+    cluster.run(leader, cluster.frontend(leader).call(APPLES, "add", json.dumps({"n": 5, "later": [task]}).encode()))
     cluster.run(leader, asyncio.sleep(3))
     assert cluster.add(leader, PEARS, 0).value == b"1"
 
@@ -320,7 +323,7 @@ def test_scheduled_transaction_runs_once_on_a_leader_that_recently_forwarded_it(
 def test_task_is_retried_until_its_method_exists(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """During a rolling upgrade, the leader may still run older code that lacks the method."""
     later = [{"at_ms": cluster.time_ms(), "url": "/cell/pears/gain", "body": {"n": 7}}]
-    cluster.run(0, cluster.door(0).call(APPLES, "add", json.dumps({"n": 1, "later": later}).encode()))
+    cluster.run(0, cluster.frontend(0).call(APPLES, "add", json.dumps({"n": 1, "later": later}).encode()))
     cluster.simulation.run_until(cluster.simulation.now_s + 1)
     methods = object_type_of(Cell).methods
     monkeypatch.setitem(methods, "gain", methods["add"])
@@ -344,7 +347,7 @@ def test_unresponsive_server_does_not_delay_other_tasks(cluster: Cluster) -> Non
     ]
     for later in (silent, others):
         arguments = json.dumps({"n": 1, "later": later}).encode()
-        assert cluster.run(0, cluster.door(0).call(APPLES, "add", arguments)).problem is None
+        assert cluster.run(0, cluster.frontend(0).call(APPLES, "add", arguments)).problem is None
         cluster.simulation.run_until(cluster.simulation.now_s + 1)
     assert cluster.add(0, PEARS, 0).value == b"7"
     assert [request_id.url for request_id in cluster.requests] == [
@@ -355,7 +358,7 @@ def test_unresponsive_server_does_not_delay_other_tasks(cluster: Cluster) -> Non
 def test_objects_are_listed_in_pages_and_deleted(cluster: Cluster) -> None:
     for number in range(5):
         cluster.add(0, ObjectName("cell", f"{number}"), 1)
-    frontend = cluster.door(1)
+    frontend = cluster.frontend(1)
     first = cluster.run(1, frontend.list("cell", limit=3))
     assert (first.keys, first.has_more) == (("0", "1", "2"), True)
     second = cluster.run(1, frontend.list("cell", first.keys[-1], 3))
@@ -366,7 +369,7 @@ def test_objects_are_listed_in_pages_and_deleted(cluster: Cluster) -> None:
 
 
 def test_requests_survive_worker_restarts(cluster: Cluster) -> None:
-    cluster.pace.max_step_s, cluster.pace.restart_probability = 0.01, 0.1
+    cluster.process_behavior.max_step_s, cluster.process_behavior.restart_probability = 0.01, 0.1
     assert [cluster.add(1, APPLES, 1).value for _ in range(30)] == [b"%d" % number for number in range(1, 31)]
     assert [cluster.move(2, "apples", "pears", 1).value for _ in range(9)] == [
         b"[%d,%d]" % (30 - number, number) for number in range(1, 10)

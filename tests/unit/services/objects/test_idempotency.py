@@ -64,7 +64,8 @@ def test_full_cache_rejects_new_keys_until_old_ones_expire(cluster: Cluster) -> 
         assert error_of(cluster.add(node, APPLES, 1, "new")) == "IdempotencyCacheFull"
         assert error_of(cluster.move(node, "apples", "pears", 1, request_id="new")) == "IdempotencyCacheFull"
         assert (
-            error_of(cluster.run(node, cluster.door(node).delete(APPLES, request_id="new"))) == "IdempotencyCacheFull"
+            error_of(cluster.run(node, cluster.frontend(node).delete(APPLES, request_id="new")))
+            == "IdempotencyCacheFull"
         )
         assert cluster.add(node, APPLES, 1, f"{UUID}0").value == b"1"
     assert cluster.add(0, PEARS, 1).value == b"1"

@@ -17,8 +17,8 @@ def test_concurrent_listings_read_a_bounded_number_of_objects() -> None:
     cluster = Cluster()
     for number in range(120):
         cluster.add(0, ObjectName("cell", f"{number:03}"), 1)
-    cluster.pace.max_step_s = 0.0001
-    frontend = cluster.door(0)
+    cluster.process_behavior.max_step_s = 0.0001
+    frontend = cluster.frontend(0)
     max_running = 0
 
     async def scenario() -> None:

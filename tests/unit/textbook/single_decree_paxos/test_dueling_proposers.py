@@ -1,4 +1,6 @@
-"""Two proposers that overtake each other for ever (Paxos Made Simple, section 2.4), and what ends it."""
+"""Tests for the livelock of two dueling proposers (Paxos Made Simple, section 2.4), and for the back-off that ends
+it.
+"""
 
 from __future__ import annotations
 
@@ -11,45 +13,45 @@ from quorate.runtime.random_source import RandomSource
 from quorate.simulation.tracing.trace import Trace
 from quorate.textbook.single_decree_paxos.hard_state import decode_proposer
 from quorate.textbook.single_decree_paxos.messages import Accept
-from tests.support.single_decree_paxos.environment import World
+from tests.support.single_decree_paxos.environment import Environment
 
 
-class AtOnce:
-    """Draws the shortest wait: no back-off at all."""
+class NoBackOff:
+    """A random source that always returns the shortest wait, which disables back-off."""
 
     def randrange(self, start: int, stop: int) -> int:
         return start
 
 
-class LargeValue:
-    """A message takes 10 ms, and one that carries a proposed value to an acceptor 30."""
+class SlowAccepts:
+    """A fault model in which an `Accept` takes 30 ms, as if its value were large, and any other message takes 10 ms."""
 
-    def copies(self, sender: NodeId, to: NodeId, message: Message) -> list[int]:
+    def delivery_delays_ms(self, sender: NodeId, to: NodeId, message: Message) -> list[int]:
         return [30 if isinstance(message, Accept) else 10]
 
     def write_ms(self) -> int:
         return 0
 
 
-def duel(random: RandomSource, acceptors: int, trace: Trace | None = None) -> World:
-    """Proposer 2 starts between the promises that proposer 1 gets and the arrival of what it asks to accept."""
-    return World(tuple(range(3, 3 + acceptors)), {1: 0, 2: 25}, LargeValue(), random, trace=trace)
+def duel(random: RandomSource, acceptors: int, trace: Trace | None = None) -> Environment:
+    """Start proposer 2 after proposer 1 has received its promises, but before its `Accept` messages arrive."""
+    return Environment(tuple(range(3, 3 + acceptors)), {1: 0, 2: 25}, SlowAccepts(), random, trace=trace)
 
 
 @pytest.mark.parametrize("acceptors", [1, 3])
-def test_without_back_off_they_overtake_each_other_for_ever(acceptors: int) -> None:
-    world = duel(AtOnce(), acceptors)
-    world.run(until_ms=60_000)
-    assert world.ledger.accepted == {}
-    # It is no stand-still: every 50 ms each of them begins a ballot, in a round above the other's.
-    rounds = [host.durable["proposer"] for host in world.hosts.values() if host.node in (1, 2)]
+def test_proposers_livelock_without_back_off(acceptors: int) -> None:
+    env = duel(NoBackOff(), acceptors)
+    env.run(until_ms=60_000)
+    assert env.checker.accepted == {}
+    # This is a livelock, not a deadlock: every 50 ms, each proposer starts a ballot above the other's.
+    rounds = [host.durable["proposer"] for host in env.hosts.values() if host.node in (1, 2)]
     assert [decode_proposer(state) > 1_000 for state in rounds] == [True, True]
 
 
 @pytest.mark.parametrize("acceptors", [1, 3])
-def test_with_back_off_one_of_them_gets_through(acceptors: int) -> None:
+def test_random_back_off_lets_one_proposer_succeed(acceptors: int) -> None:
     for seed in range(100):
-        world = duel(Random(seed), acceptors)
-        world.run(until_ms=5_000, enough=world.has_everybody_learned)
-        assert world.has_everybody_learned()
-        assert len(world.ledger.chosen) == 1
+        env = duel(Random(seed), acceptors)
+        env.run(until_ms=5_000, stop_when=env.have_all_learned)
+        assert env.have_all_learned()
+        assert len(env.checker.chosen) == 1

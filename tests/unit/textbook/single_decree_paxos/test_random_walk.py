@@ -1,38 +1,40 @@
-"""One value is chosen, ever, under every fault; and the same walks find each deliberate bug."""
+"""Seeded random tests that single-decree Paxos chooses exactly one value under faults, and that every mutant is
+detected.
+"""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.support.single_decree_paxos.environment import Agents, Violation
+from tests.support.single_decree_paxos.environment import Roles, Violation
 from tests.support.single_decree_paxos.mutants import MUTANTS
 from tests.support.single_decree_paxos.random_walk import walk
 
 SEEDS = 600
-MOST_SEEDS = 1500
-"""In which a deliberate bug must be found.  Nearly all are within a hundred."""
+MAX_MUTANT_SEEDS = 1500
+"""Each mutant must be detected within this many seeds. Almost all are detected within 100."""
 
 
 def test_one_proposed_value_is_chosen_and_learned_on_every_walk() -> None:
-    worlds = [walk(seed) for seed in range(SEEDS)]
-    assert all(len(world.ledger.chosen) == 1 for world in worlds)
-    # Walks on which nobody contradicts anybody would check nothing.
-    contended = [world for world in worlds if len({proposal.value for proposal in world.ledger.accepted}) > 1]
-    long = [world for world in worlds if len(world.ledger.accepted) > 4]
-    restarted = [world for world in worlds if sum(host.lives for host in world.hosts.values()) > 20]
-    for those in (contended, long, restarted):
-        assert len(those) > SEEDS // 20
+    envs = [walk(seed) for seed in range(SEEDS)]
+    assert all(len(env.checker.chosen) == 1 for env in envs)
+    # Walks without competing proposals would check nothing.
+    contended = [env for env in envs if len({proposal.value for proposal in env.checker.accepted}) > 1]
+    many_ballots = [env for env in envs if len(env.checker.accepted) > 4]
+    restarted = [env for env in envs if sum(host.starts for host in env.hosts.values()) > 20]
+    for subset in (contended, many_ballots, restarted):
+        assert len(subset) > SEEDS // 20
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_the_walks_find_an_agent_that(name: str) -> None:
-    assert is_found(MUTANTS[name]), f"{MOST_SEEDS} seeds, and nothing wrong with an agent that {name}"
+def test_walks_detect_mutant(name: str) -> None:
+    assert is_detected(MUTANTS[name]), f"{MAX_MUTANT_SEEDS} seeds did not detect the mutant that {name}"
 
 
-def is_found(agents: Agents) -> bool:
-    for seed in range(MOST_SEEDS):
+def is_detected(roles: Roles) -> bool:
+    for seed in range(MAX_MUTANT_SEEDS):
         try:
-            walk(seed, agents)
+            walk(seed, roles)
         except Violation:
             return True
     return False

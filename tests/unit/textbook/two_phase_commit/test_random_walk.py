@@ -1,4 +1,6 @@
-"""The shop from many seeds; and with a bug in it, which the same seeds find."""
+"""Seeded random tests of two-phase commit with the shop workload, and checks that the same seeds detect every
+mutant.
+"""
 
 from __future__ import annotations
 
@@ -11,48 +13,48 @@ import pytest
 from tests.mutation.consensus_mutants.two_phase_commit import MUTANTS
 from tests.mutation.mutant import Mutant
 from tests.support.paths import ROOT
-from tests.support.two_phase_commit.shop import CLIMATES, Climate, run
+from tests.support.two_phase_commit.shop import FAULT_PROFILES, FaultProfile, run
 
 SEEDS = 200
 
-EVER = ("in doubt for long", "committed", "aborted after a promise", "begun", "told", "audits", "refused")
+ALWAYS_EXPECTED = ("in doubt for long", "committed", "aborted after prepare", "begun", "outcomes", "audits", "rejected")
 
 
-@pytest.mark.parametrize("climate", CLIMATES, ids=lambda climate: climate.name)
-def test_all_or_nothing_whatever_happens(climate: Climate) -> None:
+@pytest.mark.parametrize("profile", FAULT_PROFILES, ids=lambda profile: profile.name)
+def test_transactions_are_atomic_under_every_fault_profile(profile: FaultProfile) -> None:
     counts: Counter[str] = Counter()
-    for seed in range(CLIMATES.index(climate), SEEDS + len(CLIMATES), len(CLIMATES)):
+    for seed in range(FAULT_PROFILES.index(profile), SEEDS + len(FAULT_PROFILES), len(FAULT_PROFILES)):
         counts += run(seed).counts
-    # A run in which nothing happens would check nothing.
-    expected = {*EVER}
-    expected |= {"lost"} if climate.loss else set()
-    expected |= {"repeated"} if climate.repetition else set()
-    expected |= {"late"} if climate.lateness else set()
-    if climate.crash:
+    # Make sure that the runs exercised each case, because otherwise they would check nothing.
+    expected = {*ALWAYS_EXPECTED}
+    expected |= {"lost"} if profile.loss else set()
+    expected |= {"repeated"} if profile.duplication else set()
+    expected |= {"late"} if profile.lateness else set()
+    if profile.crash:
         expected |= {"crashed with unsynced records", "restarted in doubt", "restarted with commits"}
-    expected |= {"taken over", "fenced"} if climate.take_over else set()
+    expected |= {"taken over", "fenced"} if profile.take_over else set()
     assert {name for name in expected if counts[name] < 5} == set()
 
 
-def test_the_same_seed_runs_the_same_way() -> None:
-    for seed in range(len(CLIMATES)):
+def test_run_is_deterministic() -> None:
+    for seed in range(len(FAULT_PROFILES)):
         first, second = run(seed), run(seed)
         assert first.counts == second.counts
-        assert [host.log for host in first.world.hosts.values()] == [host.log for host in second.world.hosts.values()]
+        assert [host.log for host in first.env.hosts.values()] == [host.log for host in second.env.hosts.values()]
 
 
-def test_there_are_enough_mutants_and_no_two_of_one_name() -> None:
+def test_there_are_enough_mutants_and_their_names_are_unique() -> None:
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS) >= 8
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_the_seeds_find_the_bug(mutant: Mutant) -> None:
-    done = subprocess.run(
+def test_seeds_detect_mutant(mutant: Mutant) -> None:
+    process = subprocess.run(
         [sys.executable, "-m", "tests.mutation.worker", mutant.name, "0", str(SEEDS)],
         cwd=ROOT,
         capture_output=True,
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    assert "check" in done.stdout, f"{SEEDS} seeds found nothing: {mutant.description}"
+    assert process.returncode == 0, process.stderr
+    assert "check" in process.stdout, f"{SEEDS} seeds did not detect the mutant: {mutant.description}"

@@ -1,6 +1,6 @@
-"""A coordinator that is a group of three servers under a consensus protocol: no one server's end blocks anybody.
+"""Tests for a coordinator that is replicated on three servers, so that the crash of one does not block participants.
 
-The group stands under the coordinator's address in a `World`; each record is a command in its log.
+The group uses the coordinator's address in an `Environment`, and its records are commands in the replicated log.
 """
 
 from __future__ import annotations
@@ -21,127 +21,127 @@ from quorate.textbook.two_phase_commit.messages import Address
 from quorate.textbook.two_phase_commit.records import decode_record, encode_record
 from quorate.textbook.two_phase_commit.states import CoordinatorState
 from quorate.textbook.two_phase_commit.table import Add, encode_operation
-from tests.support.consensus.lab import Lab
-from tests.support.two_phase_commit.environment import CLIENT, COORDINATOR, MESSAGES, Packet, World
+from tests.support.consensus.lab import SimCluster
+from tests.support.two_phase_commit.environment import CLIENT, COORDINATOR, MESSAGE_DECODER, Environment, Packet
 
 TABLES: dict[Address, dict[str, int]] = {"stock": {"apples": 10}, "payment": {"ann": 100}}
 
 
 class Command(msgspec.Struct, array_like=True, frozen=True):
-    """The records of one ticket, and whose it is."""
+    """A log command: the records of one ticket, and the coordinator instance that wrote them."""
 
     node: NodeId
-    generation: int
+    incarnation: int
     ticket: int
     records: tuple[bytes, ...]
 
 
 @dataclass(slots=True)
 class Member:
-    """One server: the fold of what it has applied; while it leads the group, also the coordinator."""
+    """One server's applied coordinator state, and its running coordinator while it is the leader."""
 
     state: CoordinatorState = field(default_factory=CoordinatorState)
-    folded: int = 0
+    applied_count: int = 0
     coordinator: Coordinator | None = None
     waiting: dict[int, Effects] = field(default_factory=dict)
 
 
-class Group:
-    """What a node would do to run a coordinator over a replica, on three servers in a `Lab`."""
+class CoordinatorGroup:
+    """Runs a coordinator on top of the three replicas of a `SimCluster`, as a node would."""
 
-    def __init__(self, world: World, protocol: str) -> None:
-        self.world = world
+    def __init__(self, env: Environment, protocol: str) -> None:
+        self.env = env
         voters = Configuration.make(1, {1: "", 2: "", 3: ""})
         configs = [ReplicaConfig(node_id=node, initial_configuration=voters) for node in voters.voters]
-        self.lab = Lab(PROTOCOLS[protocol], configs, Random)
+        self.cluster = SimCluster(PROTOCOLS[protocol], configs, Random)
         self.members = {node: Member() for node in voters.voters}
-        self.cut: set[NodeId] = set()
-        """Servers that their peers do not reach, nor they their peers."""
+        self.isolated: set[NodeId] = set()
+        """Servers that are cut off from their peers in both directions."""
 
-    def work(self) -> None:
-        """Until nothing moves: persist, deliver, fold, and speak."""
+    def settle(self) -> None:
+        """Persist, deliver and apply until the group is idle."""
         while True:
-            for node in self.lab.up():
-                while self.lab.servers[node].unsynced:
-                    self.lab.persist(node)
-            flights, self.lab.network = self.lab.network, []
-            for flight in flights:
-                if flight.sender not in self.cut and flight.to not in self.cut:
-                    self.lab.deliver(flight)
-            folded = [self._fold(node) for node in self.lab.up()]
-            led = [self._lead(node) for node in self.lab.up()]
-            if not (flights or any(folded) or any(led) or self.lab.network):
+            for node in self.cluster.live_nodes():
+                while self.cluster.servers[node].unsynced:
+                    self.cluster.persist(node)
+            envelopes, self.cluster.network = self.cluster.network, []
+            for envelope in envelopes:
+                if envelope.sender not in self.isolated and envelope.to not in self.isolated:
+                    self.cluster.deliver(envelope)
+            applied = [self._apply_committed(node) for node in self.cluster.live_nodes()]
+            leadership_changes = [self._update_leadership(node) for node in self.cluster.live_nodes()]
+            if not (envelopes or any(applied) or any(leadership_changes) or self.cluster.network):
                 return
 
-    def _fold(self, node: NodeId) -> bool:
-        member, applied = self.members[node], self.lab.servers[node].applied
-        entries, member.folded = applied[member.folded :], len(applied)
+    def _apply_committed(self, node: NodeId) -> bool:
+        member, applied = self.members[node], self.cluster.servers[node].applied
+        entries, member.applied_count = applied[member.applied_count :], len(applied)
         for entry in entries:
             if not entry.payload or entry.payload.startswith(b"\xc1"):
                 continue
             command = msgspec.msgpack.decode(entry.payload, type=Command)
-            taken = all(member.state.apply(decode_record(record)) for record in command.records)
+            accepted = all(member.state.apply(decode_record(record)) for record in command.records)
             coordinator = member.coordinator
-            if coordinator is None or (command.node, command.generation) != (node, coordinator.incarnation):
+            if coordinator is None or (command.node, command.incarnation) != (node, coordinator.incarnation):
                 continue
-            if not taken:
+            if not accepted:
                 member.coordinator = None
                 continue
-            self._post(member.waiting.pop(command.ticket).messages_after_persist)
+            self._send(member.waiting.pop(command.ticket).messages_after_persist)
             self.step(node, Persisted(command.ticket))
         return bool(entries)
 
-    def _lead(self, node: NodeId) -> bool:
-        """Begin a coordinator's life where the server has come to lead, end it where it leads no more."""
+    def _update_leadership(self, node: NodeId) -> bool:
+        """Start or stop the server's coordinator if it gained or lost leadership. Return whether anything changed."""
         member = self.members[node]
-        leads = node in self.lab.leaders()
-        if leads == (member.coordinator is not None):
+        is_leader = node in self.cluster.leaders()
+        if is_leader == (member.coordinator is not None):
             return False
         member.coordinator, member.waiting = None, {}
-        if leads:
+        if is_leader:
             state = copy.deepcopy(member.state)
-            member.coordinator = Coordinator(CoordinatorConfig(COORDINATOR), state, self.world.now_ms)
+            member.coordinator = Coordinator(CoordinatorConfig(COORDINATOR), state, self.env.now_ms)
             self.step(node, Tick())
         return True
 
     def step(self, node: NodeId, event: Event) -> None:
         member = self.members[node]
         if member.coordinator is None:
-            return  # it would tell who leads; the sender tries again
-        effects = member.coordinator.step(event, self.world.now_ms)
-        self._post(effects.messages)
+            return  # A real node would redirect to the leader. Here the sender retries.
+        effects = member.coordinator.step(event, self.env.now_ms)
+        self._send(effects.messages)
         if effects.ticket:
             member.waiting[effects.ticket] = effects
             records = tuple(encode_record(record) for record in effects.records)
             command = Command(node, member.coordinator.incarnation, effects.ticket, records)
-            assert self.lab.step(node, Propose(msgspec.msgpack.encode(command))).rejected is None
+            assert self.cluster.step(node, Propose(msgspec.msgpack.encode(command))).rejected is None
 
-    def _post(self, sends: list[Send]) -> None:
+    def _send(self, sends: list[Send]) -> None:
         packets = [Packet(COORDINATOR, send.to, msgspec.msgpack.encode(send.message)) for send in sends]
-        self.world.packets.extend(packets)
+        self.env.packets.extend(packets)
 
     def crash(self, node: NodeId) -> None:
-        self.lab.crash(node)
+        self.cluster.crash(node)
         self.members[node].coordinator = None
 
     def elect(self, *candidates: NodeId) -> NodeId:
-        """Time passes for these servers, until one of them leads."""
+        """Tick `candidates` until one of them becomes the leader, and return it."""
         for _ in range(1000):
-            self.lab.tick(min(candidates, key=lambda node: self.lab.servers[node].running().deadline_ms()))
-            self.work()
-            for node in self.lab.leaders():
+            self.cluster.tick(min(candidates, key=lambda node: self.cluster.servers[node].running().deadline_ms()))
+            self.settle()
+            for node in self.cluster.leaders():
                 if node in candidates:
                     return node
-        raise AssertionError("nobody was elected")
+        raise AssertionError("no leader was elected")
 
 
-class GroupWorld(World):
-    """A world whose coordinator is the group; `leader` is whom the network takes for its leader."""
+class ReplicatedEnvironment(Environment):
+    """An environment with a replicated coordinator, whose packets are routed to the server `leader`."""
 
     def __init__(self, protocol: str) -> None:
         super().__init__(TABLES)
-        self.hosts[COORDINATOR].lives.clear()
-        self.group = Group(self, protocol)
+        self.hosts[COORDINATOR].instances.clear()
+        self.group = CoordinatorGroup(self, protocol)
         self.leader = self.group.elect(1, 2, 3)
         self.settle()
 
@@ -149,21 +149,21 @@ class GroupWorld(World):
         if packet.to != COORDINATOR:
             super().deliver(packet)
             return
-        self.group.step(self.leader, Receive(packet.sender, MESSAGES.decode(packet.data)))
-        self.group.work()
+        self.group.step(self.leader, Receive(packet.sender, MESSAGE_DECODER.decode(packet.data)))
+        self.group.settle()
 
     def buy(self) -> None:
         coordinator = self.group.members[self.leader].coordinator
         assert coordinator is not None
         operations = {"stock": encode_operation(Add("apples", -1)), "payment": encode_operation(Add("ann", -10))}
         self.group.step(self.leader, Begin(coordinator.next_number, CLIENT, operations))
-        self.group.work()
+        self.group.settle()
 
     def tick(self, elapsed_ms: int) -> None:
         super().tick(elapsed_ms)
-        for node in self.group.lab.up():
+        for node in self.group.cluster.live_nodes():
             self.group.step(node, Tick())
-        self.group.work()
+        self.group.settle()
 
     def in_doubt(self) -> list[Address]:
         return [name for name in TABLES if self.participant(name).in_doubt]
@@ -172,72 +172,72 @@ class GroupWorld(World):
         return self.hosts["stock"].table.values["apples"], self.hosts["payment"].table.values["ann"]
 
 
-def promised(world: GroupWorld) -> None:
-    """Everybody has promised, and the leader, alone by now, has heard it: its decision is in no other log."""
-    world.buy()
-    world.group.cut = {world.leader}
-    world.settle()
-    assert world.in_doubt() == list(TABLES) and world.outcomes == []
+def prepare_and_isolate_leader(env: ReplicatedEnvironment) -> None:
+    """Let all participants vote yes while the leader is isolated, so that its decision is only in its own log."""
+    env.buy()
+    env.group.isolated = {env.leader}
+    env.settle()
+    assert env.in_doubt() == list(TABLES) and env.outcomes == []
 
 
 @pytest.mark.parametrize("protocol", sorted(PROTOCOLS))
-def test_a_transaction_is_carried_out(protocol: str) -> None:
-    world = GroupWorld(protocol)
-    world.buy()
-    world.settle()
-    assert [outcome.committed for outcome in world.outcomes] == [True]
-    assert world.values() == (9, 90)
+def test_transaction_commits(protocol: str) -> None:
+    env = ReplicatedEnvironment(protocol)
+    env.buy()
+    env.settle()
+    assert [outcome.committed for outcome in env.outcomes] == [True]
+    assert env.values() == (9, 90)
 
 
 @pytest.mark.parametrize("protocol", sorted(PROTOCOLS))
-def test_the_leader_never_comes_back_and_nobody_is_blocked(protocol: str) -> None:
-    world = GroupWorld(protocol)
-    promised(world)
-    world.group.crash(world.leader)
-    world.pass_time(1000)
-    assert world.in_doubt() == list(TABLES)
-    world.leader = world.group.elect(*world.group.lab.up())
-    world.pass_time(1000)
-    assert world.in_doubt() == [] and world.values() == (10, 100)
-    world.buy()
-    world.settle()
-    assert [outcome.committed for outcome in world.outcomes] == [True] and world.values() == (9, 90)
+def test_permanent_leader_crash_does_not_block_participants(protocol: str) -> None:
+    env = ReplicatedEnvironment(protocol)
+    prepare_and_isolate_leader(env)
+    env.group.crash(env.leader)
+    env.pass_time(1000)
+    assert env.in_doubt() == list(TABLES)
+    env.leader = env.group.elect(*env.group.cluster.live_nodes())
+    env.pass_time(1000)
+    assert env.in_doubt() == [] and env.values() == (10, 100)
+    env.buy()
+    env.settle()
+    assert [outcome.committed for outcome in env.outcomes] == [True] and env.values() == (9, 90)
 
 
 @pytest.mark.parametrize("protocol", sorted(PROTOCOLS))
-def test_a_decision_in_the_group_s_log_outlives_the_leader_that_told_nobody(protocol: str) -> None:
-    world = GroupWorld(protocol)
-    world.buy()
-    former = world.leader
+def test_replicated_decision_survives_a_leader_that_crashed_before_sending_it(protocol: str) -> None:
+    env = ReplicatedEnvironment(protocol)
+    env.buy()
+    old_leader = env.leader
     for name in TABLES:
-        host = world.hosts[name]
-        for packet in [packet for packet in world.packets if packet.to == name]:
-            world.deliver(packet)
-        while host.lives[-1].unsynced:
-            world.sync(host, host.lives[-1])
-    # The votes arrive; what the leader says then is lost with it.
-    votes, world.packets = [packet for packet in world.packets if packet.to == COORDINATOR], []
+        host = env.hosts[name]
+        for packet in [packet for packet in env.packets if packet.to == name]:
+            env.deliver(packet)
+        while host.instances[-1].unsynced:
+            env.sync(host, host.instances[-1])
+    # The votes arrive, but the messages that the leader sends in response are lost in its crash.
+    votes, env.packets = [packet for packet in env.packets if packet.to == COORDINATOR], []
     for packet in votes:
-        world.deliver(packet)
-    assert world.packets
-    world.packets = []
-    world.group.crash(former)
-    assert world.in_doubt() == list(TABLES)
-    world.leader = world.group.elect(*world.group.lab.up())
-    world.settle()
-    assert world.in_doubt() == [] and world.values() == (9, 90)
+        env.deliver(packet)
+    assert env.packets
+    env.packets = []
+    env.group.crash(old_leader)
+    assert env.in_doubt() == list(TABLES)
+    env.leader = env.group.elect(*env.group.cluster.live_nodes())
+    env.settle()
+    assert env.in_doubt() == [] and env.values() == (9, 90)
 
 
 @pytest.mark.parametrize("protocol", sorted(PROTOCOLS))
-def test_a_leader_that_is_cut_off_and_does_not_know_it_decides_nothing(protocol: str) -> None:
-    world = GroupWorld(protocol)
-    promised(world)
-    former = world.leader
-    others = [node for node in world.group.lab.up() if node != former]
-    world.leader = world.group.elect(*others)
-    world.pass_time(1000)
-    assert world.in_doubt() == [] and world.values() == (10, 100)
-    world.group.cut = set()
-    world.leader = world.group.elect(*others)
-    world.pass_time(3000)
-    assert world.outcomes == [] and world.values() == (10, 100)
+def test_isolated_leader_cannot_commit(protocol: str) -> None:
+    env = ReplicatedEnvironment(protocol)
+    prepare_and_isolate_leader(env)
+    old_leader = env.leader
+    others = [node for node in env.group.cluster.live_nodes() if node != old_leader]
+    env.leader = env.group.elect(*others)
+    env.pass_time(1000)
+    assert env.in_doubt() == [] and env.values() == (10, 100)
+    env.group.isolated = set()
+    env.leader = env.group.elect(*others)
+    env.pass_time(3000)
+    assert env.outcomes == [] and env.values() == (10, 100)

@@ -1,4 +1,4 @@
-"""Two-phase commit, one situation at a time: an order takes from the stock and from a customer's purse."""
+"""Scenario tests for two-phase commit, using an order that reduces the stock and charges a customer."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from quorate.textbook.two_phase_commit.records import (
 )
 from quorate.textbook.two_phase_commit.states import CoordinatorState, ParticipantState
 from quorate.textbook.two_phase_commit.table import Add, Create, Delete, Read, decode_result, encode_operation
-from tests.support.two_phase_commit.environment import CLIENT, COORDINATOR, MESSAGES, World
+from tests.support.two_phase_commit.environment import CLIENT, COORDINATOR, MESSAGE_DECODER, Environment
 
 ORDERS, STOCK, PAYMENT = "orders", "stock", "payment"
-EVERYBODY = (ORDERS, STOCK, PAYMENT)
+PARTICIPANTS = (ORDERS, STOCK, PAYMENT)
 TABLES: dict[Address, dict[str, int]] = {ORDERS: {}, STOCK: {"apples": 10}, PAYMENT: {"ann": 100, "till": 0}}
 
 
@@ -41,494 +41,504 @@ def order(number: int = 1, apples: int = 2, price: int = 30) -> dict[Address, by
     }
 
 
-def shop(*groups: Address) -> World:
-    world = World(TABLES, frozenset(groups))
-    world.settle()
-    return world
+def make_shop(*groups: Address) -> Environment:
+    env = Environment(TABLES, frozenset(groups))
+    env.settle()
+    return env
 
 
-def tables(world: World) -> tuple[dict[str, int], ...]:
-    return tuple(world.hosts[name].table.values for name in EVERYBODY)
+def tables(env: Environment) -> tuple[dict[str, int], ...]:
+    return tuple(env.hosts[name].table.values for name in PARTICIPANTS)
 
 
 BEFORE: tuple[dict[str, int], ...] = ({}, {"apples": 10}, {"ann": 100, "till": 0})
 AFTER = ({"order-1": 2}, {"apples": 8}, {"ann": 70, "till": 30})
 
 
-def running(world: World) -> list[Address]:
-    return [name for name in EVERYBODY if world.hosts[name].lives]
+def running(env: Environment) -> list[Address]:
+    return [name for name in PARTICIPANTS if env.hosts[name].instances]
 
 
-def in_doubt(world: World) -> list[Address]:
-    return [name for name in running(world) if world.participant(name).in_doubt]
+def in_doubt(env: Environment) -> list[Address]:
+    return [name for name in running(env) if env.participant(name).in_doubt]
 
 
-def locked(world: World) -> list[Address]:
-    return [name for name in running(world) if len(world.participant(name).locks)]
+def locked(env: Environment) -> list[Address]:
+    return [name for name in running(env) if len(env.participant(name).locks)]
 
 
-def stop(world: World, name: Address) -> None:
-    """The newest life of a host ends; what it has not synced is lost."""
-    world.crash(world.hosts[name], world.hosts[name].lives[-1])
+def stop(env: Environment, name: Address) -> None:
+    """Crash the newest instance of a host, losing its unsynced records."""
+    env.crash(env.hosts[name], env.hosts[name].instances[-1])
 
 
-def start(world: World, name: Address) -> None:
-    world.start(world.hosts[name])
+def start(env: Environment, name: Address) -> None:
+    env.start(env.hosts[name])
 
 
-def say(world: World, sender: Address, to: Address, message: AnyMessage) -> None:
-    host = world.hosts[to]
-    world.step(host, host.lives[-1], Receive(sender, message))
+def deliver(env: Environment, sender: Address, to: Address, message: AnyMessage) -> None:
+    host = env.hosts[to]
+    env.step(host, host.instances[-1], Receive(sender, message))
 
 
-def told(world: World) -> list[bool]:
-    return [outcome.committed for outcome in world.outcomes]
+def outcomes(env: Environment) -> list[bool]:
+    return [outcome.committed for outcome in env.outcomes]
 
 
-# --- all or nothing --------------------------------------------------------------------------
+# --- atomicity -------------------------------------------------------------------------------
 
 
-def test_an_order_happens_at_all_three() -> None:
-    world = shop()
-    world.begin(order())
-    world.settle()
-    assert tables(world) == AFTER
-    [outcome] = world.outcomes
+def test_order_commits_at_all_three_participants() -> None:
+    env = make_shop()
+    env.begin(order())
+    env.settle()
+    assert tables(env) == AFTER
+    [outcome] = env.outcomes
     assert outcome.committed
-    found = {name: decode_result(result) for name, result in outcome.results.items()}
-    assert found == {ORDERS: [None], STOCK: [10], PAYMENT: [100, 0]}
-    assert world.coordinator().unfinished == () and locked(world) == []
+    results = {name: decode_result(result) for name, result in outcome.results.items()}
+    assert results == {ORDERS: [None], STOCK: [10], PAYMENT: [100, 0]}
+    assert env.coordinator().unfinished == () and locked(env) == []
 
 
-def test_one_no_and_it_happens_nowhere_with_the_reason() -> None:
-    world = shop()
-    world.begin(order(apples=11))
-    world.settle()
-    world.pass_time(1000)
-    assert tables(world) == BEFORE and locked(world) == []
-    [outcome] = world.outcomes
+def test_one_no_vote_aborts_everywhere_and_reports_the_reason() -> None:
+    env = make_shop()
+    env.begin(order(apples=11))
+    env.settle()
+    env.pass_time(1000)
+    assert tables(env) == BEFORE and locked(env) == []
+    [outcome] = env.outcomes
     assert not outcome.committed
     assert outcome.reason == "stock: apples is 10, and -11 would leave it outside of 0 to 9223372036854775807"
 
 
-def test_a_conflict_is_a_no_at_once_and_nobody_waits() -> None:
-    world = shop()
-    first, second = world.begin(order(1)), world.begin(order(2))
-    world.settle()
-    refused, done = world.outcomes
-    assert (refused.transaction.number, refused.committed) == (second, False)
-    assert refused.reason == "payment: ann is locked by another transaction"
-    assert (done.transaction.number, done.committed) == (first, True)
-    assert tables(world) == AFTER
+def test_lock_conflict_causes_an_immediate_no_vote() -> None:
+    env = make_shop()
+    first, second = env.begin(order(1)), env.begin(order(2))
+    env.settle()
+    rejected, committed = env.outcomes
+    assert (rejected.transaction.number, rejected.committed) == (second, False)
+    assert rejected.reason == "payment: ann is locked by another transaction"
+    assert (committed.transaction.number, committed.committed) == (first, True)
+    assert tables(env) == AFTER
 
 
-def test_transactions_that_only_read_the_same_run_at_once() -> None:
-    world = shop()
+def test_transactions_that_read_the_same_key_run_concurrently() -> None:
+    env = make_shop()
     for number in range(5):
-        world.begin({ORDERS: encode_operation(Create(f"order-{number}", 1)), STOCK: encode_operation(Read("apples"))})
-    world.settle()
-    assert told(world) == [True] * 5
+        env.begin({ORDERS: encode_operation(Create(f"order-{number}", 1)), STOCK: encode_operation(Read("apples"))})
+    env.settle()
+    assert outcomes(env) == [True] * 5
 
 
-def test_a_value_that_is_read_does_not_change_before_the_decision() -> None:
-    """Which a participant that leaves early because it only reads would allow: see the head of the package."""
-    world = shop()
-    audit = world.begin({STOCK: encode_operation(Read("apples")), PAYMENT: encode_operation(Read("till"))})
-    world.settle(lost_to=[PAYMENT])
-    world.begin(order())
-    world.settle()
-    assert told(world) == [False]
-    world.pass_time(200)  # the audit's Prepare comes once more
-    assert world.outcomes[-1].transaction.number == audit and told(world) == [False, True]
-    results = world.outcomes[-1].results
+def test_read_locks_are_held_until_the_decision() -> None:
+    """The read-only optimization, in which a participant that only reads leaves early, would break this. See the
+    package docstring.
+    """
+    env = make_shop()
+    audit = env.begin({STOCK: encode_operation(Read("apples")), PAYMENT: encode_operation(Read("till"))})
+    env.settle(lost_to=[PAYMENT])
+    env.begin(order())
+    env.settle()
+    assert outcomes(env) == [False]
+    env.pass_time(200)  # The audit's `Prepare` is retried.
+    assert env.outcomes[-1].transaction.number == audit and outcomes(env) == [False, True]
+    results = env.outcomes[-1].results
     assert [decode_result(results[name]) for name in (STOCK, PAYMENT)] == [[10], [0]]
 
 
-def test_a_participant_that_never_answers_is_given_up_and_named() -> None:
-    world = shop()
-    stop(world, STOCK)
-    world.begin(order())
-    world.settle()
-    assert in_doubt(world) == locked(world) == [ORDERS, PAYMENT]
-    world.pass_time(1200)
-    [outcome] = world.outcomes
+def test_vote_timeout_aborts_and_names_the_missing_participant() -> None:
+    env = make_shop()
+    stop(env, STOCK)
+    env.begin(order())
+    env.settle()
+    assert in_doubt(env) == locked(env) == [ORDERS, PAYMENT]
+    env.pass_time(1200)
+    [outcome] = env.outcomes
     assert (outcome.committed, outcome.reason) == (False, "no vote from stock within 1000 ms")
-    start(world, STOCK)
-    world.settle()
-    assert tables(world) == BEFORE and locked(world) == []
+    start(env, STOCK)
+    env.settle()
+    assert tables(env) == BEFORE and locked(env) == []
 
 
-def test_a_lost_prepare_and_a_lost_vote_are_asked_for_again() -> None:
-    world = shop()
-    world.begin(order())
-    world.settle(lost_to=[STOCK, COORDINATOR])
-    assert in_doubt(world) == [ORDERS, PAYMENT]
-    world.pass_time(300)
-    assert told(world) == [True] and tables(world) == AFTER
+def test_prepare_is_retried_after_a_lost_prepare_or_vote() -> None:
+    env = make_shop()
+    env.begin(order())
+    env.settle(lost_to=[STOCK, COORDINATOR])
+    assert in_doubt(env) == [ORDERS, PAYMENT]
+    env.pass_time(300)
+    assert outcomes(env) == [True] and tables(env) == AFTER
 
 
-def test_a_yes_and_an_acknowledgement_wait_for_the_disk() -> None:
-    world = shop()
-    stock = world.hosts[STOCK]
-    world.begin(order())
-    world.settle(stuck=[STOCK])
-    assert locked(world) == list(EVERYBODY) and told(world) == []
-    world.sync(stock, stock.lives[-1])
-    world.settle(stuck=[STOCK])
-    assert locked(world) == [] and told(world) == [True]
-    assert len(world.coordinator().unfinished) == 1 and tables(world) == (AFTER[0], BEFORE[1], AFTER[2])
-    world.settle()
-    assert world.coordinator().unfinished == () and tables(world) == AFTER
+def test_yes_vote_and_acknowledgement_are_sent_only_when_durable() -> None:
+    env = make_shop()
+    stock = env.hosts[STOCK]
+    env.begin(order())
+    env.settle(stuck=[STOCK])
+    assert locked(env) == list(PARTICIPANTS) and outcomes(env) == []
+    env.sync(stock, stock.instances[-1])
+    env.settle(stuck=[STOCK])
+    assert locked(env) == [] and outcomes(env) == [True]
+    assert len(env.coordinator().unfinished) == 1 and tables(env) == (AFTER[0], BEFORE[1], AFTER[2])
+    env.settle()
+    assert env.coordinator().unfinished == () and tables(env) == AFTER
 
 
-# --- a process or a group --------------------------------------------------------------------
+# --- single processes and replicated groups --------------------------------------------------
 
 
-def vote_and_lose_the_coordinator(world: World) -> None:
-    """Everybody has promised; the coordinator has heard it, and crashes before its decision is durable."""
-    world.begin(order())
-    world.settle(stuck=[COORDINATOR])
-    assert in_doubt(world) == list(EVERYBODY)
-    stop(world, COORDINATOR)
+def crash_coordinator_before_decision(env: Environment) -> None:
+    """Let all participants vote yes, then crash the coordinator before its decision is durable."""
+    env.begin(order())
+    env.settle(stuck=[COORDINATOR])
+    assert in_doubt(env) == list(PARTICIPANTS)
+    stop(env, COORDINATOR)
 
 
-def decide_and_lose_the_coordinator(world: World) -> None:
-    """The decision is durable, and nobody has heard it."""
-    world.begin(order())
-    world.settle(stuck=[COORDINATOR])
-    host = world.hosts[COORDINATOR]
-    world.crash(host, host.lives[-1], kept=1)
-    assert in_doubt(world) == list(EVERYBODY)
+def crash_coordinator_after_decision(env: Environment) -> None:
+    """Crash the coordinator after its decision is durable, but before it has sent the decision."""
+    env.begin(order())
+    env.settle(stuck=[COORDINATOR])
+    host = env.hosts[COORDINATOR]
+    env.crash(host, host.instances[-1], surviving_records=1)
+    assert in_doubt(env) == list(PARTICIPANTS)
 
 
-@pytest.mark.parametrize("lose", [vote_and_lose_the_coordinator, decide_and_lose_the_coordinator])
-def test_a_coordinator_that_is_one_process_blocks_the_others_until_it_is_back(lose: Callable[[World], None]) -> None:
-    world = shop()
-    lose(world)
-    world.pass_time(60_000)
-    assert in_doubt(world) == locked(world) == list(EVERYBODY)
-    assert told(world) == []
-    start(world, COORDINATOR)
-    world.pass_time(500)
-    assert in_doubt(world) == locked(world) == []
-    assert tables(world) == (AFTER if lose is decide_and_lose_the_coordinator else BEFORE)
+@pytest.mark.parametrize("crash_coordinator", [crash_coordinator_before_decision, crash_coordinator_after_decision])
+def test_unreplicated_coordinator_blocks_participants_until_it_restarts(
+    crash_coordinator: Callable[[Environment], None],
+) -> None:
+    env = make_shop()
+    crash_coordinator(env)
+    env.pass_time(60_000)
+    assert in_doubt(env) == locked(env) == list(PARTICIPANTS)
+    assert outcomes(env) == []
+    start(env, COORDINATOR)
+    env.pass_time(500)
+    assert in_doubt(env) == locked(env) == []
+    assert tables(env) == (AFTER if crash_coordinator is crash_coordinator_after_decision else BEFORE)
 
 
-@pytest.mark.parametrize("lose", [vote_and_lose_the_coordinator, decide_and_lose_the_coordinator])
-def test_with_a_coordinator_that_is_a_group_they_go_on(lose: Callable[[World], None]) -> None:
-    world = shop(COORDINATOR)
-    lose(world)
-    start(world, COORDINATOR)  # another replica, with the same records: the one that stopped is never back
-    world.pass_time(500)
-    assert in_doubt(world) == locked(world) == []
-    assert tables(world) == (AFTER if lose is decide_and_lose_the_coordinator else BEFORE)
+@pytest.mark.parametrize("crash_coordinator", [crash_coordinator_before_decision, crash_coordinator_after_decision])
+def test_replicated_coordinator_resolves_transactions_after_failover(
+    crash_coordinator: Callable[[Environment], None],
+) -> None:
+    env = make_shop(COORDINATOR)
+    crash_coordinator(env)
+    start(env, COORDINATOR)  # Another replica takes over with the same records. The crashed one never returns.
+    env.pass_time(500)
+    assert in_doubt(env) == locked(env) == []
+    assert tables(env) == (AFTER if crash_coordinator is crash_coordinator_after_decision else BEFORE)
 
 
-def test_a_participant_that_is_one_process_is_waited_for_after_the_decision() -> None:
-    world = shop()
-    world.begin(order())
-    world.settle(stuck=[COORDINATOR])
-    stop(world, STOCK)
-    world.settle()
-    world.pass_time(60_000)
-    # The client knows, the others have it, and the coordinator cannot forget.
-    assert told(world) == [True] and len(world.coordinator().unfinished) == 1
-    assert tables(world) == (AFTER[0], BEFORE[1], AFTER[2])
-    start(world, STOCK)
-    assert locked(world) == [STOCK]
-    world.settle()
-    assert tables(world) == AFTER and world.coordinator().unfinished == ()
+def test_coordinator_keeps_a_commit_until_a_crashed_participant_restarts() -> None:
+    env = make_shop()
+    env.begin(order())
+    env.settle(stuck=[COORDINATOR])
+    stop(env, STOCK)
+    env.settle()
+    env.pass_time(60_000)
+    # The client has the outcome and the other participants have committed, but the coordinator must keep the
+    # transaction.
+    assert outcomes(env) == [True] and len(env.coordinator().unfinished) == 1
+    assert tables(env) == (AFTER[0], BEFORE[1], AFTER[2])
+    start(env, STOCK)
+    assert locked(env) == [STOCK]
+    env.settle()
+    assert tables(env) == AFTER and env.coordinator().unfinished == ()
 
 
-def test_in_a_participant_that_is_a_group_the_next_leader_keeps_the_promise() -> None:
-    world = shop(STOCK)
-    world.begin(order())
-    world.settle(stuck=[COORDINATOR])
-    start(world, STOCK)
-    world.settle()
-    world.pass_time(300)
-    assert told(world) == [True] and tables(world) == AFTER and locked(world) == []
+def test_new_leader_of_a_replicated_participant_honors_the_yes_vote() -> None:
+    env = make_shop(STOCK)
+    env.begin(order())
+    env.settle(stuck=[COORDINATOR])
+    start(env, STOCK)
+    env.settle()
+    env.pass_time(300)
+    assert outcomes(env) == [True] and tables(env) == AFTER and locked(env) == []
 
 
 def test_a_deposed_coordinator_cannot_commit_what_its_successor_aborts() -> None:
-    world = shop(COORDINATOR)
-    host = world.hosts[COORDINATOR]
-    world.begin(order())
-    world.settle(stuck=[COORDINATOR])
-    [deposed] = host.lives
-    successor = world.start(host)
-    world.sync(host, successor)
-    world.sync(host, deposed)  # its Committed comes after the successor's opening
-    assert host.lives == [successor] and world.fenced == 1
-    world.pass_time(500)
-    assert tables(world) == BEFORE and locked(world) == [] and told(world) == []
+    env = make_shop(COORDINATOR)
+    host = env.hosts[COORDINATOR]
+    env.begin(order())
+    env.settle(stuck=[COORDINATOR])
+    [deposed] = host.instances
+    successor = env.start(host)
+    env.sync(host, successor)
+    env.sync(host, deposed)  # Its `Committed` record comes after the successor's `IncarnationStarted`.
+    assert host.instances == [successor] and env.fenced == 1
+    env.pass_time(500)
+    assert tables(env) == BEFORE and locked(env) == [] and outcomes(env) == []
 
 
-def test_a_successor_that_missed_the_last_decision_does_not_open() -> None:
-    world = shop(COORDINATOR)
-    host = world.hosts[COORDINATOR]
-    world.begin(order())
-    world.settle(stuck=[COORDINATOR])
-    [deposed] = host.lives
-    hasty = world.start(host)
-    world.sync(host, deposed)
-    world.sync(host, hasty)
-    assert host.lives == [deposed]
-    world.settle()
-    assert tables(world) == AFTER and told(world) == [True]
+def test_successor_that_missed_the_last_decision_is_fenced() -> None:
+    env = make_shop(COORDINATOR)
+    host = env.hosts[COORDINATOR]
+    env.begin(order())
+    env.settle(stuck=[COORDINATOR])
+    [deposed] = host.instances
+    premature = env.start(host)
+    env.sync(host, deposed)
+    env.sync(host, premature)
+    assert host.instances == [deposed]
+    env.settle()
+    assert tables(env) == AFTER and outcomes(env) == [True]
 
 
-def test_a_replica_whose_opening_is_not_durable_says_nothing() -> None:
-    world = shop(COORDINATOR)
-    host = world.hosts[COORDINATOR]
-    world.begin(order())
-    world.settle(stuck=[COORDINATOR])
-    [transaction] = world.participant(STOCK).in_doubt
-    hasty = world.start(host)
-    # It would presume an abort, and the leader's commit becomes durable before it opens.
-    world.step(host, hasty, Receive(STOCK, Inquiry(transaction)))
-    assert world.packets == []
+def test_new_coordinator_sends_nothing_until_its_incarnation_is_durable() -> None:
+    env = make_shop(COORDINATOR)
+    host = env.hosts[COORDINATOR]
+    env.begin(order())
+    env.settle(stuck=[COORDINATOR])
+    [transaction] = env.participant(STOCK).in_doubt
+    premature = env.start(host)
+    # It would presume an abort, although the leader's commit may become durable before the new incarnation starts.
+    env.step(host, premature, Receive(STOCK, Inquiry(transaction)))
+    assert env.packets == []
 
 
-def test_a_deposed_coordinator_does_not_presume_of_what_it_has_not_heard() -> None:
-    world = shop(COORDINATOR)
-    host = world.hosts[COORDINATOR]
-    [deposed] = host.lives
-    successor = world.start(host)
-    world.settle()
-    world.begin(order(), successor)
-    world.settle(stuck=[COORDINATOR])
-    [transaction] = world.participant(STOCK).in_doubt
-    world.step(host, deposed, Receive(STOCK, Inquiry(transaction)))
-    assert world.packets == []
-    world.settle()
-    assert told(world) == [True] and tables(world) == AFTER
+def test_deposed_coordinator_does_not_presume_abort_for_a_later_transaction() -> None:
+    env = make_shop(COORDINATOR)
+    host = env.hosts[COORDINATOR]
+    [deposed] = host.instances
+    successor = env.start(host)
+    env.settle()
+    env.begin(order(), successor)
+    env.settle(stuck=[COORDINATOR])
+    [transaction] = env.participant(STOCK).in_doubt
+    env.step(host, deposed, Receive(STOCK, Inquiry(transaction)))
+    assert env.packets == []
+    env.settle()
+    assert outcomes(env) == [True] and tables(env) == AFTER
 
 
-def test_a_deposed_participant_does_not_acknowledge_what_it_has_not_heard() -> None:
-    world = shop(STOCK)
-    host = world.hosts[STOCK]
-    [deposed] = host.lives
-    world.start(host)
-    world.settle()
-    world.begin(order())
-    world.settle(stuck=[COORDINATOR])
-    [transaction] = world.participant(STOCK).in_doubt
-    world.step(host, deposed, Receive(COORDINATOR, Decision(transaction, True)))
-    assert world.packets == []
+def test_deposed_participant_does_not_acknowledge_an_unknown_transaction() -> None:
+    env = make_shop(STOCK)
+    host = env.hosts[STOCK]
+    [deposed] = host.instances
+    env.start(host)
+    env.settle()
+    env.begin(order())
+    env.settle(stuck=[COORDINATOR])
+    [transaction] = env.participant(STOCK).in_doubt
+    env.step(host, deposed, Receive(COORDINATOR, Decision(transaction, True)))
+    assert env.packets == []
 
 
-# --- in doubt --------------------------------------------------------------------------------
+# --- in-doubt participants -------------------------------------------------------------------
 
 
-def test_who_is_in_doubt_learns_from_a_peer_what_was_decided() -> None:
-    world = shop()
-    world.begin(order())
-    world.settle(lost_to=[STOCK], stuck=[COORDINATOR])
-    world.pass_time(200, stuck=[COORDINATOR])  # STOCK is asked again, and promises
-    assert in_doubt(world) == list(EVERYBODY)
-    world.settle(lost_to=[STOCK])
-    stop(world, COORDINATOR)
-    assert in_doubt(world) == [STOCK]
-    world.pass_time(1000)
-    assert in_doubt(world) == [] and tables(world) == AFTER
+def test_in_doubt_participant_learns_the_decision_from_a_peer() -> None:
+    env = make_shop()
+    env.begin(order())
+    env.settle(lost_to=[STOCK], stuck=[COORDINATOR])
+    env.pass_time(200, stuck=[COORDINATOR])  # `STOCK` receives the retried `Prepare` and votes yes.
+    assert in_doubt(env) == list(PARTICIPANTS)
+    env.settle(lost_to=[STOCK])
+    stop(env, COORDINATOR)
+    assert in_doubt(env) == [STOCK]
+    env.pass_time(1000)
+    assert in_doubt(env) == [] and tables(env) == AFTER
 
 
-def test_a_peer_that_has_not_promised_ends_it() -> None:
-    world = shop()
-    world.begin(order())
-    world.settle(lost_to=[STOCK, COORDINATOR])
-    stop(world, COORDINATOR)
-    assert in_doubt(world) == [ORDERS, PAYMENT]
-    [transaction] = world.participant(ORDERS).in_doubt
-    world.pass_time(1000)
-    assert in_doubt(world) == locked(world) == [] and tables(world) == BEFORE
-    # The Prepare that it had not seen comes late.
-    say(world, COORDINATOR, STOCK, Prepare(transaction, EVERYBODY, 0, order()[STOCK]))
-    [packet] = world.packets
-    assert MESSAGES.decode(packet.data) == Vote(transaction, False, reason="was aborted before")
+def test_peer_that_has_not_voted_aborts_the_transaction_on_inquiry() -> None:
+    env = make_shop()
+    env.begin(order())
+    env.settle(lost_to=[STOCK, COORDINATOR])
+    stop(env, COORDINATOR)
+    assert in_doubt(env) == [ORDERS, PAYMENT]
+    [transaction] = env.participant(ORDERS).in_doubt
+    env.pass_time(1000)
+    assert in_doubt(env) == locked(env) == [] and tables(env) == BEFORE
+    # The `Prepare` that `STOCK` had missed arrives late.
+    deliver(env, COORDINATOR, STOCK, Prepare(transaction, PARTICIPANTS, 0, order()[STOCK]))
+    [packet] = env.packets
+    assert MESSAGE_DECODER.decode(packet.data) == Vote(transaction, False, reason="was already aborted")
 
 
-def test_a_peer_says_that_it_ended_it_only_when_that_is_durable() -> None:
-    world = shop()
+def test_peer_reports_its_abort_only_when_it_is_durable() -> None:
+    env = make_shop()
     transaction = TransactionId(COORDINATOR, 1 << 32)
-    say(world, ORDERS, STOCK, Inquiry(transaction))
-    assert world.packets == []
-    world.sync(world.hosts[STOCK], world.hosts[STOCK].lives[-1])
-    assert [MESSAGES.decode(packet.data) for packet in world.packets] == [Decision(transaction, False)]
+    deliver(env, ORDERS, STOCK, Inquiry(transaction))
+    assert env.packets == []
+    env.sync(env.hosts[STOCK], env.hosts[STOCK].instances[-1])
+    assert [MESSAGE_DECODER.decode(packet.data) for packet in env.packets] == [Decision(transaction, False)]
 
 
-def test_locks_and_promises_outlive_a_crash_of_all_participants() -> None:
-    world = shop()
-    vote_and_lose_the_coordinator(world)
-    for name in EVERYBODY:
-        stop(world, name)
-        start(world, name)
-    world.settle()
-    assert in_doubt(world) == locked(world) == list(EVERYBODY)
-    start(world, COORDINATOR)
-    world.pass_time(500)
-    world.begin(order(2))
-    world.settle()
-    assert told(world) == [True] and tables(world)[0] == {"order-2": 2}
+def test_locks_and_votes_survive_a_crash_of_all_participants() -> None:
+    env = make_shop()
+    crash_coordinator_before_decision(env)
+    for name in PARTICIPANTS:
+        stop(env, name)
+        start(env, name)
+    env.settle()
+    assert in_doubt(env) == locked(env) == list(PARTICIPANTS)
+    start(env, COORDINATOR)
+    env.pass_time(500)
+    env.begin(order(2))
+    env.settle()
+    assert outcomes(env) == [True] and tables(env)[0] == {"order-2": 2}
 
 
-# --- repeated, late, unknown -----------------------------------------------------------------
+# --- duplicate, late and unknown messages ----------------------------------------------------
 
 
-def prepares_of(world: World) -> list[tuple[Address, AnyMessage]]:
-    return [(packet.to, MESSAGES.decode(packet.data)) for packet in world.packets]
+def messages_in_flight(env: Environment) -> list[tuple[Address, AnyMessage]]:
+    return [(packet.to, MESSAGE_DECODER.decode(packet.data)) for packet in env.packets]
 
 
-def test_a_prepare_that_comes_after_the_commit_is_not_carried_out_again() -> None:
-    world = shop()
-    world.begin(order())
-    late = prepares_of(world)
-    world.settle()
+def test_duplicate_prepare_after_commit_is_not_executed_again() -> None:
+    env = make_shop()
+    env.begin(order())
+    late = messages_in_flight(env)
+    env.settle()
     for name, message in late:
-        say(world, COORDINATOR, name, message)
-    assert locked(world) == []
-    world.settle()
-    # And when nobody remembers the transaction any more, because a later one said that it is finished.
-    world.begin(order(2))
-    world.settle()
+        deliver(env, COORDINATOR, name, message)
+    assert locked(env) == []
+    env.settle()
+    # The same holds once the participants have discarded the transaction, because a later one marked it as finished.
+    env.begin(order(2))
+    env.settle()
     for name, message in late:
-        say(world, COORDINATOR, name, message)
-    assert locked(world) == [] and world.packets == []
-    assert tables(world) == ({"order-1": 2, "order-2": 2}, {"apples": 6}, {"ann": 40, "till": 60})
+        deliver(env, COORDINATOR, name, message)
+    assert locked(env) == [] and env.packets == []
+    assert tables(env) == ({"order-1": 2, "order-2": 2}, {"apples": 6}, {"ann": 40, "till": 60})
 
 
-def test_what_others_have_not_heard_of_yet_is_remembered_and_not_carried_out_again() -> None:
-    world = shop()
-    world.begin({ORDERS: encode_operation(Create("order-0", 1))})
-    world.packets.clear()  # so that it is not finished when the next one begins
-    world.begin(order())
-    late = prepares_of(world)
-    world.settle(stuck=[COORDINATOR])
-    world.settle(lost_to=[PAYMENT])
-    world.pass_time(300, lost_to=[PAYMENT])
-    assert told(world) == [True, True] and locked(world) == [PAYMENT]
-    # The participants forget what was before the order; PAYMENT is still to hear of that.
-    world.begin({ORDERS: encode_operation(Create("order-2", 1)), STOCK: encode_operation(Add("apples", -1))})
-    world.settle(lost_to=[PAYMENT])
-    assert told(world) == [True, True, True]
+def test_unfinished_commit_is_remembered_and_not_executed_again() -> None:
+    env = make_shop()
+    env.begin({ORDERS: encode_operation(Create("order-0", 1))})
+    env.packets.clear()  # This keeps the transaction unfinished when the next one begins.
+    env.begin(order())
+    late = messages_in_flight(env)
+    env.settle(stuck=[COORDINATOR])
+    env.settle(lost_to=[PAYMENT])
+    env.pass_time(300, lost_to=[PAYMENT])
+    assert outcomes(env) == [True, True] and locked(env) == [PAYMENT]
+    # The participants discard the transactions before the order, but `PAYMENT` has not received the order's decision
+    # yet.
+    env.begin({ORDERS: encode_operation(Create("order-2", 1)), STOCK: encode_operation(Add("apples", -1))})
+    env.settle(lost_to=[PAYMENT])
+    assert outcomes(env) == [True, True, True]
     for name, message in late:
-        say(world, COORDINATOR, name, message)
-    assert locked(world) == [PAYMENT]
+        deliver(env, COORDINATOR, name, message)
+    assert locked(env) == [PAYMENT]
 
 
-def test_what_is_finished_is_not_remembered_for_ever() -> None:
-    world = shop()
+def test_finished_transactions_are_discarded() -> None:
+    env = make_shop()
     for number in range(20):
-        world.begin(
+        env.begin(
             {
                 STOCK: encode_operation(Add("apples", -1), Add("apples", 1)),
                 ORDERS: encode_operation(Create(f"{number}", 1)),
             }
         )
-        world.settle()
-    assert told(world) == [True] * 20
+        env.settle()
+    assert outcomes(env) == [True] * 20
     for name in (STOCK, ORDERS):
-        state = world.hosts[name].state
+        state = env.hosts[name].state
         assert isinstance(state, ParticipantState) and len(state.resolved) == 1
-    state = world.hosts[COORDINATOR].state
+    state = env.hosts[COORDINATOR].state
     assert isinstance(state, CoordinatorState) and not state.committed
 
 
-def test_a_vote_that_comes_after_the_abort_is_answered() -> None:
-    world = shop()
-    say(world, STOCK, COORDINATOR, Vote(TransactionId(COORDINATOR, 5), True))
-    [packet] = world.packets
-    assert (packet.to, MESSAGES.decode(packet.data)) == (STOCK, Decision(TransactionId(COORDINATOR, 5), False))
+def test_vote_after_abort_gets_an_abort_decision() -> None:
+    env = make_shop()
+    deliver(env, STOCK, COORDINATOR, Vote(TransactionId(COORDINATOR, 5), True))
+    [packet] = env.packets
+    assert (packet.to, MESSAGE_DECODER.decode(packet.data)) == (STOCK, Decision(TransactionId(COORDINATOR, 5), False))
 
 
 def test_a_late_presumed_abort_does_not_undo_a_commit() -> None:
-    world = shop()
-    number = world.begin(order())
-    world.settle()
-    say(world, COORDINATOR, STOCK, Decision(TransactionId(COORDINATOR, number), False))
-    world.settle()
-    assert tables(world) == AFTER
+    env = make_shop()
+    number = env.begin(order())
+    env.settle()
+    deliver(env, COORDINATOR, STOCK, Decision(TransactionId(COORDINATOR, number), False))
+    env.settle()
+    assert tables(env) == AFTER
 
 
-# --- bad input -------------------------------------------------------------------------------
+# --- invalid input ---------------------------------------------------------------------------
 
 
-def refusal(world: World, number: int, operations: dict[Address, bytes]) -> tuple[RejectionReason, str]:
-    host = world.hosts[COORDINATOR]
-    refused = world.step(host, host.lives[-1], Begin(number, CLIENT, operations))
-    assert refused is not None and world.packets == []
-    return refused.reason, refused.message
+def begin_rejection(env: Environment, number: int, operations: dict[Address, bytes]) -> tuple[RejectionReason, str]:
+    host = env.hosts[COORDINATOR]
+    rejected = env.step(host, host.instances[-1], Begin(number, CLIENT, operations))
+    assert rejected is not None and env.packets == []
+    return rejected.reason, rejected.message
 
 
-def test_a_number_that_is_not_new_is_refused_after_the_end_and_after_a_restart_too() -> None:
-    world = shop()
-    number = world.begin(order())
+def test_reused_number_is_rejected_after_completion_and_after_restart() -> None:
+    env = make_shop()
+    number = env.begin(order())
     for _ in range(2):
-        text = f"transaction {number} is not new: the next number of coordinator is {number + 1}"
-        world.settle()
-        assert refusal(world, number, order(2)) == (RejectionReason.STALE_NUMBER, text)
-    stop(world, COORDINATOR)
-    start(world, COORDINATOR)
-    assert refusal(world, number, order(2))[0] is RejectionReason.NOT_READY
-    world.settle()
-    assert refusal(world, number, order(2))[0] is RejectionReason.STALE_NUMBER
-    assert tables(world) == AFTER
+        text = f"transaction number {number} is stale: the next number of coordinator is {number + 1}"
+        env.settle()
+        assert begin_rejection(env, number, order(2)) == (RejectionReason.STALE_NUMBER, text)
+    stop(env, COORDINATOR)
+    start(env, COORDINATOR)
+    assert begin_rejection(env, number, order(2))[0] is RejectionReason.NOT_READY
+    env.settle()
+    assert begin_rejection(env, number, order(2))[0] is RejectionReason.STALE_NUMBER
+    assert tables(env) == AFTER
 
 
-def test_a_number_of_a_later_life_and_a_transaction_of_nobody_are_refused() -> None:
-    world = shop()
-    assert refusal(world, 2 << 32, order())[0] is RejectionReason.NUMBER_OUT_OF_RANGE
-    assert refusal(world, world.coordinator().next_number, {})[0] is RejectionReason.NO_PARTICIPANTS
+def test_begin_rejects_a_future_number_and_an_empty_participant_list() -> None:
+    env = make_shop()
+    assert begin_rejection(env, 2 << 32, order())[0] is RejectionReason.NUMBER_OUT_OF_RANGE
+    assert begin_rejection(env, env.coordinator().next_number, {})[0] is RejectionReason.NO_PARTICIPANTS
 
 
 @pytest.mark.parametrize(
     ("steps", "reason"),
     [
         (b"\x00nonsense", "the operation is not a list of steps on a table"),
-        (encode_operation(Create("apples", 1)), "apples exists already"),
+        (encode_operation(Create("apples", 1)), "apples already exists"),
         (encode_operation(Add("pears", 1)), "pears does not exist"),
         (encode_operation(Delete("apples"), Add("apples", 1)), "apples does not exist"),
         (encode_operation(Add("apples", 1 << 62), Add("apples", 1 << 62)), "would leave it outside"),
         (encode_operation(Create("plums", (1 << 63) + 5)), "plums cannot be"),
     ],
 )
-def test_an_operation_that_cannot_be_done_is_a_no(steps: bytes, reason: str) -> None:
-    world = shop()
-    world.begin({STOCK: steps, PAYMENT: encode_operation(Add("ann", 1))})
-    world.settle()
-    assert told(world) == [False] and reason in world.outcomes[0].reason
-    assert tables(world) == BEFORE and locked(world) == []
+def test_invalid_operation_causes_a_no_vote(steps: bytes, reason: str) -> None:
+    env = make_shop()
+    env.begin({STOCK: steps, PAYMENT: encode_operation(Add("ann", 1))})
+    env.settle()
+    assert outcomes(env) == [False] and reason in env.outcomes[0].reason
+    assert tables(env) == BEFORE and locked(env) == []
 
 
-def test_messages_that_nobody_would_send_change_nothing() -> None:
-    world = shop()
-    world.begin(order())
-    world.settle(stuck=[COORDINATOR])
-    [transaction] = world.participant(STOCK).in_doubt
+def test_bogus_messages_are_ignored() -> None:
+    env = make_shop()
+    env.begin(order())
+    env.settle(stuck=[COORDINATOR])
+    [transaction] = env.participant(STOCK).in_doubt
     other = TransactionId("elsewhere", 7)
-    before = [world.participant(name).locks for name in EVERYBODY]
+    before = [env.participant(name).locks for name in PARTICIPANTS]
     for number in (-1, 1 << 70, transaction.number):
         unknown = TransactionId(COORDINATOR, number)
-        for to in (COORDINATOR, *EVERYBODY):
-            say(world, "stranger", to, Prepare(unknown, EVERYBODY, number, b""))
-            say(world, "stranger", to, Vote(unknown, True))
-            say(world, "stranger", to, Decision(unknown, False))
-            say(world, "stranger", to, Acknowledgement(unknown))
-            say(world, "stranger", to, Outcome(unknown, False))
-            say(world, "elsewhere", to, Prepare(other, ("nobody",), 0, order()[STOCK]))
+        for to in (COORDINATOR, *PARTICIPANTS):
+            deliver(env, "stranger", to, Prepare(unknown, PARTICIPANTS, number, b""))
+            deliver(env, "stranger", to, Vote(unknown, True))
+            deliver(env, "stranger", to, Decision(unknown, False))
+            deliver(env, "stranger", to, Acknowledgement(unknown))
+            deliver(env, "stranger", to, Outcome(unknown, False))
+            deliver(env, "elsewhere", to, Prepare(other, ("nobody",), 0, order()[STOCK]))
             later = TransactionId(COORDINATOR, transaction.number + 1)
-            say(world, COORDINATOR, to, Prepare(later, EVERYBODY, later.number + 1, encode_operation(Read("pears"))))
-    assert in_doubt(world) == locked(world) == list(EVERYBODY)
-    assert all(len(world.participant(name).in_doubt) == 1 for name in EVERYBODY)
-    assert [world.participant(name).locks for name in EVERYBODY] == before
-    world.settle(lost_to=["stranger"])
-    assert told(world) == [True] and tables(world) == AFTER
+            deliver(
+                env, COORDINATOR, to, Prepare(later, PARTICIPANTS, later.number + 1, encode_operation(Read("pears")))
+            )
+    assert in_doubt(env) == locked(env) == list(PARTICIPANTS)
+    assert all(len(env.participant(name).in_doubt) == 1 for name in PARTICIPANTS)
+    assert [env.participant(name).locks for name in PARTICIPANTS] == before
+    env.settle(lost_to=["stranger"])
+    assert outcomes(env) == [True] and tables(env) == AFTER
 
 
 @pytest.mark.parametrize(
     "data", [b"", b"\xc1", encode_record(IncarnationStarted(1, 2))[:-1], b"\x91\xa9Committed", b"\xff" * 20]
 )
-def test_bytes_that_are_no_record_are_told_apart(data: bytes) -> None:
-    with pytest.raises(InvalidRecordError, match="not a record of a transaction"):
+def test_invalid_record_bytes_are_rejected(data: bytes) -> None:
+    with pytest.raises(InvalidRecordError, match="invalid transaction record"):
         decode_record(data)

@@ -131,7 +131,7 @@ class TaskScheduler:
         if spec.url.startswith(OUTBOUND_SCHEMES):
             work_id = self._worker.register(partial(self._on_outbound_result, key, task))
             headers = (*spec.headers, ("Idempotency-Key", task_id))
-            self._worker.send(OutboundRequest(work_id, spec.url, spec.body, headers))
+            self._worker.send_signal(OutboundRequest(work_id, spec.url, spec.body, headers))
             return
         on_result = partial(self._on_call_result, key, task)
         match [unquote(part) for part in spec.url.split("/")]:

@@ -67,14 +67,14 @@ class WorkerClient:
         self._handlers[self._last_work_id] = handler
         return self._last_work_id
 
-    def send(self, message: ToWorker) -> None:
+    def send_signal(self, message: ToWorker) -> None:
         if self.catalogue is not None:
-            self._worker.send(message)
+            self._worker.send_signal(message)
 
     def cancel(self, work_id: int) -> None:
         """Cancel the work item if it is still in flight."""
         if self._handlers.pop(work_id, None) is not None:
-            self.send(CancelWork(work_id))
+            self.send_signal(CancelWork(work_id))
 
     def on_message(self, message: FromWorker) -> None:
         if isinstance(message, Catalogue):
@@ -114,7 +114,7 @@ class WorkerClient:
         elif revision and entry[1] == revision:
             state, cache_tag = None, entry[2]
         self._cache_entries[target] = (work_id, 0, 0)
-        self.send(CallBatch(work_id, target, revision, state, calls, cache_tag))
+        self.send_signal(CallBatch(work_id, target, revision, state, calls, cache_tag))
 
     def _on_batch_result(
         self,

@@ -266,12 +266,12 @@ def test_large_command_waits_for_lagging_followers_and_skips_cancelled_calls() -
     first, cancelled, second, late = [harness.propose(bytes(BATCH_BYTES)) for _ in range(4)]
     cancelled.fail(EtcdError.TIMEOUT.code, "cancelled")
     harness.run_iteration()
-    harness.are_behind = True
+    harness.followers_lagging = True
     harness.apply(0)
     short = harness.propose()
     harness.run_iteration()
     assert first.responses == ["revision 9"] and harness.submitted[1:] == [([b"p"], [short])]
-    harness.are_behind = False
+    harness.followers_lagging = False
     harness.drain()
     assert [waiters for _, waiters in harness.submitted[2:]] == [[second]]
     harness.tick(TIMEOUT_MS)

@@ -18,7 +18,7 @@ from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontends
 from tests.support.etcd.servers import EtcdApiCluster
-from tests.support.gc_checks import alive, without_collector
+from tests.support.gc_checks import count_instances, gc_disabled
 
 LOCK, UNLOCK = "/v3lockpb.Lock/Lock", "/v3lockpb.Lock/Unlock"
 CAMPAIGN, PROCLAIM = "/v3electionpb.Election/Campaign", "/v3electionpb.Election/Proclaim"
@@ -94,13 +94,13 @@ def test_cancelled_waiter_leaves_queue(frontends: ClusterHarness) -> None:
 
 def test_cancelled_and_failed_calls_are_freed_without_gc(frontends: ClusterHarness) -> None:
     lock(frontends, grant(frontends)).result()
-    with without_collector():
+    with gc_disabled():
         second = lock(frontends, grant(frontends))
         wait_for_queue_length(frontends, 2)
-        assert alive(LocalClient)
+        assert count_instances(LocalClient)
         second.cancel()
         assert "lease not found" in error_status(lock(frontends, 77).result)[1]
-        eventually(lambda: not alive(LocalClient), "the calls are freed")
+        eventually(lambda: not count_instances(LocalClient), "the calls are freed")
 
 
 def test_lease_revocation_releases_lock_and_fails_its_waiter(frontends: ClusterHarness) -> None:

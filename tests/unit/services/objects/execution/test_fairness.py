@@ -17,8 +17,8 @@ def test_backlog_of_due_tasks_does_not_starve_calls() -> None:
     cluster.add(0, PEARS, 1)
     later = [{"at_ms": 0, "url": f"/cell/{number}/add", "body": {"n": 1}} for number in range(160)]
     arguments = json.dumps({"n": 1, "later": later}).encode()
-    cluster.run(0, cluster.door(0).call(APPLES, "add", arguments))
-    cluster.pace.max_step_s = 0.01
+    cluster.run(0, cluster.frontend(0).call(APPLES, "add", arguments))
+    cluster.process_behavior.max_step_s = 0.01
     cluster.simulation.run_until(cluster.simulation.now_s + 0.1)
     start_s = cluster.simulation.now_s
     assert cluster.add(cluster.leader, PEARS, 1).value == b"2"
@@ -36,7 +36,7 @@ def test_slow_calls_run_in_small_batches(monkeypatch: pytest.MonkeyPatch) -> Non
 
     monkeypatch.setattr(Executor, "handle", record_size)
     cluster = Cluster()
-    frontend = cluster.door(cluster.leader)
+    frontend = cluster.frontend(cluster.leader)
     machine = cluster.nodes.machine(cluster.leader)
     arguments = b'{"n": 1, "takes_s": 0.004}'
     calls = [cluster.simulation.start(machine, frontend.call(APPLES, "add", arguments)) for _ in range(100)]

@@ -18,7 +18,7 @@ LARGE = ObjectName("cell", "large")
 
 
 def exhaust_quota(cluster: Cluster) -> None:
-    assert cluster.run(0, cluster.door(0).call(LARGE, "grow", b'{"bytes": 100000}')).problem is None
+    assert cluster.run(0, cluster.frontend(0).call(LARGE, "grow", b'{"bytes": 100000}')).problem is None
 
 
 def scheduling_arguments(*calls: tuple[int, str, dict[str, int]]) -> bytes:
@@ -33,27 +33,27 @@ def test_growth_is_rejected_while_the_quota_is_exhausted(role: str) -> None:
     cluster.add(node, APPLES, 5)
     exhaust_quota(cluster)
     cluster.add(node, APPLES, 0)
-    assert cluster.door(node).stats()["alarm"] == 1
+    assert cluster.frontend(node).stats()["alarm"] == 1
     for rejected in (
         cluster.add(node, PEARS, 1),
         cluster.move(node, "apples", "pears", 1),
         cluster.run(
-            node, cluster.door(node).call(APPLES, "add", scheduling_arguments((0, "/cell/apples/add", {"n": 1})))
+            node, cluster.frontend(node).call(APPLES, "add", scheduling_arguments((0, "/cell/apples/add", {"n": 1})))
         ),
     ):
         assert rejected.problem is not None and rejected.problem.code == "unavailable"
         assert "limits.quota_bytes" in rejected.problem.message
     assert cluster.add(node, APPLES, 1).value == b"6", "a change that does not grow the object is allowed"
-    assert cluster.run(node, cluster.door(node).delete(LARGE)).value == b"true"
+    assert cluster.run(node, cluster.frontend(node).delete(LARGE)).value == b"true"
     assert cluster.move(node, "apples", "pears", 1).value == b"[5,1]"
-    assert cluster.door(node).stats()["alarm"] == 0
+    assert cluster.frontend(node).stats()["alarm"] == 0
 
 
 def test_call_over_quota_does_not_fail_the_rest_of_its_batch() -> None:
     cluster = Cluster(quota_bytes=100_000)
     cluster.add(0, APPLES, 5)
     exhaust_quota(cluster)
-    machine, frontend = cluster.nodes.machine(cluster.leader), cluster.door(cluster.leader)
+    machine, frontend = cluster.nodes.machine(cluster.leader), cluster.frontend(cluster.leader)
     calls = [
         cluster.simulation.start(machine, frontend.call(APPLES, method, arguments))
         for method, arguments in (("add", b'{"n": 1}'), ("grow", b'{"bytes": 10}'), ("count", b"{}"))
@@ -69,15 +69,15 @@ def test_tasks_over_quota_do_not_block_a_task_that_frees_space() -> None:
     growth_tasks = [(due_ms, f"/cell/new{number}/grow", {"bytes": 200}) for number in range(MAX_CONCURRENT_CALLS)]
     cluster.run(
         0,
-        cluster.door(0).call(
+        cluster.frontend(0).call(
             APPLES, "add", scheduling_arguments(*growth_tasks, (due_ms + 1, "/cell/large/grow", {"bytes": 0}))
         ),
     )
     exhaust_quota(cluster)
-    assert len(cluster.door(cluster.leader).keys(b"", 100)) == 2
+    assert len(cluster.frontend(cluster.leader).keys(b"", 100)) == 2
     until_s = cluster.simulation.now_s + 15
     cluster.simulation.step_while(lambda: cluster.simulation.now_s < until_s)
-    assert len(cluster.door(cluster.leader).keys(b"", 100)) == MAX_CONCURRENT_CALLS + 2
+    assert len(cluster.frontend(cluster.leader).keys(b"", 100)) == MAX_CONCURRENT_CALLS + 2
 
 
 def test_replacing_a_named_task_is_allowed_over_quota() -> None:

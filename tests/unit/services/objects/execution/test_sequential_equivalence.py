@@ -207,10 +207,10 @@ def test_concurrent_requests_are_equivalent_to_a_sequential_order(seed: int) -> 
     cluster, random = Cluster(seed, served=(Log, apply_all)), Random(seed)
     group = cluster.nodes.group(cluster.leader)
     assert group is not None and isinstance(group.store, Store)
-    frontend, store = cluster.door(cluster.leader), group.store
+    frontend, store = cluster.frontend(cluster.leader), group.store
 
     async def run_round(keys: Sequence[str], mixed: bool) -> None:
-        cluster.pace.max_step_s = random.choice([0.0005, 0.001, 0.004])
+        cluster.process_behavior.max_step_s = random.choice([0.0005, 0.001, 0.004])
         requests = [send_random_request(frontend, random, str(n), keys, mixed) for n in range(REQUESTS_PER_ROUND)]
         responses = asyncio.gather(*requests)
         while not responses.done():
