@@ -346,6 +346,6 @@ SERVICES = {
         lambda: MachineStore(SHELF),
         lambda version: [SHELF.command_codec.encode(Shelf.put, ("key", sample_values()), {})],
         lambda store, commands: store.apply(commands, NOW_MS),
-        lambda store: (store.commands, store.machine.now_ms, repr(store.machine.stored)),
+        lambda store: (store.applied_count, store.machine.now_ms, repr(store.machine.stored)),
     ),
 }

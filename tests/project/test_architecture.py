@@ -225,11 +225,19 @@ def find_style_violations(module: Module) -> Iterator[str]:
             yield f"{module.name}:{number} has a comment that marks unfinished work"
     for node in module.nodes:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            size = (node.end_lineno or node.lineno) - node.lineno + 1
+            size = line_count(node) - sum(line_count(step) for step in node.body if is_docstring(step))
             if size > MAX_FUNCTION_LINES:
                 yield f"{module.name}:{node.lineno} {node.name} has {size} lines, more than {MAX_FUNCTION_LINES}"
         if isinstance(node, ast.ExceptHandler):
             yield from find_broad_except(module, node)
+
+
+def line_count(node: ast.stmt) -> int:
+    return (node.end_lineno or node.lineno) - node.lineno + 1
+
+
+def is_docstring(node: ast.stmt) -> bool:
+    return isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str)
 
 
 def find_broad_except(module: Module, handler: ast.ExceptHandler) -> Iterator[str]:

@@ -15,8 +15,6 @@ _BASE_LEADER: Final = "quorate.consensus.common.base_leader"
 
 _SEND: Final = "if self.promise_is_durable() and not (isinstance(message, Accepted) and not self._is_durable(message)):"
 
-_PROMISED: Final = "promised = {node: heard.incarnation for node, heard in self.heard.items() if heard.complete}"
-
 
 def _paxos(name: str, description: str, *changes: Change, service: str = "zookeeper") -> Mutant:
     return Mutant(f"paxos_{name}", description, changes, service, "paxos")

@@ -20,12 +20,6 @@ def _send_before_durable(messages: str) -> Change:
 _ALLOW_RELEASE_WITHOUT_LOCKS: Final = Change(
     _PARTICIPANT, "for key in self._keys_by_owner.pop(owner):", "for key in self._keys_by_owner.pop(owner, ()):"
 )
-_PROMISED: Final = "        self._core.save(transaction, record)\n"
-_RECOVER_LOCKS: Final = """            conflict = self.locks.acquire(transaction, prepared.reads, prepared.writes)
-            assert conflict is None, f"{transaction} and another one were prepared with {conflict}"
-"""
-_ALL_SAID_YES: Final = "        assert voting.results.keys() == voting.operations.keys(), (number, voting)\n"
-_RESULTS: Final = "{participant: voting.results[participant] for participant in voting.participants}"
 
 
 def _shop(name: str, description: str, *changes: Change) -> Mutant:

@@ -19,7 +19,6 @@ _QUORUMS: Final = Change(
     "from quorate.consensus.api.quorums import PhasedQuorum",
     "from quorate.consensus.api.quorums import Joint, Majority, PhasedQuorum",
 )
-_QUORUM: Final = "        self.quorum = self.quorum_of(latest)\n"
 
 MUTANTS: Final = (
     Mutant(

@@ -10,8 +10,8 @@ from quorate.consensus.api.replica import PeerDisconnected, Propose
 from quorate.consensus.paxos.messages import Accept
 from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import messages as zab
-from tests.support.consensus.diagram_lab import TracedCluster
-from tests.support.consensus.lab import Envelope
+from tests.support.consensus.sim_cluster import Envelope
+from tests.support.consensus.traced_cluster import TracedCluster
 from tests.support.paths import DOCS
 
 PAGES = DOCS / "protocols"

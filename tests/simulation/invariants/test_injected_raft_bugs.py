@@ -33,8 +33,8 @@ from quorate.consensus.raft.state import RaftState
 from quorate.consensus.registry import PROTOCOLS
 from quorate.simulation.invariants.raft import RaftInvariants
 from quorate.simulation.runtime.violation import Violation
-from tests.support.consensus.lab import Server
 from tests.support.consensus.random_walk import RandomWalk
+from tests.support.consensus.sim_cluster import Server
 
 STEPS = 3000
 SEEDS = 20

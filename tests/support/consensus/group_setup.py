@@ -27,7 +27,7 @@ from quorate.consensus.api.replica import (
     Tick,
     TransferLeadership,
 )
-from tests.support.consensus.lab import Envelope, SimCluster
+from tests.support.consensus.sim_cluster import Envelope, SimCluster
 
 # --- cluster setup -----------------------------------------------------------------------
 

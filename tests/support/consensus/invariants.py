@@ -11,7 +11,7 @@ from quorate.consensus.api.records import Entry, RecoveredState, SaveEntry
 from quorate.consensus.api.replica import Effects, Event, Leadership, NodeId, Role
 from quorate.simulation.invariants.common import GroupInvariants
 from quorate.simulation.runtime.violation import Violation
-from tests.support.consensus.lab import Server, SimCluster
+from tests.support.consensus.sim_cluster import Server, SimCluster
 
 
 def require(condition: bool, message: str) -> None:

@@ -9,7 +9,7 @@ from quorate.consensus.common.state import QuorumFactory
 from quorate.simulation.invariants.paxos import PaxosInvariants
 from quorate.simulation.invariants.paxos_common import PaxosGroupInvariants
 from tests.support.consensus.invariants import InvariantChecker
-from tests.support.consensus.lab import Server, SimCluster
+from tests.support.consensus.sim_cluster import Server, SimCluster
 
 
 class PaxosChecker(InvariantChecker):

@@ -7,7 +7,7 @@ from quorate.consensus.api.replica import Effects, Event, NodeId, Send
 from quorate.consensus.raft.messages import AppendEntriesResponse
 from quorate.simulation.invariants.raft import RaftInvariants
 from tests.support.consensus.invariants import InvariantChecker
-from tests.support.consensus.lab import Server, SimCluster
+from tests.support.consensus.sim_cluster import Server, SimCluster
 
 
 class RaftChecker:

@@ -22,7 +22,7 @@ from quorate.consensus.api.replica import (
     TransferLeadership,
 )
 from tests.support.consensus.invariants import InvariantChecker, require
-from tests.support.consensus.lab import Envelope, SimCluster
+from tests.support.consensus.sim_cluster import Envelope, SimCluster
 
 
 @dataclass(frozen=True, slots=True)

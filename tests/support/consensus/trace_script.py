@@ -64,7 +64,7 @@ from quorate.consensus.api.replica import (
     TransferLeadership,
 )
 from quorate.consensus.paxos.messages import AcceptedValue
-from tests.support.consensus.lab import Envelope, Server, SimCluster
+from tests.support.consensus.sim_cluster import Envelope, Server, SimCluster
 
 HARD_STATE_KEYS = ("term", "voted_for", "ballot", "accepted_epoch", "current_epoch")
 

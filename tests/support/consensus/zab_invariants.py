@@ -7,7 +7,7 @@ from quorate.consensus.api.replica import Effects, Event, NodeId, Send
 from quorate.consensus.zab.messages import Ack
 from quorate.simulation.invariants.zab import ZabInvariants, entry_acked_by
 from tests.support.consensus.invariants import InvariantChecker
-from tests.support.consensus.lab import Server, SimCluster
+from tests.support.consensus.sim_cluster import Server, SimCluster
 
 
 class ZabChecker:

@@ -15,10 +15,10 @@ from quorate.consensus.paxos import PROTOCOL as PAXOS
 from quorate.consensus.registry import PROTOCOLS
 from tests.support.consensus.group_setup import elect, settle
 from tests.support.consensus.invariants import InvariantChecker
-from tests.support.consensus.lab import Envelope, SimCluster
 from tests.support.consensus.paxos_invariants import PaxosChecker
 from tests.support.consensus.raft_invariants import RaftChecker
 from tests.support.consensus.random_walk import DATA_LOSS_PROFILES, FaultProfile, RandomWalk, walk_until_covered
+from tests.support.consensus.sim_cluster import Envelope, SimCluster
 from tests.support.consensus.zab_invariants import ZabChecker
 
 

@@ -33,7 +33,7 @@ from quorate.consensus.raft import messages as raft
 from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import messages as zab
 from tests.support.consensus.group_setup import elect, make_cluster, settle
-from tests.support.consensus.lab import Envelope, SimCluster
+from tests.support.consensus.sim_cluster import Envelope, SimCluster
 
 pytestmark = pytest.mark.parametrize("protocol", PROTOCOLS)
 

@@ -11,9 +11,9 @@ from quorate.consensus.api.quorums import FlexibleQuorum, PhasedQuorum
 from quorate.consensus.api.replica import ConsensusProtocol
 from quorate.consensus.common.state import QuorumFactory
 from quorate.consensus.paxos import PROTOCOL, flexible
-from tests.support.consensus.lab import SimCluster
 from tests.support.consensus.paxos_invariants import PaxosChecker
 from tests.support.consensus.random_walk import FAULT_PROFILES, RandomWalk, walk_until_covered
+from tests.support.consensus.sim_cluster import SimCluster
 from tests.support.marks import thorough
 
 

@@ -60,7 +60,7 @@ from tests.support.consensus.group_setup import (
     make_cluster,
     settle,
 )
-from tests.support.consensus.lab import Envelope
+from tests.support.consensus.sim_cluster import Envelope
 
 B11, B12, B23 = make_ballot(1, 1), make_ballot(1, 2), make_ballot(2, 3)
 NUMBERS = BOUNDARY_NUMBERS | st.integers(-1, 6) | st.sampled_from([B11, B12, B23])

@@ -50,7 +50,7 @@ from tests.support.consensus.group_setup import (
     make_cluster,
     settle,
 )
-from tests.support.consensus.lab import Envelope
+from tests.support.consensus.sim_cluster import Envelope
 
 RAFT = PROTOCOLS["raft"]
 ENTRIES = st.lists(entry_strategy(NUMBERS), max_size=3).map(tuple)

@@ -65,7 +65,7 @@ from tests.support.consensus.group_setup import (
     make_cluster,
     settle,
 )
-from tests.support.consensus.lab import SimCluster
+from tests.support.consensus.sim_cluster import SimCluster
 from tests.support.consensus.trace_script import EvenlySpread, ScriptRunner
 
 ENTRIES = st.lists(entry_strategy(NUMBERS), max_size=3).map(tuple)
@@ -217,11 +217,11 @@ def test_majority_elects_a_leader_despite_a_partly_reachable_better_history(
 
 def test_discovery_ignores_a_better_history_that_is_not_needed_for_a_quorum() -> None:
     configuration = Configuration.make(1, dict.fromkeys((1, 2, 3, 4, 5), ""))
-    core = PROTOCOL.build(ReplicaConfig(3, configuration), RecoveredState(), Random(1), 0)._core  # type: ignore[attr-defined]
+    core = PROTOCOL.build(ReplicaConfig(3, configuration), RecoveredState(), Random(1), 0)._state  # type: ignore[attr-defined]
     discovery = Discovery(core, core.vote_for_self())
     for follower in (1, 2, 4):
         discovery.receive_follower_info(follower, FollowerInfo(0, 0))
-    ticket = core.finish().ticket
+    ticket = core.finish_step().ticket
     core.on_persisted(ticket)
     assert discovery.receive_ack_epoch(4, AckEpoch(1, 1, 1, 5))
     assert discovery.receive_ack_epoch(1, AckEpoch(1, 0, 0, 0)) and not discovery.is_complete()

@@ -21,7 +21,7 @@ from quorate.textbook.two_phase_commit.messages import Address
 from quorate.textbook.two_phase_commit.records import decode_record, encode_record
 from quorate.textbook.two_phase_commit.states import CoordinatorState
 from quorate.textbook.two_phase_commit.table import Add, encode_operation
-from tests.support.consensus.lab import SimCluster
+from tests.support.consensus.sim_cluster import SimCluster
 from tests.support.two_phase_commit.environment import CLIENT, COORDINATOR, MESSAGE_DECODER, Environment, Packet
 
 TABLES: dict[Address, dict[str, int]] = {"stock": {"apples": 10}, "payment": {"ann": 100}}

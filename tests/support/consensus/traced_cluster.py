@@ -11,7 +11,7 @@ from quorate.consensus.api.replica import ConsensusProtocol, Effects, Event, Nod
 from quorate.simulation.tracing.diagram_text import render_text
 from quorate.simulation.tracing.labels import message_label, term_label
 from quorate.simulation.tracing.trace import Trace
-from tests.support.consensus.lab import Envelope, Server, SimCluster
+from tests.support.consensus.sim_cluster import Envelope, Server, SimCluster
 from tests.support.consensus.trace_script import EvenlySpread
 
 MESSAGE_DELAY_MS, WRITE_DELAY_MS = 10, 2
