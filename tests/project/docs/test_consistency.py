@@ -84,7 +84,7 @@ def draw_partitioned_follower() -> str:
     scenario.wait(0.1)
     for other in others:
         network.cut(other, node_host(scenario.follower))
-    scenario.trace.note("follower", scenario._now_s(), "fault", "cut off")
+    scenario.trace.note("follower", scenario._now_s(), "fault", "partitioned")
     scenario.send_request("ann", scenario.leader, "add 1")
     scenario.wait(0.1)
     scenario.send_request("bob", scenario.follower, "eventual", ReadOptions(ConsistencyLevel.EVENTUAL))
@@ -98,7 +98,7 @@ def draw_partitioned_follower() -> str:
     scenario.wait(1)
     for other in others:
         network.heal(other, node_host(scenario.follower))
-    scenario.trace.note("follower", scenario._now_s(), "fault", "is back")
+    scenario.trace.note("follower", scenario._now_s(), "fault", "reconnected")
     scenario.wait(5)
     return scenario.draw()
 

@@ -74,7 +74,7 @@ def test_examples_run_and_print_the_documented_output(
         run(READS, namespace)
         assert json.loads(curl(rejected[0], server.objects)) == json.loads(rejected[1])
     run(TEST, namespace)
-    namespace["test_nobody_gets_what_is_not_there"]()
+    namespace["test_order_fails_when_out_of_stock"]()
     run(REMINDER, namespace)
     run(ACCOUNT, namespace)
     run(UPGRADED_CLASS, namespace)

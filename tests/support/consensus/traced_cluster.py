@@ -52,7 +52,7 @@ class TracedCluster(SimCluster):
         leadership = effects.leadership
         if leadership is not None and leadership.role is Role.LEADER:
             term = term_label(self.protocol.name, leadership.term)
-            self.trace.note(node, now_s, "role", f"leads {term}{', ready' if leadership.ready else ''}")
+            self.trace.note(node, now_s, "role", f"leader in {term}{', ready' if leadership.ready else ''}")
 
     def _send(self, server: Server, sends: Sequence[Send]) -> None:
         for send in sends:

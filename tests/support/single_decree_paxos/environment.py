@@ -276,12 +276,9 @@ def describe(message: Message) -> str:
         return f"rejected {ballot}, promised {message.promised.round}.{message.promised.node}"
     if isinstance(message, Promise):
         accepted = message.accepted
-        accepted_text = (
-            "nothing"
-            if accepted is None
-            else f"{accepted.value.decode()} of {accepted.ballot.round}.{accepted.ballot.node}"
-        )
-        return f"promise {ballot}, knows {accepted_text}"
+        if accepted is None:
+            return f"promise {ballot}, no accepted value"
+        return f"promise {ballot}, accepted {accepted.value.decode()} in {accepted.ballot.round}.{accepted.ballot.node}"
     return f"{'accept' if isinstance(message, Accept) else 'accepted'} {ballot}, {message.value.decode()}"
 
 
