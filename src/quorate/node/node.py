@@ -143,8 +143,8 @@ class Node:
         self._started_s = self._loop.time()
         cluster = Service(CLUSTER_SERVICE, lambda: self.members, self._create_cluster_frontend)
         self._hosted = [*services, HostedService(CLUSTER_GROUP, cluster)]
-        services_by_group = {hosted.group_id: hosted.service.name for hosted in self._hosted}
-        self._monitor = NodeMonitor(config, [*services_by_group.values()], self._now_ms, environment.wall_ms)
+        group_names = {hosted.group_id: hosted.service.name for hosted in self._hosted}
+        self._monitor = NodeMonitor(config, [*group_names.values()], self._now_ms, environment.wall_ms)
         self._input_scheduler = InputScheduler(environment.clock, self._loop.call_soon)
         self._tick_handle: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
@@ -156,12 +156,10 @@ class Node:
         self._serving = False
         self._stopping = False
         self._next_link_update_ms = 0
-        data_dir = self._data_dir = open_data_dir(
-            environment.disk, config, services_by_group.values(), self._random_hex
-        )
+        data_dir = self._data_dir = open_data_dir(environment.disk, config, group_names.values(), self._random_hex)
         self._identity, self._wal, self._snapshots = data_dir.identity, data_dir.wal, data_dir.snapshots
         self._protocols = {
-            group: resolve_protocol(data_dir.protocols[item], protocols) for group, item in services_by_group.items()
+            group: resolve_protocol(data_dir.protocols[name], protocols) for group, name in group_names.items()
         }
         self.members = ClusterStore()
         """The cluster's membership, as far as this node has applied it."""
@@ -181,14 +179,12 @@ class Node:
         handshake = self.handshake = Handshake(self._admission, secret_auth, security.tls.get("peer"))
         self._links = PeerTransport(handshake, self, MAX_PEER_FRAME_BYTES)
         outbox = Outbox(self._links)
-        self._driver = Driver(
+        driver = self._driver = Driver(
             self._wal, outbox, self._monitor.stall_detector, environment.clock, self._send_snapshot, self._fail
         )
         self._groups: dict[int, ReplicatedGroup] = {}
         self._disk_tracker = DiskFullTracker(self._wal, self._links, self._driver.schedule)
-        self._host = _NodeGroupHost(
-            self, data_dir, self._driver, outbox, self._disk_tracker, self._monitor, environment
-        )
+        self._host = _NodeGroupHost(self, data_dir, driver, outbox, self._disk_tracker, self._monitor, environment)
         self.cluster_frontend: ClusterFrontend | None = None
         """Accepts membership changes. None until this node belongs to a cluster."""
         self._reconciler: MembershipReconciler | None = None
@@ -196,7 +192,7 @@ class Node:
         self.leader_transfer = LeaderTransfer(self._host, self._links, self._monitor.on_leadership_transferred, max_ms)
         self.snapshotter = self._build_snapshotter()
         transfers = SnapshotTransferHandler(
-            self._snapshots, services_by_group, self.snapshotter.on_snapshot_received, self._admission.is_member
+            self._snapshots, group_names, self.snapshotter.on_snapshot_received, self._admission.is_member
         )
         reader = FrameReader(self._protocols, self._host.payload_codec)
         self._listener = PeerListener(
@@ -206,9 +202,7 @@ class Node:
         self.peer_status = PeerStatus(
             self._admission, self._links, self._listener, self._groups, self._host, event_log.on_peer_stopping
         )
-        self.status_stream = StatusStream(
-            config.node, self._console_status, event_log, self._links, self._driver.schedule
-        )
+        self.status_stream = StatusStream(config.node, self._console_status, event_log, self._links, driver.schedule)
         self.admin_router = self._build_admin_router()
         self._admin = AdminListener(self.admin_router, self._input_scheduler)
 
