@@ -1,0 +1,40 @@
+"""Tests that relative links in the Markdown files point to existing files and headings."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from pathlib import Path
+
+from tests.support.paths import ROOT
+
+PAGE_PATTERNS = ("*.md", "docs/**/*.md", "deploy/*.md", "examples/**/*.md")
+
+
+def read_prose(page: Path) -> str:
+    """Return the text of a page without its fenced code blocks."""
+    return re.sub(r"^ *```.*?^ *```", "", page.read_text(encoding="utf-8"), flags=re.DOTALL | re.MULTILINE)
+
+
+def heading_anchors(page: Path) -> set[str]:
+    """Return the anchors that GitHub generates for a page's headings. Repeated headings get a numeric suffix."""
+    headings = re.findall(r"^#+ (.*)", read_prose(page), re.MULTILINE)
+    counts = Counter(re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings)
+    return {f"{slug}-{number}" if number else slug for slug, count in counts.items() for number in range(count)}
+
+
+def relative_links(page: Path) -> list[str]:
+    text = re.sub(r"`[^`\n]*`", "", read_prose(page))
+    return [link for link in re.findall(r"\]\(([^)\s]+)", text) if not re.match(r"[a-z]+:", link)]
+
+
+def is_valid_link(page: Path, link: str) -> bool:
+    path, _, anchor = link.partition("#")
+    target = page.parent / path if path else page
+    return target.exists() and (not anchor or target.suffix != ".md" or anchor in heading_anchors(target))
+
+
+def test_relative_links_resolve() -> None:
+    links = [(page, link) for pattern in PAGE_PATTERNS for page in ROOT.glob(pattern) for link in relative_links(page)]
+    assert links
+    assert [f"{page.relative_to(ROOT)}: {link}" for page, link in links if not is_valid_link(page, link)] == []
