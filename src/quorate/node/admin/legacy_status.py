@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
+from quorate.node.config.reader import RENAMED_KEYS
+
 _LEGACY_NAMES: Final[Mapping[str, Mapping[str, str]]] = MappingProxyType(
     {
         "": {
@@ -68,7 +70,20 @@ def to_legacy(document: Any) -> Any:
 
 def from_legacy(document: Any) -> Any:
     """Return a copy of a `/status` or `/members` document with the current field names, whichever names it had."""
-    return _rename(document, "", _CURRENT_NAMES)
+    document = _rename(document, "", _CURRENT_NAMES)
+    if isinstance(document, dict) and "settings" in document:
+        # `quorate member add` copies these settings for the new node, which would reject the former keys.
+        document["settings"] = _rename_settings(document["settings"], "")
+    return document
+
+
+def _rename_settings(value: Any, prefix: str) -> Any:
+    if not isinstance(value, dict):
+        return value
+    return {
+        RENAMED_KEYS.get(prefix + key, key).removeprefix(prefix): _rename_settings(item, f"{prefix}{key}.")
+        for key, item in value.items()
+    }
 
 
 def _rename(value: Any, section: str, names: Mapping[str, Mapping[str, str]]) -> Any:

@@ -29,3 +29,21 @@ def test_to_legacy_renames_fields_in_every_section() -> None:
 def test_from_legacy_accepts_both_sets_of_names() -> None:
     assert from_legacy(LEGACY) == CURRENT
     assert from_legacy(CURRENT) == CURRENT
+
+
+def test_from_legacy_renames_configuration_keys() -> None:
+    """`quorate member add` prints these settings for the new node, which rejects the former keys."""
+    legacy = {
+        "secret": "/etc/secret",
+        "members": {"0": "10.0.0.1:3181"},
+        "admin": {"operators": "/etc/operators", "hosts": ["db1"]},
+        "storage": {"segment_bytes": 65536, "snapshot_log_bytes": 131072},
+    }
+    current = {
+        "secret_file": "/etc/secret",
+        "members": {"0": "10.0.0.1:3181"},
+        "admin": {"operator_token_file": "/etc/operators", "allowed_hosts": ["db1"]},
+        "storage": {"segment_bytes": 65536, "snapshot_threshold_bytes": 131072},
+    }
+    assert from_legacy({"settings": legacy}) == {"settings": current}
+    assert from_legacy({"settings": current}) == {"settings": current}
