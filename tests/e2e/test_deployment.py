@@ -102,7 +102,7 @@ def test_config_printed_by_member_add_joins_an_up_cluster(tmp_path: Path) -> Non
     try:
         up.wait_until_ready()
         output = succeed(quorate("member", "add", "3", f"127.0.0.1:{peer}", *admin_options))
-        printed = re.search(r"Start it with\n\n(.*?)\n\nin a file", output, re.DOTALL)
+        printed = re.search(r"Save these settings as FILE:\n\n(.*?)\n\nStart the node", output, re.DOTALL)
         assert printed is not None, output
         settings = tmp_path / "node-3.toml"
         settings.write_text(textwrap.dedent(printed[1]).replace('"DIR"', '"node-3"'))

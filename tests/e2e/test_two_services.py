@@ -203,7 +203,7 @@ def test_commands_printed_by_up_work_verbatim(up: UpCommand) -> None:
     [victim] = re.findall(r"kill -9 (\d+)", up_output)
     os.kill(int(victim), signal.SIGKILL)
     assert run_shell(get) == "hello"
-    eventually(lambda: "runs again" in up.output(), "up restarts the node")
+    eventually(lambda: "was restarted" in up.output(), "up restarts the node")
 
     assert up.stop(signal.SIGINT) == 0
     up.start("--services", "etcd")

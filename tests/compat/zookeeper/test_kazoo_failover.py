@@ -267,13 +267,13 @@ def test_example_printed_by_up_runs_unmodified(up: UpCommand, capsys: pytest.Cap
     text = up.wait_until_ready()
     program = "\n".join(re.findall(r"^  ((?:import quorate|with|    print).*)$", text, re.MULTILINE))
     exec(compile(program, "<example printed by quorate up>", "exec"), {})
-    assert "the lock is mine" in capsys.readouterr().out
+    assert "acquired the lock" in capsys.readouterr().out
 
     [address] = re.findall(r"Client\((.*?)\)", program)
     [victim] = re.findall(r"kill -9 (\d+)", text)
     with quorate.Client(address.strip('"')) as client, client.lock("printer") as lock:
         os.kill(int(victim), signal.SIGKILL)
         assert [holder.token for holder in lock.holders()] == [lock.token], "the lock must survive the failover"
-        eventually(lambda: "runs again" in up.output(), "`quorate up` restarts the node")
+        eventually(lambda: "was restarted" in up.output(), "`quorate up` restarts the node")
     assert up.stop(signal.SIGINT) == 0, up.output()
     assert "All nodes are stopped." in up.output()

@@ -312,7 +312,7 @@ def _read_metadata(path: Path) -> ClusterMetadata | None:
                 )
             except ValueError as error:
                 raise CommandError(
-                    f"{file} is invalid: services {error}. Choose another directory with --data."
+                    f"{file} has an invalid `services` setting: {error}. Choose another directory with --data."
                 ) from error
             return ClusterMetadata(cluster, nodes, protocol, services, removing, formed)
         case _:

@@ -253,7 +253,7 @@ def add(
             message = f"node {node} is a learner. When it has caught up, promote it:  {promote_command}"
         else:
             message = (
-                f"node {node} is a learner. {format_start_instructions(node, address, members, status)}\nthen  "
+                f"node {node} is a learner. {format_start_instructions(node, address, members, status)}\nThen run: "
                 f"{promote_command}"
             )
         return f"{message}{single_voter_warning(members)}"
@@ -482,9 +482,9 @@ def format_start_instructions(node: int, address: Address, members: MemberList, 
     admins = [admin for m in members.members if m.node != node and (admin := admin_address(m)) is not None]
     spec = NodeSpec(status.cluster, node, "DIR", status.protocol, template["services"], {**peers, node: address})
     return f"""\
-Start it with
+Save these settings as FILE:
 
 {render_node_config(spec, template, [*peers.values(), *admins, *listening_addresses(template)])}
 
-in a file, as  {start_command(spec.services, template)}
+Start the node with: {start_command(spec.services, template)}
 DIR is an empty directory. The other settings are copied from node {status.node}, so copy the files they name too."""

@@ -55,6 +55,6 @@ def describe_bump(services: tuple[str, ...], revision_bump: int) -> str:
     lines = "".join(f"- {effects[service]}\n" for service in services)
     return (
         f"Revisions were advanced by {revision_bump:,}, so fencing tokens keep growing.\n{lines}"
-        "If clients have already used another copy made from this data or from newer data, tokens can still go back.\n"
-        f"Start again with a larger amount than that copy had, for example --bump-revision {2 * revision_bump}.\n\n"
+        "If clients have already used another copy made from this data or from newer data, tokens can still decrease.\n"
+        f"In that case, repeat this command with a larger increment, such as --bump-revision {2 * revision_bump}.\n\n"
     )

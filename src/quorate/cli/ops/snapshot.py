@@ -371,7 +371,7 @@ def format_next_steps(recovery: RecoveryResult, data_dir: Path, template: NodeCo
         )
         note = (
             f"{security_note}\nThe data does not record how the old nodes were configured. Copy their [listen], [tls] "
-            "(with client_ca), [admin],\n[audit], secret and limits. The option --config FILE copies them for you."
+            "(with client_ca), [admin],\n[audit], [limits] and secret_file, or pass --config FILE to copy them."
         )
     if "objects" in recovery.services:
         note += (
@@ -380,7 +380,7 @@ def format_next_steps(recovery: RecoveryResult, data_dir: Path, template: NodeCo
         )
     return f"""\
 cluster {recovery.cluster} has a new id, {recovery.cluster_id}, and one member: node {recovery.node}.
-Start it with these settings in a file, as  {start_command(recovery.services, settings)}
+Save these settings as FILE, and start the node with: {start_command(recovery.services, settings)}
 
 {render_node_config(spec, settings)}
 

@@ -74,7 +74,7 @@ class NodeProcess:
             self.process = process
             starts += 1
             if starts > 1:
-                self._report(f"node {self.command.node} runs again (process {process.pid})")
+                self._report(f"node {self.command.node} was restarted (process {process.pid})")
             exit_code = await self._wait(process, stopping)
             self.process = None
             if stopping.is_set():

@@ -33,7 +33,7 @@ or in Python:
 
   import quorate
   with quorate.Client({address}) as client, client.lock("printer") as lock:
-      print("the lock is mine, with token", lock.token)
+      print("acquired the lock with fencing token", lock.token)
 
 """
 
@@ -44,7 +44,7 @@ or in Python, with `pip install kazoo`:
   client = KazooClient(hosts="{hosts}")
   client.start()
   with client.Lock("/printer", "me"):
-      print("the lock is mine")
+      print("acquired the lock")
 
 """
 

@@ -115,8 +115,8 @@ async def test_killed_node_is_reported_and_restarted(tmp_path: Path) -> None:
     first = supervisor.process_id(0)
     assert first is not None
     os.kill(first, signal.SIGKILL)
-    line = await reports.wait_for("runs again")
-    assert line == f"node 0 runs again (process {supervisor.process_id(0)})"
+    line = await reports.wait_for("was restarted")
+    assert line == f"node 0 was restarted (process {supervisor.process_id(0)})"
     assert reports.lines[0] == f"node 0 (process {first}) was terminated by SIGKILL; restarting it in 0.25 s"
     supervisor.stop()
     assert await run_task
