@@ -125,8 +125,8 @@ def test_operator_deletes_key_after_confirmation(operator: Page, client: quorate
 
 def test_view_reflects_a_write_that_follows_a_cached_response(operator: Page, client: quorate.Client) -> None:
     fetch_locks = """async () => {
-        const { ask } = await import(new URL("node.js", document.querySelector("script[src]").src));
-        return JSON.stringify(await ask("/-/data?service=etcd&view=locks"));
+        const { request } = await import(new URL("node.js", document.querySelector("script[src]").src));
+        return JSON.stringify(await request("/-/data?service=etcd&view=locks"));
     }"""
     assert "uncached" not in operator.evaluate(fetch_locks)
     with client.lock("uncached"):

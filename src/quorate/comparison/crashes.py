@@ -27,7 +27,7 @@ class CrashType(enum.Enum):
     """The kernel closes the leader's connections, so the other nodes notice immediately."""
     POWER_LOSS = "power lost"
     """The leader goes silent, so the other nodes wait for an election timeout."""
-    POWER_LOSS_NARROW_TIMEOUTS = "power lost, timeouts alike"
+    POWER_LOSS_NARROW_TIMEOUTS = "power lost, similar timeouts"
     """A power loss with almost equal election timeouts, so that the other nodes campaign simultaneously."""
 
 

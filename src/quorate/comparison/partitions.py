@@ -106,7 +106,10 @@ def _split_with_leader(
 
 
 def _follower_and_rest(nodes: int) -> list[PartitionSide]:
-    return [PartitionSide("that follower", (1,)), PartitionSide("others, the old leader too", (0, *range(2, nodes)))]
+    return [
+        PartitionSide("central follower", (1,)),
+        PartitionSide("others, with old leader", (0, *range(2, nodes))),
+    ]
 
 
 _LEADER_AND_REST = _split_with_leader(lambda _: 0, "leader", "others")
@@ -124,11 +127,11 @@ PARTITIONS = (
         _split_with_leader(lambda nodes: nodes // 2, "leader's majority", "minority"),
         _links_between_sides,
     ),
-    PartitionScenario("only the leader sees all", _LEADER_AND_REST, _links_within_second_side),
-    PartitionScenario("only a follower sees all", _follower_and_rest, _links_within_second_side),
-    PartitionScenario("leader not heard", _LEADER_AND_REST, _links_from_first_side),
-    PartitionScenario("leader hears nobody", _LEADER_AND_REST, _links_to_first_side),
-    PartitionScenario("every node alone", _LEADER_AND_REST, _all_links),
+    PartitionScenario("star around the leader", _LEADER_AND_REST, _links_within_second_side),
+    PartitionScenario("star around a follower", _follower_and_rest, _links_within_second_side),
+    PartitionScenario("leader cannot send", _LEADER_AND_REST, _links_from_first_side),
+    PartitionScenario("leader cannot receive", _LEADER_AND_REST, _links_to_first_side),
+    PartitionScenario("every node isolated", _LEADER_AND_REST, _all_links),
     PartitionScenario(
         "two halves", _split_with_leader(lambda _: 1, "leader's half", "other half"), _links_between_sides, nodes=4
     ),

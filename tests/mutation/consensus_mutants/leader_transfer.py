@@ -42,7 +42,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "successor_told_before_it_has_caught_up",
+        "transfer_target_campaigns_before_catch_up",
         "Leadership transfer causes no outage: the target campaigns before it has caught up, and loses",
         (
             Change(
@@ -53,7 +53,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "held_commands_forgotten",
+        "held_commands_dropped",
         "Every request gets a response: commands held back during a leadership transfer are dropped",
         (
             Change(

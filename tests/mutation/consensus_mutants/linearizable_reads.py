@@ -15,7 +15,7 @@ _CONNECTION: Final = "quorate.services.zookeeper.server.connection"
 
 MUTANTS: Final = (
     Mutant(
-        "skip_opening_entry_before_barrier",
+        "read_index_before_noop_commits",
         "Linearizable reads: a new leader serves reads at a stale index before its no-op entry commits",
         (Change(_BASE_LEADER, "return self.state.commit_index >= self.noop_index", "return True"),),
     ),
@@ -31,7 +31,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "barrier_rides_on_an_older_round",
+        "read_index_confirmed_by_older_round",
         "Linearizable reads: a read index is confirmed by a heartbeat round that began before the request",
         (
             Change(
@@ -42,7 +42,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "barrier_at_handed_position",
+        "read_index_below_commit_index",
         "Linearizable reads: a leader with a slow disk uses a read index below what followers have applied",
         (
             Change(
@@ -53,7 +53,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "barrier_passes_before_apply",
+        "read_served_before_apply",
         "Linearizable reads: a read is served before the local store has applied up to the read index",
         (
             Change(
@@ -69,12 +69,12 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "failed_barrier_taken_for_passed",
+        "failed_read_index_treated_as_confirmed",
         "Linearizable reads: a partitioned node treats a failed read index as confirmed and serves stale data",
         (Change(_GROUP, "callback(False)", "callback(True)"),),
     ),
     Mutant(
-        "follower_passes_barriers_itself",
+        "follower_uses_own_commit_as_read_index",
         "Linearizable reads: a follower uses its own commit index as the read index",
         (
             Change(
@@ -87,7 +87,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "barrier_passed_by_an_answer_to_the_former_process",
+        "read_index_response_accepted_after_restart",
         "Linearizable reads: a restarted follower accepts a read index meant for its previous process",
         (
             Change(
@@ -99,7 +99,7 @@ MUTANTS: Final = (
         service="etcd",  # most etcd reads use a read index
     ),
     Mutant(
-        "answers_of_an_earlier_leadership_counted",
+        "stale_term_acks_confirm_reads",
         "Linearizable reads: a re-elected leader counts acknowledgements from its earlier term",
         (
             Change(
@@ -117,12 +117,12 @@ MUTANTS: Final = (
         service="etcd",
     ),
     Mutant(
-        "resigning_leader_forgets_barriers",
+        "step_down_drops_read_index_requests",
         "Every request gets a response: a leader that steps down leaves read index requests unanswered",
         (Change(_BASE_LEADER, "for read in self.rounds.fail_all():", "for read in list[PendingRead]():"),),
     ),
     Mutant(
-        "sync_without_barrier",
+        "sync_without_read_index",
         "A read after sync is up to date: sync returns immediately, without a read index",
         (
             Change(

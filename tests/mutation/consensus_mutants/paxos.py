@@ -99,7 +99,7 @@ MUTANTS: Final = (
         ),
     ),
     _paxos(
-        "gap_filled_though_told",
+        "noop_replaces_reported_value",
         "Only empty slots get a no-op: a candidate ignores reported values for the gaps in its own log",
         Change(
             _CANDIDATE,
@@ -126,7 +126,7 @@ MUTANTS: Final = (
         ),
     ),
     _paxos(
-        "promise_of_an_emptied_folder",
+        "promise_of_wiped_node_counted",
         "Promises are binding: a candidate counts a wiped node that it did not previously know as a voter",
         Change(
             _CANDIDATE,
@@ -140,7 +140,7 @@ MUTANTS: Final = (
         ),
     ),
     _paxos(
-        "pre_votes_taken_for_promises",
+        "pre_votes_counted_as_promises",
         "Phase 1 needs a quorum of promises: non-binding pre-votes are counted as promises",
         Change(
             _CANDIDATE,
@@ -215,7 +215,7 @@ MUTANTS: Final = (
         ),
     ),
     _paxos(
-        "counts_by_the_members_it_knew",
+        "newer_configuration_in_promise_ignored",
         "A candidate needs a quorum of the latest members: it ignores a newer configuration in a promise",
         Change(_CANDIDATE, "latest = self._latest_configuration()", "latest = state.configuration"),
     ),
@@ -230,7 +230,7 @@ MUTANTS: Final = (
         ),
     ),
     _paxos(
-        "entry_behind_void_one_applied",
+        "entry_after_void_entry_applied",
         "A leader's proposals apply in order: an entry is applied although its predecessor is void",
         Change(
             _STATE,
@@ -249,7 +249,7 @@ MUTANTS: Final = (
         ),
     ),
     _paxos(
-        "reads_before_opening",
+        "reads_before_noop",
         "Linearizable reads: a new leader serves reads at a stale index before its no-op entry is chosen",
         Change(_BASE_LEADER, "return self.state.commit_index >= self.noop_index", "return True"),
         service="etcd",  # most etcd reads use a read index

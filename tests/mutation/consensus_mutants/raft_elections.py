@@ -12,7 +12,7 @@ _CANDIDATE: Final = "quorate.consensus.raft.candidate"
 
 MUTANTS: Final = (
     Mutant(
-        "another_leader_wished_beside_a_working_one",
+        "vote_granted_despite_healthy_leader",
         "A healthy leader is not disrupted: its followers still grant pre-votes and votes to other servers",
         (
             Change(
@@ -23,7 +23,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "terms_raised_without_asking",
+        "campaign_without_prevote",
         "An unelectable server causes no disruption: it campaigns repeatedly without a pre-vote",
         (
             Change(
@@ -37,7 +37,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "elections_take_no_time",
+        "election_timeout_ignores_fsync_latency",
         "A cluster with slow disks keeps a leader: the election timeout does not grow with fsync latency",
         (
             Change(
@@ -125,7 +125,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "forget_up_to_date_check",
+        "skip_up_to_date_check",
         "Leader Completeness: a server whose log lacks committed entries is elected",
         (
             Change(

@@ -66,7 +66,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "truncation_keeps_durable_position",
+        "truncation_keeps_durable_index",
         "Acknowledged entries are durable: the fsync of truncated entries also counts for their replacements",
         (
             Change(
@@ -128,7 +128,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "forget_previous_term_check",
+        "skip_previous_term_check",
         "Log Matching: a follower appends entries without checking the term of the previous entry",
         (
             Change(
@@ -150,7 +150,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "tell_commit_beyond_match",
+        "send_commit_beyond_match",
         "State Machine Safety: the leader sends a commit index beyond the follower's match index",
         (
             Change(
@@ -161,7 +161,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "snapshot_leaves_a_longer_tail",
+        "snapshot_keeps_conflicting_tail",
         "A snapshot replaces a conflicting log entirely: entries after the snapshot's index stay on disk",
         (
             Change(

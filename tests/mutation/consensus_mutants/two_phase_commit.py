@@ -33,7 +33,7 @@ MUTANTS: Final = (
         _send_before_durable("Decision Outcome"),
     ),
     _shop(
-        "vote_before_the_promise_is_durable",
+        "vote_before_prepare_is_durable",
         "A yes vote survives crashes: a participant votes before its prepared writes are durable",
         _send_before_durable("Vote"),
     ),
@@ -83,7 +83,7 @@ MUTANTS: Final = (
         ),
     ),
     _shop(
-        "count_votes",
+        "count_duplicate_votes",
         "A commit needs a yes from every participant: a duplicate vote counts for another participant",
         Change(
             _COORDINATOR,
@@ -119,7 +119,7 @@ MUTANTS: Final = (
         _ALLOW_RELEASE_WITHOUT_LOCKS,
     ),
     _shop(
-        "do_not_lock_what_is_read",
+        "reads_take_no_locks",
         "Serializability: reads take no locks, so the values can change before the decision",
         Change(
             _PARTICIPANT,
@@ -133,7 +133,7 @@ MUTANTS: Final = (
         ),
     ),
     _shop(
-        "readers_leave_early",
+        "readers_release_locks_early",
         "Serializability: a read-only participant releases its locks early and sees partial transactions",
         Change(
             _PARTICIPANT,
@@ -177,7 +177,7 @@ MUTANTS: Final = (
         ),
     ),
     _shop(
-        "patience_lost_in_doubt",
+        "abort_in_doubt_after_ten_seconds",
         "A prepared participant never decides alone: it aborts after waiting for ten seconds",
         Change(
             _PARTICIPANT,
@@ -193,7 +193,7 @@ MUTANTS: Final = (
         ),
     ),
     _shop(
-        "carry_out_a_repeated_prepare_again",
+        "execute_duplicate_prepare",
         "Atomic, at-most-once execution: a late duplicate Prepare runs as a new transaction",
         Change(
             _PARTICIPANT,
@@ -203,7 +203,7 @@ MUTANTS: Final = (
         Change(_PARTICIPANT, "committed = self._state.resolved.get(transaction)", "committed = None"),
     ),
     _shop(
-        "forget_finished_transactions_at_once",
+        "discard_outcomes_too_early",
         "Atomic, at-most-once execution: outcomes are discarded too early to detect a duplicate Prepare",
         Change(
             _STATES,
@@ -214,7 +214,7 @@ MUTANTS: Final = (
         ),
     ),
     _shop(
-        "tell_a_peer_without_promising",
+        "report_abort_without_recording_it",
         "A participant that reports an abort never votes yes: it answers a peer without recording the abort",
         Change(
             _PARTICIPANT,
@@ -223,12 +223,12 @@ MUTANTS: Final = (
         ),
     ),
     _shop(
-        "forget_a_commit_at_the_first_acknowledgement",
+        "discard_commit_after_first_ack",
         "A commit is kept until all have it: the coordinator discards it after the first acknowledgement",
         Change(_COORDINATOR, "if not pending:", "if pending is not None:"),
     ),
     _shop(
-        "acknowledge_what_is_unknown",
+        "acknowledge_unknown_commit",
         "A commit is kept until all have it: a participant's deposed leader acknowledges an unknown commit",
         Change(
             _PARTICIPANT,
@@ -238,12 +238,12 @@ MUTANTS: Final = (
         ),
     ),
     _shop(
-        "presume_abort_of_a_later_life",
+        "deposed_coordinator_presumes_abort",
         "Decisions are final: a deposed coordinator presumes abort for a transaction its successor committed",
         Change(_COORDINATOR, "if number in self._voting or number >= self.next_number:", "if number in self._voting:"),
     ),
     _shop(
-        "reuse_numbers_after_a_restart",
+        "reuse_transaction_ids_after_restart",
         "Transaction ids are unique: a restarted coordinator reuses ids and counts old votes for them",
         Change(
             _COORDINATOR,
@@ -252,7 +252,7 @@ MUTANTS: Final = (
         ),
     ),
     _shop(
-        "take_records_of_a_deposed_leader",
+        "accept_records_of_deposed_leader",
         "One leader at a time: a deposed leader commits a transaction that its successor presumed aborted",
         Change(
             _STATES,
@@ -263,7 +263,7 @@ MUTANTS: Final = (
         ),
     ),
     _shop(
-        "open_without_knowing_all_records",
+        "take_over_without_all_records",
         "One leader at a time: a new leader takes over without having seen its predecessor's last record",
         Change(
             _STATES,
@@ -272,7 +272,7 @@ MUTANTS: Final = (
         ),
     ),
     _shop(
-        "speak_before_the_opening_is_durable",
+        "send_before_term_is_durable",
         "Transaction ids are unique: a leader sends messages before its term is durable, so another reuses it",
         Change(
             _BASE,

@@ -202,7 +202,7 @@ MUTANTS: Final = (
         Change(_FOLLOWER, "if not state.is_synchronized() and state.log.last_index > index:", "if False:"),
     ),
     _zab(
-        "history_compared_by_position",
+        "skip_previous_epoch_check",
         "Followers adopt the initial history: entries are appended without checking the previous entry's epoch",
         Change(
             _FOLLOWER,
@@ -332,12 +332,12 @@ MUTANTS: Final = (
         ),
     ),
     _zab(
-        "reads_before_opening",
+        "reads_before_noop",
         "Linearizable reads: a new leader serves reads at a stale index before its no-op entry commits",
         Change(_BASE_LEADER, "return self.state.commit_index >= self.noop_index", "return True"),
     ),
     _zab(
-        "hand_over_to_lagging_node",
+        "transfer_to_lagging_node",
         "The initial history contains every committed entry: leadership is transferred to a lagging server",
         Change(
             _BASE_LEADER,

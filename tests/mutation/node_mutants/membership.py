@@ -119,7 +119,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "leader_outside_counts_itself",
+        "removed_leader_counts_itself",
         "Only voters count toward a majority: a leader that is being removed counts itself as a new voter",
         (
             _QUORUMS,
@@ -166,7 +166,7 @@ from quorate.consensus.api.replica import NodeId
         ),
     ),
     Mutant(
-        "compaction_forgets_configuration",
+        "compaction_drops_configuration",
         "Membership survives restarts: compaction drops the configuration, so the initial one returns",
         (
             Change(
@@ -181,7 +181,7 @@ from quorate.consensus.api.replica import NodeId
         ),
     ),
     Mutant(
-        "snapshot_tells_of_members_to_be",
+        "snapshot_records_uncommitted_configuration",
         "Snapshots contain only committed state: a snapshot records the latest configuration, even if uncommitted",
         (
             Change(
@@ -196,7 +196,7 @@ from quorate.consensus.api.replica import NodeId
         ),
     ),
     Mutant(
-        "barriers_pass_by_new_voters_alone",
+        "read_index_confirmed_by_new_voters_alone",
         "Linearizable reads: during joint consensus, the new voters alone confirm a read index",
         (
             Change(
@@ -218,7 +218,7 @@ from quorate.consensus.api.quorums import Majority
         ),
     ),
     Mutant(
-        "snapshot_forgets_who_was_removed",
+        "restore_loses_removed_nodes",
         "All nodes agree on the membership: restoring a snapshot loses the list of removed nodes",
         (
             Change(
@@ -229,7 +229,7 @@ from quorate.consensus.api.quorums import Majority
         ),
     ),
     Mutant(
-        "removed_node_let_in",
+        "removed_node_admitted",
         "A removed node is notified and stops: its peers admit it instead",
         (Change(_PEER_ADMISSION, "if reason is not None:", "if False:"),),
     ),

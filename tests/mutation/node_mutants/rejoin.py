@@ -37,7 +37,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "wiped_node_never_refilled",
+        "wiped_node_never_resynced",
         "The cluster heals itself: a wiped founding member connects as a known one and is never resynced",
         (
             Change(
@@ -48,7 +48,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "new_folder_keeps_incarnation",
+        "new_data_dir_keeps_incarnation",
         "A voter is identified by its data directory: an empty directory reuses the lost one's incarnation",
         (
             Change(
@@ -61,7 +61,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "refilled_node_votes_at_once",
+        "resyncing_node_votes_immediately",
         "A resyncing node starts as a learner: it becomes a voter as soon as its new incarnation is recorded",
         (
             Change(
@@ -76,7 +76,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "refilled_node_never_votes_again",
+        "resynced_node_never_promoted",
         "The cluster heals itself: a resynced node stays a learner, so the next failure loses the quorum",
         (
             Change(

@@ -24,7 +24,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "long_entry_goes_on_with_every_flush",
+        "long_command_runs_in_one_iteration",
         "Long commands do not block heartbeats: all steps of a command run in one event loop iteration",
         (Change(_DRIVER, "                self._yielded_groups.add(group_id)\n", ""),),
     ),
@@ -40,7 +40,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "aside_sync_not_awaited",
+        "background_sync_not_awaited",
         "Persist before sending: a background fsync counts as complete when it starts",
         (
             Change(
@@ -70,7 +70,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "clients_served_before_the_log",
+        "clients_served_before_log_replay",
         "Clients never see state go backward: a restarted node serves them before it has reapplied its log",
         (Change(_GROUP, "while loop.time() < deadline_s:", "while False:"),),
     ),
@@ -86,7 +86,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "time_goes_back",
+        "replicated_time_decreases",
         "Replicated time never decreases: it goes backward when a new leader's clock is behind",
         (
             Change(
@@ -158,7 +158,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "waiters_of_lost_batches_forgotten",
+        "waiters_of_lost_batches_dropped",
         "Every request gets a response or a disconnect: some requests wait forever after a leader change",
         (
             Change(
@@ -171,7 +171,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "stores_compared_at_different_positions",
+        "stores_compared_at_different_indexes",
         "Identical replicas are never reported as diverged: stores are hashed at different indexes",
         (
             Change(

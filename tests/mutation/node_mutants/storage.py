@@ -14,7 +14,7 @@ _SNAPSHOTS: Final = "quorate.storage.snapshots"
 
 MUTANTS: Final = (
     Mutant(
-        "log_without_fsync",
+        "wal_without_fsync",
         "Acknowledged entries and votes survive power loss: the WAL never calls fsync",
         (
             Change(
@@ -44,7 +44,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "segment_without_folder_sync",
+        "segment_without_dir_sync",
         "Acknowledged entries and votes survive power loss: a new segment's directory entry is not synced",
         (
             Change(
@@ -68,7 +68,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "segment_head_without_state",
+        "segment_without_hard_state",
         "Term and vote are durable: new segments omit the hard state, so it is deleted with the old segment",
         (
             Change(
@@ -129,7 +129,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "skip_folder_sync",
+        "snapshot_without_dir_sync",
         "A snapshot is durable before the log is compacted: the snapshot's directory entry is not synced",
         (
             Change(

@@ -18,7 +18,7 @@ def _etcd(name: str, description: str, *changes: Change) -> Mutant:
 
 MUTANTS: Final = (
     _etcd(
-        "right_checked_only_at_the_door",
+        "permission_not_checked_on_apply",
         "Permissions are checked when a command is applied: any client with an auth token may do anything",
         Change(
             _STORE,
@@ -27,7 +27,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "reads_need_no_right",
+        "reads_need_no_permission",
         "Reading a key requires permission: reads are not checked",
         Change(
             _READ_QUEUE,
@@ -36,7 +36,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "rights_outlive_their_role",
+        "permissions_outlive_their_role",
         "Permissions end with their role: cached permissions are not invalidated after a change",
         Change(
             _AUTH_STORE,
@@ -47,7 +47,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "watch_outlives_its_right",
+        "watch_outlives_its_permission",
         "A watch ends when its permission is revoked: only new watches are checked",
         Change(
             _WATCH_MANAGER,
@@ -58,7 +58,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "auth_revision_does_not_move",
+        "auth_revision_not_incremented",
         "Every auth change increments the auth revision: it stays the same, so stale tokens go undetected",
         Change(
             _AUTH_STORE,
@@ -67,7 +67,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "snapshot_forgets_roles",
+        "restore_loses_roles",
         "A snapshot contains users and roles: restoring one loses the roles",
         Change(
             _STORE,

@@ -21,7 +21,7 @@ def _etcd(name: str, description: str, *changes: Change) -> Mutant:
 
 MUTANTS: Final = (
     _etcd(
-        "linearizable_read_without_barrier",
+        "linearizable_read_without_read_index",
         "Linearizable reads: a node serves its local state without a read index",
         Change(
             _READ_QUEUE,
@@ -30,7 +30,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "failed_read_barrier_ignored",
+        "failed_read_index_ignored",
         "Linearizable reads: a read is served although its read index request failed",
         Change(
             _READ_QUEUE,
@@ -39,7 +39,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "read_of_the_future_waits",
+        "future_revision_read_waits",
         "Invalid requests fail immediately: a read at a future revision waits until it times out",
         Change(
             _READ_QUEUE,
@@ -55,7 +55,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "unknown_outcome_told_as_refused",
+        "unknown_outcome_reported_as_rejected",
         "A rejected write has no effect: a write in flight during a leader change is reported as rejected",
         Change(
             _WRITE_QUEUE,
@@ -67,7 +67,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "answers_of_a_batch_share_a_header",
+        "batched_responses_share_header",
         "A response header carries its own revision: all responses in a batch carry that of the last",
         Change(
             _WRITE_QUEUE,
@@ -81,7 +81,7 @@ MUTANTS: Final = (
         Change(_WATCH_MANAGER, "if cursor >= self._synced.cursor:", "if cursor >= self._synced.cursor - 1:"),
     ),
     _etcd(
-        "catching_up_parts_a_revision",
+        "unsynced_watch_splits_revision",
         "A revision's events are delivered together: an unsynced watch gets only some at the end of a step",
         Change(
             _WATCH_MANAGER,
@@ -95,7 +95,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "catching_up_under_the_present_header",
+        "unsynced_watch_gets_current_header",
         "No event follows a header that covers its revision: an unsynced watch is sent the current revision",
         Change(
             _WATCH_MANAGER,
@@ -117,7 +117,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "overtaken_watch_not_cancelled",
+        "compacted_watch_not_cancelled",
         "A watch at a compacted revision is cancelled: it silently skips the compacted events instead",
         Change(
             _WATCH_MANAGER,
@@ -136,17 +136,17 @@ MUTANTS: Final = (
         Change(_WATCH_MANAGER, "if group.cursor < self._store.compacted_revision:", "if False:"),
     ),
     _etcd(
-        "progress_told_to_lagging_watches",
+        "progress_sent_to_unsynced_watches",
         "No earlier event follows a progress notification: one is sent while watches are still unsynced",
         Change(_WATCH_MANAGER, "if self._synced.has_all_of(stream):", "if len(stream.watchers) >= 0:"),
     ),
     _etcd(
-        "watch_of_the_future_told_of_the_present",
+        "future_watch_gets_current_events",
         "A watch receives nothing before its start revision: one that starts in the future gets current events",
         Change(_WATCH_SENDER, "if watcher.start_revision > response.first_revision:", "if watcher.start_revision < 0:"),
     ),
     _etcd(
-        "watch_from_now_on_misses_the_next_change",
+        "new_watch_misses_first_revision",
         "A watch receives every event after its creation: it misses the first revision",
         Change(
             _WATCH_MANAGER,
@@ -156,7 +156,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "lease_confirmed_by_whoever_knows_it",
+        "keep_alive_confirmed_without_leader",
         "A renewed lease lasts for its TTL: any node confirms keep-alives, even if partitioned from the leader",
         Change(
             _KEEPALIVE,
@@ -188,7 +188,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "keep_alives_of_followers_dropped",
+        "keep_alives_via_follower_dropped",
         "A renewed lease lasts for its TTL: keep-alives sent through a follower are confirmed but ignored",
         Change(
             _LESSOR,

@@ -47,7 +47,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "lock_given_to_all_who_wait",
+        "lock_granted_when_predecessor_leaves",
         "Mutual exclusion: a waiter acquires the lock when its predecessor leaves, even if that was not the holder",
         Change(
             _LOCK_ELECTION,
@@ -70,14 +70,14 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "snapshot_forgets_leases",
+        "snapshot_without_leases",
         "A snapshot matches the store: it omits leases, so keys refer to leases that do not exist",
         Change(
             _BBOLT_EXPORT, "Bucket(LEASE_BUCKET, lambda: map(_lease_entry, leases)),", "Bucket(LEASE_BUCKET, tuple),"
         ),
     ),
     _etcd(
-        "snapshot_of_a_moment_too_early",
+        "snapshot_omits_last_revision",
         "A snapshot captures one point in time: it omits the last revision but includes its effect on leases",
         Change(_EXPORT, "if revision > self.revision:", "if revision >= self.revision:"),
     ),

@@ -18,7 +18,7 @@ def _etcd(name: str, description: str, *changes: Change) -> Mutant:
 
 MUTANTS: Final = (
     _etcd(
-        "values_only_equal_or_not",
+        "unequal_values_compare_as_greater",
         "Values are compared bytewise: any unequal value compares as greater",
         Change(
             _TXN,
@@ -49,7 +49,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "compaction_forgets_live_version",
+        "compaction_drops_live_version",
         "Compaction keeps each key's version at its revision: a version written at exactly that revision is lost",
         Change(
             _KEYSPACE,
@@ -63,7 +63,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "old_read_sees_later_version",
+        "historical_read_sees_later_version",
         "A historical read sees the state at its revision: it also sees the next revision",
         Change(
             _KEYSPACE,
@@ -77,7 +77,7 @@ MUTANTS: Final = (
         Change(_STORE, "revision = version.mod_revision - 1", "revision = version.mod_revision - 2"),
     ),
     _etcd(
-        "deletion_in_one_call",
+        "deletion_in_one_step",
         "Large deletions do not block heartbeats: all keys are deleted in a single step",
         Change(_TXN, "if len(keys) <= batch_size:", "if batch_size:"),
     ),
@@ -132,7 +132,7 @@ MUTANTS: Final = (
         Change(_TXN, "if not all(map(predicate, versions)):", "if not any(map(predicate, versions)):"),
     ),
     _etcd(
-        "version_goes_on_after_deletion",
+        "recreated_key_gets_old_create_revision",
         "A recreated key gets a new create revision: it gets an earlier revision instead",
         Change(
             _KEYSPACE,
@@ -141,7 +141,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "puts_in_a_row_share_create_revision",
+        "batched_puts_share_create_revision",
         "A new key's create revision is that of its put: consecutive puts all use the first one's",
         Change(
             _KEYSPACE,
@@ -150,7 +150,7 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "put_in_a_row_stays_with_lease",
+        "batched_put_keeps_old_lease",
         "A put without a lease detaches the key: in a batch of puts, the key stays attached to its old lease",
         Change(
             _KEYSPACE,
@@ -177,17 +177,17 @@ MUTANTS: Final = (
         ),
     ),
     _etcd(
-        "restore_forgets_lease_generation",
+        "restore_loses_lease_epoch",
         "Replicas are identical: restoring a snapshot does not restore the lease epoch counter",
         Change(_STORE, "        self._lease_epoch = state.lease_epoch\n", ""),
     ),
     _etcd(
-        "restore_forgets_compacted_revision",
+        "restore_loses_compacted_revision",
         "Reads of compacted revisions are rejected: restoring a snapshot loses the compacted revision",
         Change(_STORE, "        self.compacted_revision = state.compacted_revision\n", ""),
     ),
     _etcd(
-        "snapshot_goes_on_with_history",
+        "snapshot_includes_later_versions",
         "A snapshot captures one log index: it includes versions appended while it is being written",
         Change(
             _SNAPSHOT,

@@ -25,7 +25,7 @@ MUTANTS: Final = (
         Change(_STORE, "if (0 if row is None else row[0]) != expected:", "if expected is None:"),
     ),
     _mutant(
-        "commit_behind_one_that_failed",
+        "commit_after_failed_dependency",
         "Serializability: a transaction commits although it read the writes of one that failed",
         Change(_STORE, "expected = self.revision_of(expected)", "expected = 0 if row is None else row[0]"),
     ),
@@ -44,12 +44,12 @@ MUTANTS: Final = (
         ),
     ),
     _mutant(
-        "delete_what_came_to_be_since",
+        "delete_removes_concurrently_created_object",
         "Serializability: a delete reports that nothing existed but removes a concurrently created object",
         Change(_TRANSACTIONS, "((key, revision),),", "(),"),
     ),
     _mutant(
-        "answer_before_commit_is_applied",
+        "respond_before_commit_is_applied",
         "Acknowledged calls are durable: the response is sent before the commit is applied",
         Change(
             _CALL_QUEUES,
@@ -60,7 +60,7 @@ MUTANTS: Final = (
         ),
     ),
     _mutant(
-        "run_answered_requests_again",
+        "rerun_completed_requests",
         "At-most-once execution: a request that is retried after a lost response runs again",
         Change(_STORE, "if results.get(key) is not None:", "if results.get(key) is not None and not key:"),
         Change(
@@ -75,12 +75,12 @@ MUTANTS: Final = (
         ),
     ),
     _mutant(
-        "run_forgotten_requests_again",
+        "rerun_expired_requests",
         "At-most-once execution: a request id is accepted although its stored result may have expired",
         Change(_STORE, "return result_key >= self._horizon_key", "return True"),
     ),
     _mutant(
-        "answers_are_in_no_snapshot",
+        "restore_loses_request_results",
         "At-most-once execution: restoring a snapshot loses the stored results of earlier requests",
         Change(
             _STORE,
@@ -91,7 +91,7 @@ MUTANTS: Final = (
         ),
     ),
     _mutant(
-        "transactions_that_only_read_without_barrier",
+        "read_only_transaction_without_read_index",
         "Linearizable reads: a read-only transaction runs without a read index",
         Change(
             _TRANSACTIONS,
@@ -101,7 +101,7 @@ MUTANTS: Final = (
         ),
     ),
     _mutant(
-        "transactions_that_only_read_are_not_confirmed",
+        "read_only_transaction_not_validated",
         "Serializability: a read-only transaction is not validated and may see stale or inconsistent state",
         Change(
             _TRANSACTIONS,
@@ -113,7 +113,7 @@ MUTANTS: Final = (
         ),
     ),
     _mutant(
-        "tasks_stay",
+        "completed_tasks_not_removed",
         "A scheduled task runs once: completed tasks are not removed and run repeatedly",
         Change(
             _STORE,
@@ -124,7 +124,7 @@ MUTANTS: Final = (
         ),
     ),
     _mutant(
-        "tasks_of_the_last_call_alone",
+        "batch_commits_only_tasks_of_last_call",
         "Every scheduled task runs: a batch of calls commits only the tasks of its last call",
         Change(
             _CALL_QUEUES,
@@ -133,7 +133,7 @@ MUTANTS: Final = (
         ),
     ),
     _mutant(
-        "worker_not_told_what_others_changed",
+        "worker_uses_stale_cached_object",
         "Calls see the latest state: a worker uses its cached object although the revision has changed",
         Change(
             "quorate.services.objects.workers.client",
@@ -183,7 +183,7 @@ MUTANTS: Final = (
         ),
     ),
     _mutant(
-        "token_ignored",
+        "session_token_ignored",
         "Read-your-writes: a node ignores the session token and serves older state",
         Change(
             _READ_CONSISTENCY,
@@ -192,7 +192,7 @@ MUTANTS: Final = (
         ),
     ),
     _mutant(
-        "token_of_what_is_not_applied_yet",
+        "session_token_omits_partially_applied_entry",
         "Read-your-writes: the session token does not cover a partially applied entry",
         Change(
             "quorate.node.replication.group",

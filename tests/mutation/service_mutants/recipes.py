@@ -26,7 +26,7 @@ def _recipe(name: str, description: str, *changes: Change) -> Mutant:
 
 MUTANTS: Final = (
     _recipe(
-        "keep_alive_counts_unanswered",
+        "unacknowledged_keep_alive_counted",
         "A session expires on the client before the server: the client counts an unacknowledged keep-alive",
         Change(
             _SESSION,
@@ -37,7 +37,7 @@ MUTANTS: Final = (
         ),
     ),
     _recipe(
-        "held_until_the_loop_has_time",
+        "held_stays_true_after_stall",
         "`held` follows the clock: after an event loop stall it stays true until the expiry timer runs",
         Change(
             _SESSION,
@@ -46,7 +46,7 @@ MUTANTS: Final = (
         ),
     ),
     _recipe(
-        "block_goes_on_without_its_lock",
+        "block_continues_after_lock_loss",
         "Losing a lock cancels its block: the block keeps running",
         Change(_LOCK_BASE, "        self.interrupt_block()\n", ""),
     ),
@@ -62,12 +62,12 @@ MUTANTS: Final = (
         ),
     ),
     _recipe(
-        "next_in_line_does_not_look_again",
+        "waiter_acquires_without_recheck",
         "Mutual exclusion: when its predecessor gives up, a waiter takes the lock without checking for others",
         Change(_WAIT_QUEUE, "return not is_exclusive", "return True"),
     ),
     _recipe(
-        "departure_between_look_and_watch_missed",
+        "release_between_read_and_watch_missed",
         "Every waiter eventually acquires: a release between the waiter's read and its watch is missed",
         Change(
             _WAIT_QUEUE,
@@ -76,7 +76,7 @@ MUTANTS: Final = (
         ),
     ),
     _recipe(
-        "claim_left_behind",
+        "claim_deletion_not_retried",
         "A waiter that gives up blocks no other: a failed deletion of its claim is not retried",
         Change(
             _WAIT_QUEUE,
@@ -96,7 +96,7 @@ MUTANTS: Final = (
         ),
     ),
     _recipe(
-        "reader_overlooks_writer",
+        "reader_ignores_writer",
         "Readers and writers exclude each other: a reader waits for readers instead of writers",
         Change(
             _RWLOCK,
@@ -105,7 +105,7 @@ MUTANTS: Final = (
         ),
     ),
     _recipe(
-        "lost_answer_sends_change_again",
+        "retried_change_not_deduplicated",
         "Exactly-once updates: a change that is retried after a lost response is not deduplicated",
         Change(_EXACTLY_ONCE, "compare=[slot.compare_version(), *conditions],", "compare=conditions,"),
     ),
@@ -128,7 +128,7 @@ MUTANTS: Final = (
         ),
     ),
     _recipe(
-        "lock_not_checked_with_the_change",
+        "transaction_does_not_check_lock",
         "A transaction that requires a lock commits only while it is held: the server does not check the lock",
         Change(
             _TRANSACTION,
@@ -146,7 +146,7 @@ MUTANTS: Final = (
         ),
     ),
     _recipe(
-        "jobs_of_dead_workers_forgotten",
+        "jobs_of_dead_workers_not_reclaimed",
         "No job is lost: the jobs of dead workers are never reclaimed",
         Change(
             _JOB_TRANSITIONS,
@@ -155,12 +155,12 @@ MUTANTS: Final = (
         ),
     ),
     _recipe(
-        "two_take_the_same_job",
+        "two_workers_take_same_job",
         "A job has one worker: a worker takes a job that another has already taken",
         Change(_JOB, "compare=[compare_unchanged(job)],", "compare=[],"),
     ),
     _recipe(
-        "change_seen_by_halves",
+        "partial_change_published",
         "Atomic changes are observed atomically: the cache publishes a view after each key",
         Change(
             _PREFIX_CACHE,

@@ -46,12 +46,12 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "reconnect_forgets_missed_change",
+        "reconnect_skips_missed_change",
         "Watches survive reconnection: a change made while the client was disconnected fires no event",
         (Change(_WATCHES, "elif zxids[0] > seen_zxid:", "elif False:"),),
     ),
     Mutant(
-        "reconnect_forgets_child_watches",
+        "reconnect_drops_child_watches",
         "Watches survive reconnection: child watches are not registered again",
         (
             Change(
@@ -101,7 +101,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "touches_of_followers_dropped",
+        "pings_via_follower_dropped",
         "A session lasts while its client pings: pings sent through a follower are confirmed but ignored",
         (
             Change(

@@ -13,7 +13,7 @@ _TREE: Final = "quorate.services.zookeeper.store.tree"
 
 MUTANTS: Final = (
     Mutant(
-        "session_creates_its_ephemeral_again",
+        "duplicate_ephemeral_create_succeeds",
         "Creating an existing path fails: a session that creates its ephemeral znode again replaces it",
         (
             Change(
@@ -28,7 +28,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "session_ends_in_one_call",
+        "session_ends_in_one_step",
         "Ending a session does not block heartbeats: all of its ephemeral znodes are deleted in a single step",
         (
             Change(
@@ -44,7 +44,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "multi_in_one_call",
+        "multi_in_one_step",
         "A large multi does not block heartbeats: all of its operations run in a single step",
         (
             Change(
@@ -58,7 +58,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "end_of_session_takes_what_others_made",
+        "session_end_deletes_foreign_ephemeral",
         "An ephemeral znode ends only with its own session: a former owner of the path deletes it too",
         (
             Change(
@@ -95,7 +95,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "snapshot_forgets_ephemerals",
+        "restore_loses_ephemeral_owners",
         "Ephemeral znodes end with their session: restoring a snapshot loses their owners",
         (
             Change(
@@ -106,7 +106,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "snapshot_forgets_zxid",
+        "restore_loses_zxid",
         "Zxids only increase: restoring a snapshot does not restore the zxid",
         (
             Change(
@@ -161,7 +161,7 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "snapshot_forgets_containers",
+        "restore_loses_containers",
         "Empty containers are deleted: restoring a snapshot turns them into ordinary znodes",
         (Change(_SNAPSHOT, "containers=self._containers,", "containers={},"),),
     ),

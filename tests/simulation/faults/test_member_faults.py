@@ -42,7 +42,7 @@ def test_replaced_leader_exits() -> None:
     harness = _start_harness()
     leader = harness.wait_for_leader()
     harness.inject("replace-member", "leader")
-    harness.wait_for(lambda: harness.count("nodes ended as removed") == 1)
+    harness.wait_for(lambda: harness.count("removed nodes exited") == 1)
     assert leader not in harness.world.in_service and leader not in _voters(harness)
     _settle(harness)
 
@@ -64,7 +64,7 @@ def test_removal_that_loses_fault_tolerance_requires_force() -> None:
     harness = _start_harness()
     harness.inject("remove-member", "follower", for_s=3.0)
     harness.advance(4.0)
-    assert _voters(harness) == [0, 1, 2] and harness.count("changes refused") > 2
+    assert _voters(harness) == [0, 1, 2] and harness.count("changes rejected") > 2
     harness.inject("remove-member", "follower", 1.0, for_s=3.0)
     harness.advance(4.0)
     assert len(_voters(harness)) == 2
@@ -107,7 +107,7 @@ def test_leader_transfer_fault_transfers_leadership() -> None:
     harness = _start_harness()
     harness.inject("leader-transfer", "all", 0.3, for_s=5.0)
     harness.advance(6.0)
-    assert harness.count("transfers done") > 3
+    assert harness.count("transfers completed") > 3
     _settle(harness)
 
 
@@ -135,6 +135,6 @@ def test_wiped_node_can_be_removed_before_it_serves_again() -> None:
     )
     harness.inject("partition-isolation", str(node), for_s=1.0)
     harness.inject("remove-member", str(node), 1.0, for_s=1.0)
-    harness.wait_for(lambda: harness.count("nodes ended as removed") == 1)
+    harness.wait_for(lambda: harness.count("removed nodes exited") == 1)
     _settle(harness)
     assert node not in _voters(harness)

@@ -210,9 +210,9 @@ def test_corrupt_node_quarantines_data_dir_and_is_resynced() -> None:
     harness.world.corrupt(1, segment_path("log", 1), 8 * 70)
     assert not harness.world.operator.can_lose_data(0) and not harness.world.operator.can_lose_data(2)
     harness.advance(2)
-    assert harness.count("folders set aside") == 1
+    assert harness.count("directories quarantined") == 1
     harness.wait_for(lambda: harness.world.operator.can_lose_data(0))
-    assert harness.observer.coverage()["refills"] == 2
+    assert harness.observer.coverage()["resyncs"] == 2
     harness.world.heal()
     harness.wait_for(lambda: not harness.world.operator.unsettled_reason())
     assert harness.world.running_nodes() == [0, 1, 2]

@@ -23,7 +23,7 @@ SEEDS = 12
     ("protocol", "coverage_keys"),
     [
         ("raft", (*RARE_SCENARIO_COVERAGE, SNAPSHOT_TRUNCATION_KEY)),
-        *thorough(("paxos", ("members told by a promise",))),
+        *thorough(("paxos", ("configurations learned in phase 1",))),
     ],
 )
 def test_fault_sequences_reach_their_rare_paths(protocol: str, coverage_keys: tuple[str, ...]) -> None:

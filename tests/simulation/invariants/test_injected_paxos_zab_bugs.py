@@ -104,7 +104,7 @@ def commit_before_noop(self: ZabLeader) -> None:
 PAXOS_BUGS: dict[str, tuple[Patch, str]] = {
     "count own acceptance before its ballot is durable": (
         (paxos_core.PaxosState, "accepted_index", ReplicaState.accepted_index),
-        "durable before spoken",
+        "durable before sent",
     ),
     "count pre-votes as promises": (
         (Candidate, "receive_pre_vote_response", count_pre_votes_as_promises),
@@ -114,12 +114,12 @@ PAXOS_BUGS: dict[str, tuple[Patch, str]] = {
         (Candidate, "receive_promise", prefer_own_value()),
         "leader completeness",
     ),
-    "do not save the promise": ((paxos_core, "encode_hard_state", encode_without_promise), "durable before spoken"),
+    "do not save the promise": ((paxos_core, "encode_hard_state", encode_without_promise), "durable before sent"),
     "promise before it is durable": (
         (paxos_core.PaxosState, "send", send_before_persist(paxos_core.PaxosState, Promise)),
-        "durable before spoken",
+        "durable before sent",
     ),
-    "reuse the previous heartbeat round": ((HeartbeatRounds, "begin", reuse_previous_round()), "read barrier"),
+    "reuse the previous heartbeat round": ((HeartbeatRounds, "begin", reuse_previous_round()), "read index"),
 }
 ZAB_BUGS: dict[str, tuple[Patch, str]] = {
     "lead before a quorum has promised": ((Discovery, "is_complete", lead_without_a_quorum), "discovery"),
@@ -133,9 +133,9 @@ ZAB_BUGS: dict[str, tuple[Patch, str]] = {
     ),
     "acknowledge the leader before it is durable": (
         (zab_core.ZabState, "send", send_before_persist(zab_core.ZabState, AckLeader)),
-        "durable before spoken",
+        "durable before sent",
     ),
-    "reuse the previous heartbeat round": ((HeartbeatRounds, "begin", reuse_previous_round()), "read barrier"),
+    "reuse the previous heartbeat round": ((HeartbeatRounds, "begin", reuse_previous_round()), "read index"),
 }
 
 

@@ -179,7 +179,7 @@ BUGS: dict[str, tuple[tuple[Patch, ...], str, str | None]] = {
     # name: (patches, first check to fail, first check to fail without the Raft-specific invariants)
     "vote twice in a term": (
         ((RaftState, "vote_for", vote_again), (RaftReplica, "_can_grant_vote", grant_second_vote)),
-        "one vote",
+        "one vote per term",
         "election safety",
     ),
     "forget the up-to-date check": (
@@ -192,23 +192,23 @@ BUGS: dict[str, tuple[tuple[Patch, ...], str, str | None]] = {
         "election restriction",
         "leader completeness",
     ),
-    "do not save the vote": (((state, "encode_hard_state", save_no_vote),), "durable before spoken", None),
+    "do not save the vote": (((state, "encode_hard_state", save_no_vote),), "durable before sent", None),
     "count pre-votes as votes": (((Candidate, "receive_vote", count_pre_votes_as_votes),), "election by votes", None),
     "do not record a truncation": (((RaftState, "truncate_from", truncate_in_memory),), "log matching", None),
     # Without the Raft-specific invariants, hundreds of seeds do not detect this bug.
     "commit an earlier term's entry by counting": (
         ((Leader, "_advance_commit", commit_by_counting),),
-        "commit by counting",
+        "commit from earlier term",
         None,
     ),
     "vote before it is durable": (
         ((RaftState, "send", send_before_persist(RequestVoteResponse)),),
-        "durable before spoken",
+        "durable before sent",
         None,
     ),
     "acknowledge before it is durable": (
         ((RaftState, "send", send_before_persist(AppendEntriesResponse)),),
-        "durable before spoken",
+        "durable before sent",
         "durable quorum",
     ),
     "truncate matching entries": (
@@ -228,18 +228,18 @@ BUGS: dict[str, tuple[tuple[Patch, ...], str, str | None]] = {
     ),
     "serve reads before the no-op entry is committed": (
         ((Leader, "_is_noop_committed", lambda self: True),),
-        "read barrier",
-        "read barrier",
+        "read index",
+        "read index",
     ),
     "confirm a read without a heartbeat round": (
         ((Leader, "request_read_index", confirm_read_without_round),),
-        "read barrier",
-        "read barrier",
+        "read index",
+        "read index",
     ),
-    "reuse the previous heartbeat round": (((HeartbeatRounds, "begin", reuse_previous_round()),), "read barrier", None),
+    "reuse the previous heartbeat round": (((HeartbeatRounds, "begin", reuse_previous_round()),), "read index", None),
     "use the delivered index as the read index": (
         ((Leader, "_begin_round", begin_round_at_delivered_index),),
-        "read barrier",
+        "read index",
         None,
     ),
     "send a follower its match index as the commit index": (
@@ -255,7 +255,7 @@ BUGS: dict[str, tuple[tuple[Patch, ...], str, str | None]] = {
     "campaign without a pre-vote": (((RaftReplica, "_begin_election", campaign_without_pre_vote),), "pre-vote", None),
     "transfer leadership to a lagging server": (
         ((Leader, "_maybe_trigger_transfer", transfer_without_catch_up),),
-        "hand-over",
+        "leadership transfer",
         None,
     ),
     "report readiness immediately": (((Leader, "is_ready", lambda self: True),), "ready leader", "ready leader"),

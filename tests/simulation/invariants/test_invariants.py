@@ -319,14 +319,14 @@ VIOLATING_SCENARIOS: dict[str, tuple[Callable[[FakeGroup], None], ...]] = {
         conflicting_snapshot_installed,
     ),
     "ready leader": (ready_before_earlier_entries_delivered,),
-    "read barrier": (
+    "read index": (
         read_index_misses_commit,
         read_index_beyond_commit,
         read_confirmed_twice,
         read_confirmed_and_failed,
     ),
     "quorum contact": (contact_after_another_election, contact_without_leading, contact_in_the_future),
-    "generation order": (term_decreases,),
+    "term monotonicity": (term_decreases,),
     "durability": (
         entry_lost_in_crash,
         vote_lost_in_crash,

@@ -36,7 +36,7 @@ def test_resync_with_new_incarnation_is_valid() -> None:
     promoted = Configuration.make(3, {0: "a", 1: "b", 2: "new"}, {}, demoted.voters)
     configurations = history(demoted, settled, promoted, Configuration.make(3, promoted.voters))
     assert (
-        configurations.counts.refills,
+        configurations.counts.resyncs,
         configurations.counts.members_removed,
         configurations.counts.learners_promoted,
     ) == (1, 0, 1)
@@ -75,5 +75,5 @@ def test_resync_with_new_incarnation_is_valid() -> None:
 )
 def test_invalid_configuration_transition_is_detected(committed: tuple[Configuration, ...]) -> None:
     history(*committed[:-1])
-    with pytest.raises(Violation, match="configuration chain"):
+    with pytest.raises(Violation, match="configuration transition"):
         history(*committed)

@@ -129,8 +129,8 @@ def test_no_false_positives_under_crashes_and_message_faults() -> None:
     coverage = run.observer.coverage()
     uncovered = {name for name, count in coverage.items() if count == 0} - asdict(ChangeCounts()).keys()
     # Such a short run may miss the cases that depend on timing.
-    optional = {"truncations", "step_downs", "barriers_failed", "hand-overs", "elections_amid_joint_configurations"}
-    optional |= {"answers_of_earlier_leaderships", "tails_cut_for_snapshots", "barriers_answered_after_a_restart"}
+    optional = {"truncations", "step_downs", "reads_failed", "leadership transfers", "elections_in_joint_configuration"}
+    optional |= {"stale_term_responses", "truncations_by_snapshot", "read_responses_after_restart"}
     assert uncovered <= optional, coverage
     assert {"role", "commit", "install"} <= {kind for _, kind, _ in run.trace_events}
 

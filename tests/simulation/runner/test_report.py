@@ -65,9 +65,9 @@ def test_violation_report_includes_reproduction_command() -> None:
     assert render_violation(summary, "quorate simulate --seed 3").splitlines() == [
         "VIOLATION in seed 3 after 12.346 simulated s",
         "  check    election safety",
-        "  seen     two leaders",
+        "  message  two leaders",
         "           in term 4",
-        "  repeat   quorate simulate --seed 3",
+        "  rerun    quorate simulate --seed 3",
     ]
 
 
@@ -155,13 +155,13 @@ def test_violation_found_after_run_is_drawn_below_its_event() -> None:
 
 def test_violation_text_is_wrapped_not_truncated() -> None:
     text = "invalid as a lock:\n" + "word " * 50 + "END"
-    assert render_shrunk_message(text).splitlines()[0] == "  seen     invalid as a lock:"
+    assert render_shrunk_message(text).splitlines()[0] == "  message  invalid as a lock:"
     assert render_shrunk_message(text).endswith("END")
     rendered = render_violation(Summary(Plan(seed=3), "linearizability", text), "repeat")
-    assert "END\n  repeat   repeat" in rendered
+    assert "END\n  rerun    repeat" in rendered
     assert max(map(len, rendered.splitlines())) <= 111
     assert render_shrunk_message("line\n" * 50).endswith("... and 30 more lines")
     assert (
         render_shrunk_message("Traceback (most recent call last):\n  File ...\nKeyError: 3\n")
-        == "  seen     KeyError: 3"
+        == "  message  KeyError: 3"
     )

@@ -33,10 +33,10 @@ def test_changes_spread_over_iterations_are_allowed_and_take_time() -> None:
 
 def test_too_many_changes_in_one_iteration_is_a_violation() -> None:
     violations, _ = violations_of((MAX_CHANGES_PER_ITERATION, 1))
-    assert [violation.check for violation in violations] == ["standstill"]
+    assert [violation.check for violation in violations] == ["event loop stall"]
 
 
 def test_too_many_changes_in_one_call_is_a_violation() -> None:
     violations: list[Violation] = []
     CpuCostModel(lambda: None, violations.append).record_changes(MAX_CHANGES_PER_ITERATION + 1, False)
-    assert [violation.check for violation in violations] == ["standstill"]
+    assert [violation.check for violation in violations] == ["event loop stall"]

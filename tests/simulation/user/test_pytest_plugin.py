@@ -59,9 +59,9 @@ def test_failure_report_includes_violation_command_and_diagram(pytester: pytest.
     result.stdout.fnmatch_lines(
         [
             "VIOLATION in seed 3 after * simulated s",
-            "  check    own check",
-            "  seen     there is a seven",
-            "  repeat   pytest test_mine.py::test_fails --simulate-seed 3",
+            "  check    user check",
+            "  message  there is a seven",
+            "  rerun    pytest test_mine.py::test_fails --simulate-seed 3",
             "Shrunk in 2 runs:",
             "  to       0 faults, *",
             "The last relevant events of the smallest run:",
@@ -100,7 +100,7 @@ def test_documentation_examples_run(pytester: pytest.Pytester, monkeypatch: pyte
         Path(pytester.path, block.split()[1]).write_text(block, encoding="utf-8")
     result = pytester.runpytest_inprocess("-p", "no:cacheprovider", "--simulate-seed", "0")
     result.assert_outcomes(passed=2, failed=1)
-    result.stdout.fnmatch_lines(["VIOLATION in seed 0 *", "*invalid as a lock: *", "  repeat   pytest test_lock.py::*"])
+    result.stdout.fnmatch_lines(["VIOLATION in seed 0 *", "*invalid as a lock: *", "  rerun    pytest test_lock.py::*"])
 
 
 def test_plugin_does_not_import_simulator() -> None:

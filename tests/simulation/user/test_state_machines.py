@@ -139,9 +139,9 @@ def test_retry_after_unknown_outcome_is_detected() -> None:
             shrink_tries=2,
         )
     text = str(failed.value)
-    assert "check    own check" in text
+    assert "check    user check" in text
     assert "and 0 are in doubt" in text
-    assert "repeat   pytest here --simulate-seed" in text
+    assert "rerun    pytest here --simulate-seed" in text
     assert "Shrunk in 2 runs:" in text
     assert "return: read: ok" in text, "the diagram must show client operations"
     assert max(map(len, text.splitlines())) < 200
@@ -186,10 +186,10 @@ async def _failing_client(world: ClientWorld) -> None:
     [
         (
             _hanging_client,
-            r"check    liveness\n  seen     timed out after \d+ s waiting for all clients to make progress",
+            r"check    liveness\n  message  timed out after \d+ s waiting for all clients to make progress",
         ),
-        (_asserting_client, r"check    client failed\n  seen     client-\d: AssertionError: a claim of the client's"),
-        (_failing_client, r"check    client failed\n  seen     client-\d: Failed: the client's own verdict"),
+        (_asserting_client, r"check    client failed\n  message  client-\d: AssertionError: a claim of the client's"),
+        (_failing_client, r"check    client failed\n  message  client-\d: Failed: the client's own verdict"),
     ],
 )
 def test_failing_or_hanging_client_is_a_violation(client: user_code.AnyClient, text: str) -> None:
@@ -260,7 +260,7 @@ def test_correct_zookeeper_lock_passes(simulate: Simulate) -> None:
 
 @pytest.mark.thorough
 def test_buggy_zookeeper_lock_is_detected() -> None:
-    with pytest.raises(Failed, match=r"check    own check\n  seen     two increments returned the same value"):
+    with pytest.raises(Failed, match=r"check    user check\n  message  two increments returned the same value"):
         user_code.simulate()(
             user_code.counting_client(user_code.acquire_check_then_create),
             finish=user_code.read_zookeeper,
@@ -309,7 +309,7 @@ def test_check_may_return_single_string() -> None:
     def return_string(_: object) -> str:
         return "wrong all over"
 
-    with pytest.raises(Failed, match="  seen     wrong all over\n"):
+    with pytest.raises(Failed, match="  message  wrong all over\n"):
         user_code.simulate()(
             increment, state_machine=Counter, check=return_string, seeds=1, duration_s=1, faults="none", shrink_tries=0
         )

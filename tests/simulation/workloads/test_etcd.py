@@ -19,10 +19,10 @@ from quorate.simulation.workloads.registry import EtcdUnderTest
 from quorate.wire.etcd import messages
 
 EXPECTED_COVERAGE = (
-    *("Range", "Put", "DeleteRange", "Txn", "Compaction", "txns succeeded", "txns failed", "reads of the past"),
-    *("watches set", "watches resumed", "watches cancelled", "watch events", "progress notified"),
+    *("Range", "Put", "DeleteRange", "Txn", "Compaction", "txns succeeded", "txns failed", "historical reads"),
+    *("watches created", "watches resumed", "watches cancelled", "watch events", "progress notifications"),
     *("LeaseGrant", "LeaseRevoke", "leases kept alive", "leased keys deleted", "locks acquired", "unknown outcomes"),
-    *("fenced writes done", "fenced uses accepted", "members changed"),
+    *("fenced writes accepted", "fenced uses accepted", "client switched member"),
 )
 INJECTIONS = (
     Injection("crash", 4.0, 2.0, "leader"),
@@ -108,5 +108,5 @@ def test_run_works_with_few_clients_and_operations() -> None:
 def test_auth_is_enabled_while_clients_run() -> None:
     result = run(Plan(seed=5, service="etcd", duration_s=7.0, clients=5))
     assert result.violation is None, result.violation
-    assert result.coverage["users switched on"] == 1
-    assert result.coverage["rights revoked"] >= 3
+    assert result.coverage["auth enabled"] == 1
+    assert result.coverage["permissions revoked"] >= 3

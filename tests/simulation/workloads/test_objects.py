@@ -13,7 +13,7 @@ from quorate.simulation.workloads.objects.journals import JournalHistory
 def test_objects_workload_passes_under_all_faults(protocol: str) -> None:
     result = run_seed(3, PlanOptions(service="objects", protocol=protocol, duration_s=5.0))
     assert result.violation is None
-    assert all(result.coverage[name] for name in ("calls answered", "transactions answered", "strong reads"))
+    assert all(result.coverage[name] for name in ("calls completed", "transactions completed", "strong reads"))
     assert all(result.coverage[name] for name in ("journal writes", "journal revisions", "journal timers fired"))
 
 
@@ -40,10 +40,10 @@ def request_with_follow_up(name: str, follow_up_id: str) -> RequestRecord:
         ([write_request("1", 1), write_request("lost", None, ended_s=None)], {"a": ["1"]}, None),
         ([write_request("1", 1), write_request("unheard", None, ended_s=None)], {"a": ["1", "unheard"]}, None),
         ([request_with_follow_up("1", "later")], {"a": ["1"], "b": ["later"]}, None),
-        ([write_request("1", 1)], {"a": ["1", "1"]}, "once"),
-        ([write_request("1", 1)], {"a": []}, "answers"),
-        ([write_request("1", 1), write_request("2", 1)], {"a": ["2", "1"]}, "answers"),
-        ([rejected_request("1", 0)], {"a": ["1"]}, "refusals"),
+        ([write_request("1", 1)], {"a": ["1", "1"]}, "exactly once"),
+        ([write_request("1", 1)], {"a": []}, "responses"),
+        ([write_request("1", 1), write_request("2", 1)], {"a": ["2", "1"]}, "responses"),
+        ([rejected_request("1", 0)], {"a": ["1"]}, "rejected requests"),
         ([RequestRecord("1", 0, None, write_keys=("a", "b"))], {"a": ["1"], "b": []}, "atomicity"),
         ([write_request("1", 1)], {"a": ["1", "nobody's"]}, "tasks"),
         (

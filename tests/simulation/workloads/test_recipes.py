@@ -84,7 +84,7 @@ async def _write_without_fencing(world: ClientWorld) -> None:
 
 
 def test_lock_without_fencing_is_detected() -> None:
-    with pytest.raises(Failed, match=r"check    order\n  seen     a stale holder wrote"):
+    with pytest.raises(Failed, match=r"check    order\n  message  a stale holder wrote"):
         user_code.simulate()(
             _write_without_fencing, service="etcd", seeds=1, duration_s=10, faults="none", shrink_tries=0
         )

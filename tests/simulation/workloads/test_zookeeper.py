@@ -21,9 +21,22 @@ from quorate.simulation.workloads.zookeeper.workload import SimulatedZooKeeperWo
 CLIENTS = 10
 EXPECTED_COVERAGE = (
     *("get", "exists", "children", "set", "create", "delete", "multi", "sync", "close"),
-    *("unknown outcomes", "sessions opened", "sessions closed", "sessions left", "sessions expired", "sessions moved"),
-    "sessions vouched for",
-    *("watches fired", "locks acquired", "fenced uses accepted", "fenced uses refused", "ephemerals vanished"),
+    *(
+        "unknown outcomes",
+        "sessions opened",
+        "sessions closed",
+        "sessions abandoned",
+        "sessions expired",
+        "sessions moved",
+    ),
+    "sessions acknowledged",
+    *(
+        "watches fired",
+        "locks acquired",
+        "fenced uses accepted",
+        "fenced uses rejected",
+        "ephemerals deleted with their session",
+    ),
 )
 
 

@@ -16,7 +16,7 @@ from tests.support.consensus.sim_cluster import Server, SimCluster
 
 def require(condition: bool, message: str) -> None:
     if not condition:
-        raise Violation("lab", message)
+        raise Violation("consensus invariant", message)
 
 
 class InvariantChecker:
@@ -54,7 +54,7 @@ class InvariantChecker:
 
     @property
     def reads_confirmed(self) -> int:
-        return self.group.counts.barriers_passed
+        return self.group.counts.reads_confirmed
 
     @property
     def config_changes(self) -> int:

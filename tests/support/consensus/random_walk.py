@@ -29,32 +29,30 @@ from tests.support.consensus.sim_cluster import Envelope, SimCluster
 class FaultProfile:
     """The relative weights of the actions in a random walk.
 
-    Each field selects the `RandomWalk` method of the same name with a leading underscore. `barrier` requests a read
-    index, `transfer` ends a snapshot transfer, and `hand_over` transfers leadership. `coup` isolates and freezes the
-    leader. `full` fills a disk and `room` frees all disks. `wish` picks a new target membership, and `change` requests
-    it from the leader.
+    Each field selects the `RandomWalk` method of the same name with a leading underscore. `pick_target` picks a new
+    target membership, and `change` requests it from the leader.
     """
 
     deliver: int = 600
     persist: int = 250
     propose: int = 60
     tick: int = 25
-    barrier: int = 20
+    read_index: int = 20
     drop: int = 10
     duplicate: int = 10
     crash: int = 2
     restart: int = 8
     compact: int = 4
-    transfer: int = 12
-    peer_lost: int = 2
+    finish_snapshot: int = 12
+    disconnect: int = 2
     partition: int = 2
     heal: int = 4
-    coup: int = 1
-    full: int = 1
-    room: int = 4
+    isolate_leader: int = 1
+    fill_disk: int = 1
+    free_disks: int = 4
     change: int = 0
-    wish: int = 0
-    hand_over: int = 0
+    pick_target: int = 0
+    transfer_leader: int = 0
     wipe: int = 0
 
 
@@ -64,24 +62,35 @@ FAULT_PROFILES = (
     FaultProfile(crash=12, restart=30, tick=50, persist=120),
     FaultProfile(persist=60, propose=120),
     FaultProfile(tick=60, partition=8, heal=10),
-    FaultProfile(compact=30, crash=6, restart=12, partition=6, transfer=20),
-    FaultProfile(tick=60, peer_lost=15, propose=120, crash=4, restart=16),
-    FaultProfile(tick=60, coup=20, heal=20, propose=40, barrier=60),
-    FaultProfile(barrier=120, crash=12, restart=60, duplicate=60, tick=40),
-    FaultProfile(full=20, room=30, tick=60, propose=120, compact=10),
-    FaultProfile(change=60, wish=6, tick=50, barrier=5),
-    FaultProfile(change=60, wish=12, tick=60, crash=8, restart=24, hand_over=30),
-    FaultProfile(change=80, wish=12, tick=60, partition=8, heal=12, persist=120),
-    FaultProfile(change=60, wish=12, tick=60, coup=10, heal=20, hand_over=20, peer_lost=6),
-    FaultProfile(change=60, wish=10, tick=50, compact=30, transfer=30, crash=4, restart=12, hand_over=20),
-    FaultProfile(hand_over=20, tick=60, drop=30, coup=4, heal=12),
+    FaultProfile(compact=30, crash=6, restart=12, partition=6, finish_snapshot=20),
+    FaultProfile(tick=60, disconnect=15, propose=120, crash=4, restart=16),
+    FaultProfile(tick=60, isolate_leader=20, heal=20, propose=40, read_index=60),
+    FaultProfile(read_index=120, crash=12, restart=60, duplicate=60, tick=40),
+    FaultProfile(fill_disk=20, free_disks=30, tick=60, propose=120, compact=10),
+    FaultProfile(change=60, pick_target=6, tick=50, read_index=5),
+    FaultProfile(change=60, pick_target=12, tick=60, crash=8, restart=24, transfer_leader=30),
+    FaultProfile(change=80, pick_target=12, tick=60, partition=8, heal=12, persist=120),
+    FaultProfile(change=60, pick_target=12, tick=60, isolate_leader=10, heal=20, transfer_leader=20, disconnect=6),
+    FaultProfile(
+        change=60, pick_target=10, tick=50, compact=30, finish_snapshot=30, crash=4, restart=12, transfer_leader=20
+    ),
+    FaultProfile(transfer_leader=20, tick=60, drop=30, isolate_leader=4, heal=12),
 )
 
 DATA_LOSS_PROFILES = (
-    FaultProfile(change=60, wish=8, wipe=6, tick=50, crash=6, restart=24),
-    FaultProfile(change=60, wish=12, wipe=10, tick=80, partition=8, heal=12, restart=30, drop=60),
+    FaultProfile(change=60, pick_target=8, wipe=6, tick=50, crash=6, restart=24),
+    FaultProfile(change=60, pick_target=12, wipe=10, tick=80, partition=8, heal=12, restart=30, drop=60),
     FaultProfile(
-        change=60, wish=10, wipe=6, tick=50, compact=20, transfer=30, coup=8, heal=20, hand_over=10, restart=24
+        change=60,
+        pick_target=10,
+        wipe=6,
+        tick=50,
+        compact=20,
+        finish_snapshot=30,
+        isolate_leader=8,
+        heal=20,
+        transfer_leader=10,
+        restart=24,
     ),
 )
 """Profiles in which servers also restart with empty data directories."""
@@ -333,7 +342,7 @@ class RandomWalk:
                 node = self.random.choice(unfrozen)
             self.cluster.tick(node)
 
-    def _barrier(self) -> None:
+    def _read_index(self) -> None:
         if self.cluster.live_nodes():
             node = self.random.choice(self.cluster.live_nodes())
             self.last_read_ids[node] += 1
@@ -364,12 +373,12 @@ class RandomWalk:
             if applied:
                 self.cluster.compact(node, self.random.randint(1, applied))
 
-    def _transfer(self) -> None:
+    def _finish_snapshot(self) -> None:
         if self.cluster.transfers:
             transfer = self.random.choice(self.cluster.transfers)
             self.cluster.finish_transfer(transfer, arrives=self.random.random() < 0.8)
 
-    def _peer_lost(self) -> None:
+    def _disconnect(self) -> None:
         if self.cluster.live_nodes():
             self.cluster.step(
                 self.random.choice(self.cluster.live_nodes()),
@@ -385,7 +394,7 @@ class RandomWalk:
         if self.random.random() < 0.7:
             self.cut_links |= {(b, a) for a, b in self.cut_links}
 
-    def _coup(self) -> None:
+    def _isolate_leader(self) -> None:
         """Isolate the newest leader and freeze it, so that it does not notice that it is being replaced."""
         leaders = [
             (status.term, node)
@@ -404,7 +413,7 @@ class RandomWalk:
                 if other != leader:
                     self.cluster.step(other, PeerDisconnected(leader))
 
-    def _wish(self) -> None:
+    def _pick_target(self) -> None:
         """Choose a random new target membership."""
         nodes = list(self.cluster.servers)
         voters = self.random.sample(nodes, self.random.randint(1, len(nodes)))
@@ -460,16 +469,16 @@ class RandomWalk:
             if self.cluster.servers[node].running().status().role is Role.LEADER:
                 self.cluster.step(node, ChangeMembers(self.target))
 
-    def _hand_over(self) -> None:
+    def _transfer_leader(self) -> None:
         for node in self.cluster.live_nodes():
             if self.cluster.servers[node].running().status().role is Role.LEADER:
                 target = self.random.choice([None, *self.cluster.servers])
                 self.cluster.step(node, TransferLeadership(target))
 
-    def _full(self) -> None:
+    def _fill_disk(self) -> None:
         self.full_disks.add(self.random.choice(list(self.cluster.servers)))
 
-    def _room(self) -> None:
+    def _free_disks(self) -> None:
         self.full_disks.clear()
 
     def _heal(self) -> None:

@@ -6,18 +6,18 @@ language is the same for all protocols.
     start N [key=value ...]     create servers 1 to N; the keys are integer fields of ReplicaConfig,
                                 or equal_timeouts=1, which gives all servers the same timeouts
     spare N,...                 before `start`: add servers that are not members yet
-    recover N generation=T log=T,T,...
+    recover N term=T log=T,T,...
                                 before `start`: server N starts in term T with this log
                                 (the term of each entry, or - for a hole)
     tick N                      advance the clock to N's deadline and tick N
     advance MS                  advance the clock, ticking every server whose deadline is reached
     run MS                      like `advance`, but settle after each tick
     propose N TEXT              ask N to append a batch
-    barrier N ID                ask N for a read index
+    read_index N ID             ask N for a read index
     change N V VOTERS [LEARNERS]
                                 ask N for the next step towards membership version V; members are
                                 written 1,2,3' and each ' denotes a later incarnation
-    handover N [TARGET]         ask N to transfer its leadership
+    transfer_leader N [TARGET]  ask N to transfer its leadership
     wipe N                      before `restart`: erase N's data and give it a new incarnation
     persist N                   make all of N's unsynced records durable
     deliver [A->B]              deliver the messages now in flight (optionally on one link only)
@@ -26,13 +26,14 @@ language is the same for all protocols.
     settle                      persist and deliver until the cluster is idle
     partition A,B | C,...       drop all messages between the two sides from now on
     heal                        remove all partitions
-    full N                      fill N's disk, so that it drops messages with entry payloads
-    room N                      free N's disk again
+    fill_disk N                 fill N's disk, so that it drops messages with entry payloads
+    free_disk N                 free N's disk again
     crash N [surviving=K]       stop N; K of its unsynced records survive
     restart N                   restart N from its durable state
-    lost N PEER                 notify N that its connection to PEER has closed
+    disconnect N PEER           notify N that its connection to PEER has closed
     compact N INDEX             make N take a snapshot at INDEX
-    transfer A->B [fails]       complete the snapshot transfer from A to B, or let it fail
+    finish_snapshot A->B [fails]
+                                complete the snapshot transfer from A to B, or let it fail
     show                        print the state of every server
     quietly COMMAND             run COMMAND without printing its output
 """
@@ -132,8 +133,8 @@ class ScriptRunner:
 
     def _do_recover(self, node: str, term: str, log: str = "log=") -> None:
         terms = [word for word in log.removeprefix("log=").split(",") if word]
-        entries = tuple(Entry(p, int(g), b"%d" % p) for p, g in enumerate(terms, start=1) if g != "-")
-        state = self.encode_state(int(term.removeprefix("generation=")))
+        entries = tuple(Entry(i, int(t), b"%d" % i) for i, t in enumerate(terms, start=1) if t != "-")
+        state = self.encode_state(int(term.removeprefix("term=")))
         self.recovered[int(node)] = RecoveredState(state, CompactedThrough(0, 0), entries)
 
     def _do_start(self, nodes: str, *options: str) -> None:
@@ -178,14 +179,14 @@ class ScriptRunner:
     def _do_propose(self, node: str, text: str) -> None:
         self._cluster().step(int(node), Propose(text.encode()))
 
-    def _do_barrier(self, node: str, read_id: str) -> None:
+    def _do_read_index(self, node: str, read_id: str) -> None:
         self._cluster().step(int(node), ReadIndex(int(read_id)))
 
     def _do_change(self, node: str, version: str, voters: str, learners: str = "") -> None:
         target = Configuration.make(int(version), _parse_members(voters), _parse_members(learners))
         self._cluster().step(int(node), ChangeMembers(target))
 
-    def _do_handover(self, node: str, target: str = "") -> None:
+    def _do_transfer_leader(self, node: str, target: str = "") -> None:
         self._cluster().step(int(node), TransferLeadership(int(target) if target else None))
 
     def _do_wipe(self, node: str) -> None:
@@ -224,10 +225,10 @@ class ScriptRunner:
     def _do_heal(self) -> None:
         self.cut_links.clear()
 
-    def _do_full(self, node: str) -> None:
+    def _do_fill_disk(self, node: str) -> None:
         self.full_disks.add(int(node))
 
-    def _do_room(self, node: str) -> None:
+    def _do_free_disk(self, node: str) -> None:
         self.full_disks.remove(int(node))
 
     def _do_crash(self, node: str, surviving: str = "surviving=0") -> None:
@@ -237,13 +238,13 @@ class ScriptRunner:
         self._cluster().restart(int(node))
         self._show(int(node))
 
-    def _do_lost(self, node: str, peer: str) -> None:
+    def _do_disconnect(self, node: str, peer: str) -> None:
         self._cluster().step(int(node), PeerDisconnected(int(peer)))
 
     def _do_compact(self, node: str, index: str) -> None:
         self._cluster().compact(int(node), int(index))
 
-    def _do_transfer(self, link: str, fails: str = "") -> None:
+    def _do_finish_snapshot(self, link: str, fails: str = "") -> None:
         cluster = self._cluster()
         for transfer in [t for t in cluster.transfers if f"{t.sender}->{t.to}" == link]:
             cluster.finish_transfer(transfer, arrives=not fails)

@@ -63,7 +63,7 @@ class TransactionChecker:
         first_decision = self.decisions.setdefault(number, committed)
         require(
             first_decision == committed,
-            "one decision",
+            "agreement",
             f"{host} recorded committed={committed} for transaction {number}, contradicting an earlier decision",
         )
 
@@ -85,11 +85,15 @@ class TransactionChecker:
         self._check_serializable()
 
     def _check_termination(self) -> None:
-        require(not self.env.coordinator().unfinished, "an end", "the coordinator still has an unfinished transaction")
+        require(
+            not self.env.coordinator().unfinished, "termination", "the coordinator still has an unfinished transaction"
+        )
         for name in self.tables():
             participant = self.env.participant(name)
             require(
-                not participant.in_doubt and not len(participant.locks), "an end", f"{name} never releases its locks"
+                not participant.in_doubt and not len(participant.locks),
+                "termination",
+                f"{name} never releases its locks",
             )
 
     def _check_atomicity(self) -> None:
@@ -98,7 +102,7 @@ class TransactionChecker:
             expected = 1 if self.decisions.get(number, False) else 0
             require(
                 set(times.values()) == {expected},
-                "all or nothing",
+                "atomicity",
                 f"transaction {number} was applied the wrong number of times: {times}",
             )
 

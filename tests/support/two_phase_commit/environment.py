@@ -225,7 +225,7 @@ class Environment:
                     self.deliver(packet)
             if not waiting and not packets:
                 return
-        raise Violation("an end", "the hosts never stop exchanging messages")
+        raise Violation("termination", "the hosts never stop exchanging messages")
 
     def pass_time(self, duration_ms: int, lost_to: Sequence[Address] = (), stuck: Sequence[Address] = ()) -> None:
         for _ in range(duration_ms // 100):

@@ -55,8 +55,8 @@ def serves_only_local_reads(side: SideResult, *, stale: bool) -> bool:
 @pytest.mark.parametrize(
     ("variant", "name"),
     [
-        *(("raft", "leader in a minority"), ("paxos", "leader not heard")),
-        *thorough(("paxos", "leader cut off"), ("zab", "leader cut off"), ("zab", "leader hears nobody")),
+        *(("raft", "leader in a minority"), ("paxos", "leader cannot send")),
+        *thorough(("paxos", "leader cut off"), ("zab", "leader cut off"), ("zab", "leader cannot receive")),
     ],
 )
 def test_majority_stays_available_and_the_cut_off_leader_does_not(variant: str, name: str) -> None:
@@ -67,7 +67,10 @@ def test_majority_stays_available_and_the_cut_off_leader_does_not(variant: str, 
 
 @pytest.mark.parametrize(
     ("variant", "name"),
-    [("raft", "two halves"), *thorough(("paxos", "two halves"), ("zab", "two halves"), ("raft", "every node alone"))],
+    [
+        ("raft", "two halves"),
+        *thorough(("paxos", "two halves"), ("zab", "two halves"), ("raft", "every node isolated")),
+    ],
 )
 def test_writes_fail_on_all_sides_if_none_has_a_majority(variant: str, name: str) -> None:
     sides = run_partition(VARIANTS[variant], name, nodes=3).sides
@@ -77,9 +80,9 @@ def test_writes_fail_on_all_sides_if_none_has_a_majority(variant: str, name: str
 @pytest.mark.parametrize(
     ("variant", "name"),
     [
-        ("zab", "only a follower sees all"),
+        ("zab", "star around a follower"),
         *thorough(
-            *((name, "only a follower sees all") for name in ("raft", "paxos")), ("raft", "only the leader sees all")
+            *((name, "star around a follower") for name in ("raft", "paxos")), ("raft", "star around the leader")
         ),
     ],
 )
@@ -89,7 +92,7 @@ def test_cluster_stays_available_if_one_node_reaches_all_others(variant: str, na
 
 
 def test_node_that_reaches_only_a_follower_is_unavailable_in_a_cluster_of_three() -> None:
-    hub, others = run_partition(VARIANTS["raft"], "only a follower sees all", nodes=3).sides
+    hub, others = run_partition(VARIANTS["raft"], "star around a follower", nodes=3).sides
     assert is_fully_available(hub)
     assert (others.writes, others.linearizable_reads, others.stale_reads) == (1, 1, 1)
 

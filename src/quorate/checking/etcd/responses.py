@@ -79,7 +79,7 @@ def check_responses(history: History, bounds: RevisionBounds, order: RevisionOrd
         if response is None:
             continue
         if call.revision < FIRST_REVISION:
-            yield call_violation("answers", call, f"returned the invalid revision {call.revision}")
+            yield call_violation("responses", call, f"returned the invalid revision {call.revision}")
         elif isinstance(request, RangeRequest):
             assert isinstance(response, RangeResponse)
             yield from _check_range(call, request, response, order)
@@ -147,13 +147,13 @@ def check_errors(history: History, bounds: RevisionBounds, order: RevisionOrder)
             min_revision = bounds.lower_bound(call.invoked_at)
             if requested_revision <= min_revision and not _may_be_stale(call):
                 yield call_violation(
-                    "answers",
+                    "responses",
                     call,
                     f"was rejected as a future revision, but revision {min_revision} had already been observed",
                 )
         elif call.error is EtcdError.KEY_NOT_FOUND:
             if not _may_be_rejected(call, bounds, order):
-                yield call_violation("answers", call, "was rejected with key not found, but the key existed")
+                yield call_violation("responses", call, "was rejected with key not found, but the key existed")
         elif isinstance(call.request, RangeRequest) and call.response is not None:
             yield from _check_not_compacted(call, call.request, compactions)
 

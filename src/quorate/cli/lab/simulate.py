@@ -625,7 +625,7 @@ class SimulateCommand:
         for name, file in files.items():
             if name != "plan" and not any(str(file) in problem for problem in self.write_errors):
                 self._print_file(name, file)
-        self._print(f"  repeat   {command}")
+        self._print(f"  rerun    {command}")
 
     def _write_plan(self, plan: Plan, file: Path) -> None:
         try:

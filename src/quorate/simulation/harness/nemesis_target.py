@@ -362,7 +362,7 @@ class World:
         self.record_trace("crash", f"process exited: {reason}", f"node-{node}")
         self._pending_power_losses.pop(node, None)
         if isinstance(error, RemovedFromClusterError) and self.operator.is_removed(node):
-            self.coverage["nodes ended as removed"] += 1
+            self.coverage["removed nodes exited"] += 1
             if self.operator.is_expected_to_join(node):
                 self._wipe_and_restart(node)
             else:
@@ -402,5 +402,5 @@ class World:
                 Violation("node failed", f"node {node} found corruption that no fault injected: {reason}")
             )
             return
-        self.coverage["folders set aside"] += 1
+        self.coverage["directories quarantined"] += 1
         self.operator.record_data_loss(node)

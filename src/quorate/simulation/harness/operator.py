@@ -104,7 +104,7 @@ class Operator:
                 f"at version {target.version}, node {node} has the target configuration {target}, but another node "
                 f"had {expected}"
             )
-            self._on_violation(Violation("members agreement", text))
+            self._on_violation(Violation("membership agreement", text))
         for group_id, group in self._observer.groups.items():
             voters = group.history.voters_by_version.get(target.version)
             if voters is not None and voters != target.voters:
@@ -112,7 +112,7 @@ class Operator:
                     f"group {group_id} settled on voters {voters} at version {target.version}, but the target is "
                     f"{target.voters}"
                 )
-                self._on_violation(Violation("members agreement", text))
+                self._on_violation(Violation("membership agreement", text))
 
     def is_removed(self, node: int) -> bool:
         """Return whether any node has reported the node's current incarnation as removed."""
@@ -211,7 +211,7 @@ class Operator:
             return
         verdict = assess_change(store, change, node.peer_status.connected_nodes(), node.peer_status.lags())
         if verdict.rejection_reason(forced) is not None:
-            self._coverage["changes refused"] += 1
+            self._coverage["changes rejected"] += 1
             return
         change = replace(change, expected_version=store.version)
         if isinstance(change, Remove):
@@ -232,7 +232,7 @@ class Operator:
         elif future.result().problem is None:
             self._coverage["changes decided"] += 1
         else:
-            self._coverage["changes refused"] += 1
+            self._coverage["changes rejected"] += 1
 
     def transfer_leadership(self, group_id: int, target: int | None) -> bool:
         """Start a leadership transfer in a group. Return False if it has no leader, or `target` already leads it."""
@@ -254,9 +254,9 @@ class Operator:
             text = f"a leadership transfer raised {type(error).__name__}: {error}"
             self._on_violation(Violation("node failed", text).caused_by(error))
         elif task.result() is None:
-            self._coverage["transfers done"] += 1
+            self._coverage["transfers completed"] += 1
         else:
-            self._coverage["transfers given up"] += 1
+            self._coverage["transfers aborted"] += 1
 
     def voters(self, group_id: int) -> list[int]:
         """Return the voters of a group's latest committed configuration, sorted by applied index."""

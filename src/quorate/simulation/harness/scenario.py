@@ -246,9 +246,9 @@ class ScenarioWorkload:
                 messages = self._scenario.check(operations)
                 # Treat a single string as one message, not as a sequence of characters.
                 for text in [messages] if isinstance(messages, str) else messages:
-                    yield _make_violation("own check", text, operations)
+                    yield _make_violation("user check", text, operations)
             except Exception as error:
-                yield Violation("own check", format_error(error))
+                yield Violation("user check", format_error(error))
         if self._scenario.model is not None:
             yield from self._check_linearizability(operations, self._scenario.model)
 

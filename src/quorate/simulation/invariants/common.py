@@ -13,12 +13,12 @@ one of the following names, the first four of which come from figure 3 of the Ra
 - "durable before applied": A node delivers only entries that are durable on that node.
 - "snapshot": A snapshot covers only committed entries, and a node compacts only entries that it has applied.
 - "ready leader": A leader becomes ready only after delivering every entry committed in earlier terms.
-- "read barrier": A read index is at least the highest index that was committed when the read was requested.
+- "read index": A read index is at least the highest index that was committed when the read was requested.
 - "quorum contact": No newer leader had been elected at the time of a leader's reported quorum contact.
-- "generation order": A node's term never decreases while its process runs.
+- "term monotonicity": A node's term never decreases while its process runs.
 - "durability": After a crash, a node recovers every record that `Persisted` had confirmed, plus a possibly empty prefix
   of the records that were in flight.
-- "configuration chain": See the `membership` module.
+- "configuration transition": See the `membership` module.
 
 A node counts toward a quorum under the incarnation that the configuration names. A data directory that was lost or
 quarantined can neither vote nor retract an acknowledgement, so it continues to count with its final contents: an entry
@@ -84,15 +84,15 @@ class CoverageCounts:
     """Truncations that removed at least one entry."""
     snapshots_sent: int = 0
     snapshots_installed: int = 0
-    barriers_passed: int = 0
-    barriers_failed: int = 0
+    reads_confirmed: int = 0
+    reads_failed: int = 0
     restarts: int = 0
-    elections_amid_joint_configurations: int = 0
-    tails_cut_for_snapshots: int = 0
+    elections_in_joint_configuration: int = 0
+    truncations_by_snapshot: int = 0
     """Snapshots installed over a log that extended beyond the snapshot with conflicting entries."""
-    answers_of_earlier_leaderships: int = 0
+    stale_term_responses: int = 0
     """Responses from an earlier term that reached a node after it became leader again."""
-    barriers_answered_after_a_restart: int = 0
+    read_responses_after_restart: int = 0
     """Read index responses that arrived after the requesting node had restarted."""
 
 
@@ -277,8 +277,8 @@ class GroupInvariants:
             self._check_confirmed_reads(view, effects.reads_confirmed)
         for read_id in effects.reads_failed:
             if view.pending_reads.pop(read_id, None) is None:
-                raise Violation("read barrier", f"node {node} failed read {read_id}, which is not pending")
-            self.counts.barriers_failed += 1
+                raise Violation("read index", f"node {node} failed read {read_id}, which is not pending")
+            self.counts.reads_failed += 1
 
     def learn_commit(self, node: NodeId, commit_index: int) -> None:
         """Record that a replica considers all entries through `commit_index` committed, even if it has not delivered
@@ -368,7 +368,7 @@ class GroupInvariants:
                 if is_configuration(entry.payload):
                     view.config_changes.append((entry.index, decode_configuration(entry.payload)))
             elif isinstance(record, TruncateFrom):
-                self.counts.tails_cut_for_snapshots += install is not None
+                self.counts.truncations_by_snapshot += install is not None
                 self._truncate(view, record)
             elif isinstance(record, CompactedThrough):
                 if record.index > view.delivered_index and (install is None or install.index != record.index):
@@ -518,7 +518,7 @@ class GroupInvariants:
         previous, view.leadership = view.leadership, leadership
         term = leadership.term
         if term < previous.term:
-            raise Violation("generation order", f"node {view.node} went back from term {previous.term} to term {term}")
+            raise Violation("term monotonicity", f"node {view.node} went back from term {previous.term} to term {term}")
         if leadership.leader is not None:
             leader = self._leader_by_term.setdefault(term, leadership.leader)
             if leader != leadership.leader:
@@ -545,7 +545,7 @@ class GroupInvariants:
         self._elected_at_s[term] = true_s
         self._latest_elected_term = max(self._latest_elected_term, term)
         self.counts.elections += 1
-        self.counts.elections_amid_joint_configurations += view.configuration.is_joint
+        self.counts.elections_in_joint_configuration += view.configuration.is_joint
         start = view.written.compacted.index
         for entry, commit_term in zip(self.committed[start:], self._commit_terms[start:], strict=True):
             if commit_term < term and not view.written.contains(entry):
@@ -572,19 +572,19 @@ class GroupInvariants:
         for read in reads:
             min_index = view.pending_reads.pop(read.read_id, None)
             if min_index is None:
-                raise Violation("read barrier", f"node {view.node} returned {read} for a read that is not pending")
+                raise Violation("read index", f"node {view.node} returned {read} for a read that is not pending")
             if read.index < min_index:
                 raise Violation(
-                    "read barrier",
+                    "read index",
                     f"node {view.node} returned {read}, but index {min_index} was committed before the read was "
                     "requested",
                 )
             if read.index > len(self.committed) and not self._is_durable_on_quorum(read.index):
                 raise Violation(
-                    "read barrier",
+                    "read index",
                     f"node {view.node} returned {read}, but no entry at that index can have been committed",
                 )
-            self.counts.barriers_passed += 1
+            self.counts.reads_confirmed += 1
 
     def _is_durable_on_quorum(self, index: int) -> bool:
         """Return whether some entry at `index`, which no node has delivered yet, is durable on a quorum."""

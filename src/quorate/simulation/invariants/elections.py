@@ -1,6 +1,6 @@
 """Checks that pre-votes and leadership transfers neither disrupt a healthy leader nor increase the term needlessly.
 
-- "hand-over": A leader transfers leadership only to a voter that holds the leader's whole log durably.
+- "leadership transfer": A leader transfers leadership only to a voter that holds the leader's whole log durably.
 - "pre-vote": A pre-vote request changes no node's state, a node in contact with its leader grants no pre-vote, and a
   node campaigns only after a quorum has granted it one (Raft thesis, sections 4.2.3 and 9.6).
 
@@ -29,7 +29,7 @@ def check_leadership_transfer(group: GroupInvariants, view: NodeView, target: No
     )
     if not is_caught_up:
         raise Violation(
-            "hand-over",
+            "leadership transfer",
             f"node {view.node} transferred leadership to node {target}, which is not a voter with the leader's last "
             f"entry in {view.configuration}",
         )

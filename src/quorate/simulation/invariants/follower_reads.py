@@ -1,7 +1,7 @@
 """Checks that a follower confirms a read only with a read index response addressed to its current process.
 
 Read IDs start again when a process restarts. A response that was in flight to the previous process can therefore carry
-the ID of a later read, for which its index is stale. Violations are reported as "read barrier".
+the ID of a later read, for which its index is stale. Violations are reported as "read index".
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ class FollowerReadChecker:
         request_view, expected_nonce = self._nonces.get(view.node, (None, 0))
         if request_view is view and read_nonce == expected_nonce:
             return
-        self._counts.barriers_answered_after_a_restart += 1
+        self._counts.read_responses_after_restart += 1
         if effects.reads_confirmed:
             raise Violation(
-                "read barrier", f"node {view.node} confirmed a read using a response addressed to its previous process"
+                "read index", f"node {view.node} confirmed a read using a response addressed to its previous process"
             )

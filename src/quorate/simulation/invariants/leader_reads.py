@@ -2,7 +2,7 @@
 
 The rule is from section 6.4 of the Raft thesis, and the other protocols follow it too. The read index must be at least
 the index of the leader's no-op entry, and at least the leader's commit index when the read was requested. A quorum must
-also have acknowledged a heartbeat round that began after the request. Violations are reported as "read barrier".
+also have acknowledged a heartbeat round that began after the request. Violations are reported as "read index".
 
 Without this check, a bug would show only when a read actually missed an entry that another leader had committed.
 """
@@ -57,7 +57,7 @@ class LeaderReadChecker:
             message = event.message
             if isinstance(message, ROUND_ACKS):
                 term = _term_of(message)
-                self._counts.answers_of_earlier_leaderships += term < self._term
+                self._counts.stale_term_responses += term < self._term
                 if term == self._term and message.round > self._acked_rounds.get(event.sender, 0):
                     self._acked_rounds[event.sender] = message.round
             elif isinstance(message, READ_REQUESTS):
@@ -82,7 +82,7 @@ class LeaderReadChecker:
         request_round, request_commit_index = request
         if index < max(self._noop_index, request_commit_index):
             raise Violation(
-                "read barrier",
+                "read index",
                 f"node {view.node}, the leader of term {self._term}, confirmed a read at index {index}, but its no-op "
                 f"entry is at {self._noop_index} and its commit index was {request_commit_index} when the read was "
                 "requested",
@@ -93,7 +93,7 @@ class LeaderReadChecker:
         ]
         if not view.quorum.is_quorum(acked_by):
             raise Violation(
-                "read barrier",
+                "read index",
                 f"node {view.node}, the leader of term {self._term}, confirmed a read requested in round "
                 f"{request_round}, but only nodes {acked_by} have acknowledged a later round",
             )

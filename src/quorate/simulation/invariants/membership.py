@@ -1,6 +1,6 @@
 """Checks that each membership configuration that a group commits is a safe transition from the previous one.
 
-All violations are reported as "configuration chain". The rules are:
+All violations are reported as "configuration transition". The rules are:
 
 - The configuration version never decreases.
 - The configuration that a node reports for a snapshot, if it knows one, is the one in effect at the snapshot's index.
@@ -17,7 +17,7 @@ from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
 from quorate.consensus.api.replica import NodeId
 from quorate.simulation.runtime.violation import Violation
 
-CHECK_NAME = "configuration chain"
+CHECK_NAME = "configuration transition"
 
 
 @dataclass(slots=True)
@@ -30,7 +30,7 @@ class ChangeCounts:
     members_removed: int = 0
     leaders_removed: int = 0
     """Voters that were removed by a configuration that they committed themselves as leader."""
-    refills: int = 0
+    resyncs: int = 0
     """Voters that became learners with a new incarnation in order to resync."""
 
 
@@ -72,7 +72,7 @@ class ConfigurationHistory:
             counts.learners_promoted += node not in configuration.old_voters
         for node in configuration.old_voters:
             if node in configuration.learners:
-                counts.refills += 1
+                counts.resyncs += 1
             elif node not in configuration.voters:
                 counts.members_removed += 1
                 counts.leaders_removed += node == leader

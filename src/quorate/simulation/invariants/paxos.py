@@ -6,15 +6,15 @@ proposed, which is the entry's term.
 - "promise": The promised ballot never decreases. A slot is accepted only in the promised ballot, which is never lower
   than the ballot in which that slot was accepted before. A promise reports every accepted value with its ballot (P1b),
   except for values that the acceptor knows to be chosen.
-- "one value a ballot": All acceptors that accept a slot in the same ballot accept the same value.
+- "one value per ballot": All acceptors that accept a slot in the same ballot accept the same value.
 - "chosen value": Once a phase 2 quorum has durably accepted a value in one ballot, no acceptor accepts a different
   value for that slot in a later ballot (Paxos Made Simple, section 2.2, P2b and P2a).
 - "chosen by a quorum": A value that is treated as chosen was durably accepted by a phase 2 quorum in a single ballot.
 - "election by promises": The leader of a ballot has durable promises for it from a phase 1 quorum.
-- "durable before spoken": A node sends no message that reports a promise or an acceptance before it is durable.
+- "durable before sent": A node sends no message that reports a promise or an acceptance before it is durable.
 - "durable quorum": A value that a leader announces as chosen is durable on a quorum, whichever node applies it first.
-- "read barrier": See `leader_reads` and `follower_reads`.
-- "hand-over" and "pre-vote": See `elections`.
+- "read index": See `leader_reads` and `follower_reads`.
+- "leadership transfer" and "pre-vote": See `elections`.
 
 The common "durability" check verifies that promises and acceptances survive a restart, so the checks here can simply
 continue from the recovered state.
@@ -53,8 +53,8 @@ from quorate.simulation.invariants.paxos_common import PaxosGroupInvariants
 from quorate.simulation.runtime.violation import Violation
 
 COVERAGE_KEYS = (
-    *("phase 1 with open slots", "values proposed again", "gaps filled", "slots accepted out of order"),
-    *("void entries", "hand-overs", "members told by a promise"),
+    *("phase 1 with open slots", "values reproposed", "gaps filled", "slots accepted out of order"),
+    *("void entries", "leadership transfers", "configurations learned in phase 1"),
 )
 """The names of the coverage counters specific to Multi-Paxos."""
 
@@ -207,7 +207,7 @@ class PaxosInvariants:
         accepted_term = self._values.setdefault((index, ballot), term)
         if accepted_term != term:
             raise Violation(
-                "one value a ballot",
+                "one value per ballot",
                 f"node {node} accepted {index}/{term} in ballot {ballot}, but {index}/{accepted_term} was already "
                 "accepted in that ballot",
             )
@@ -307,9 +307,9 @@ class PaxosInvariants:
         gaps = sum(entry.term == ballot for entry in saved) - 1
         reproposed = sum(accepted_ballot == ballot for accepted_ballot in acceptor.state.reaccepted.values())
         self.counts["gaps filled"] += gaps
-        self.counts["values proposed again"] += reproposed
+        self.counts["values reproposed"] += reproposed
         self.counts["phase 1 with open slots"] += gaps + reproposed > 0
-        self.counts["members told by a promise"] += any(is_configuration(entry.payload) for entry in saved)
+        self.counts["configurations learned in phase 1"] += any(is_configuration(entry.payload) for entry in saved)
 
     def _check_outgoing(self, acceptor: _Acceptor, send: Send, status: Callable[[], Status]) -> None:
         view, message = acceptor.view, send.message
@@ -318,7 +318,7 @@ class PaxosInvariants:
         elif type(message) is Promise:
             _check_promise_contents(acceptor, message)
         elif type(message) is TimeoutNow:
-            self.counts["hand-overs"] += 1
+            self.counts["leadership transfers"] += 1
             check_leadership_transfer(self._group, view, send.to)
         elif type(message) is PreVote:
             self._pre_votes.on_request_sent(view, message.ballot)
@@ -415,4 +415,4 @@ def _voters_among(configuration: Configuration, incarnations: set[NodeIncarnatio
 
 
 def _not_durable_violation(node: NodeId, send: Send, detail: str) -> Violation:
-    return Violation("durable before spoken", f"node {node} sent {send.message} to node {send.to} {detail}")
+    return Violation("durable before sent", f"node {node} sent {send.message} to node {send.to} {detail}")

@@ -3,19 +3,19 @@
 They add to the invariants in `common`. Without them, a bug would show only if a crash or an unlucky election happened
 to expose it.
 
-- "durable before spoken": A node sends no term, vote or acknowledgement before it is durable.
-- "one vote": A node votes for at most one candidate per term.
+- "durable before sent": A node sends no term, vote or acknowledgement before it is durable.
+- "one vote per term": A node votes for at most one candidate per term.
 - "election by votes": The leader of a term has votes from a quorum. Pre-votes do not count.
 - "election restriction": A node grants votes and pre-votes only to candidates whose log is at least as up to date as
   its own. Once an entry is committed, no node without it could win an election (Raft paper, section 5.4.1; figure 8
   shows how this can go wrong).
-- "commit by counting": A leader commits entries from earlier terms only by committing an entry from its own term
+- "commit from earlier term": A leader commits entries from earlier terms only by committing an entry from its own term
   (section 5.4.2).
 - "durable quorum": An entry that a leader announces as committed is durable on a quorum, whichever node applies it
   first.
 - "log matching": When an entry is replaced, all entries after it are truncated.
-- "read barrier": See `leader_reads` and `follower_reads`.
-- "hand-over" and "pre-vote": See `elections`.
+- "read index": See `leader_reads` and `follower_reads`.
+- "leadership transfer" and "pre-vote": See `elections`.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class RaftInvariants:
     """Checks the Raft invariants of one group. Each step must be passed to the common checker `group` first."""
 
     def __init__(self, group: GroupInvariants) -> None:
-        self.counts = {"hand-overs": 0}
+        self.counts = {"leadership transfers": 0}
         self._group = group
         self._checked_index = 0
         """The committed log has been checked through this index."""
@@ -138,7 +138,7 @@ class RaftInvariants:
         self._votes[term, (view.node, view.incarnation)] = vote
         if term < previous_term or (term == previous_term and previous_vote not in (None, vote)):
             raise Violation(
-                "one vote",
+                "one vote per term",
                 f"node {view.node} saved vote {vote} in term {term} after vote {previous_vote} in term {previous_term}",
             )
 
@@ -175,7 +175,7 @@ class RaftInvariants:
         if type(message) is ReadIndexRequest:
             self._follower_reads.on_request_sent(view, message.read_nonce)
         elif type(message) is TimeoutNow:
-            self.counts["hand-overs"] += 1
+            self.counts["leadership transfers"] += 1
             check_leadership_transfer(self._group, view, send.to)
         elif type(message) is RequestVote:
             self._check_vote_message(view, send.to, message)
@@ -236,7 +236,7 @@ class RaftInvariants:
         """
         if leader_term.commit_index < index < leader_term.noop_index:
             raise Violation(
-                "commit by counting",
+                "commit from earlier term",
                 f"node {view.node}, the leader of term {leader_term.term}, committed index {index} before its no-op "
                 f"entry at {leader_term.noop_index}",
             )
@@ -251,7 +251,7 @@ class RaftInvariants:
         entry = view.written.entries.get(leader_term.noop_index)
         if entry is not None and not view.quorum.is_quorum(self._group.durable_holders(entry, view.voter_incarnations)):
             raise Violation(
-                "commit by counting",
+                "commit from earlier term",
                 f"node {view.node}, the leader of term {leader_term.term}, committed {describe_entry(last)} before "
                 f"its no-op entry {describe_entry(entry)} was on a quorum",
             )
@@ -319,4 +319,4 @@ def _last_term_and_index(records: LogModel) -> tuple[int, int]:
 
 
 def _not_durable_violation(node: NodeId, send: Send, detail: str) -> Violation:
-    return Violation("durable before spoken", f"node {node} sent {send.message} to node {send.to} {detail}")
+    return Violation("durable before sent", f"node {node} sent {send.message} to node {send.to} {detail}")

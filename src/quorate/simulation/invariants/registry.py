@@ -21,11 +21,11 @@ from quorate.simulation.invariants.zab import ZabInvariants
 CLOCK_SLACK_S: Final = 0.002
 """The longest true time that 1 ms on a node's clock can take. Simulated clocks run at half speed or faster."""
 
-CONTIGUOUS_LOG_COVERAGE_KEYS: Final = ("truncations", "tails cut for snapshots")
+CONTIGUOUS_LOG_COVERAGE_KEYS: Final = ("truncations", "truncations by snapshot")
 """Coverage counters that apply only to protocols whose logs have no holes."""
 PROTOCOL_COVERAGE_KEYS: Mapping[str, tuple[str, ...]] = MappingProxyType(
     {
-        "raft": (*CONTIGUOUS_LOG_COVERAGE_KEYS, "hand-overs"),
+        "raft": (*CONTIGUOUS_LOG_COVERAGE_KEYS, "leadership transfers"),
         "paxos": PAXOS_COUNTS,
         "zab": (*CONTIGUOUS_LOG_COVERAGE_KEYS, *ZAB_COUNTS),
     }

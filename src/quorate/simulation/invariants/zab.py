@@ -12,20 +12,20 @@ properties from section 3 are:
 
 The rules from section 5 that establish these properties are checked in the step that breaks them:
 
-- "one election": A server that is looking for a leader sends its election round to any server that is looking in an
-  earlier round. Otherwise that server would catch up by only one round per election timeout.
-- "epochs never go back": Neither the accepted nor the current epoch decreases, and an accepted epoch stays promised to
+- "election round reply": A server that is looking for a leader sends its election round to any server that is
+  looking in an earlier round. Otherwise that server would catch up by only one round per election timeout.
+- "epoch monotonicity": Neither the accepted nor the current epoch decreases, and an accepted epoch stays promised to
   one leader. The common "durability" check extends this across crashes.
 - "promise": A server acknowledges nothing in an epoch earlier than its accepted epoch.
 - "discovery": The leader of an epoch has promises from a quorum of servers whose histories are not ahead of its own.
 - "initial history": A server saves its current epoch only after all of that epoch's initial history.
 - "commit after sync": A leader advances its commit index only once its no-op entry is durable on a quorum. No server
   without the last committed entry could then be elected.
-- "durable before spoken": A server sends no epoch, history or acknowledgement before it is durable.
+- "durable before sent": A server sends no epoch, history or acknowledgement before it is durable.
 - "durable quorum": An entry that a leader announces as committed is durable on a quorum, whichever server delivers it
   first.
-- "read barrier": See `leader_reads` and `follower_reads`.
-- "hand-over": See `elections`.
+- "read index": See `leader_reads` and `follower_reads`.
+- "leadership transfer": See `elections`.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ from quorate.simulation.invariants.follower_reads import FollowerReadChecker
 from quorate.simulation.invariants.leader_reads import LeaderReadChecker
 from quorate.simulation.runtime.violation import Violation
 
-COVERAGE_KEYS = ("discoveries", "DIFF", "TRUNC", "SNAP", "UPTODATE", "histories accepted", "hand-overs")
+COVERAGE_KEYS = ("discoveries", "DIFF", "TRUNC", "SNAP", "UPTODATE", "histories accepted", "leadership transfers")
 """The names of the coverage counters specific to ZAB. Uppercase names count sent messages, or for SNAP requested
 snapshots.
 """
@@ -174,7 +174,7 @@ class ZabInvariants:
             or state.current_epoch < previous.current_epoch
             or (state.accepted_epoch == previous.accepted_epoch and not same_promise)
         ):
-            raise Violation("epochs never go back", f"server {node} saved {state} after {previous}")
+            raise Violation("epoch monotonicity", f"server {node} saved {state} after {previous}")
         self._saved_states[node] = (view, state)
         self._promised_leaders[state.accepted_epoch, (node, view.incarnation)] = state.promised_to
         if state.promised_to == node and state.accepted_epoch > previous.accepted_epoch:
@@ -218,7 +218,7 @@ class ZabInvariants:
         elif message_type is UpToDate:
             self.counts["UPTODATE"] += 1
         elif message_type is TransferRequest:
-            self.counts["hand-overs"] += 1
+            self.counts["leadership transfers"] += 1
             check_leadership_transfer(self._group, view, send.to)
 
     def check_durable_before_send(self, node: NodeId, send: Send, durable: LogModel, acked_entry: Entry | None) -> None:
@@ -243,7 +243,7 @@ class ZabInvariants:
         if isinstance(message, AckLeader) and self._history_of(durable)[0] < message.epoch:
             detail = f"while its durable state is {state}"
         if detail is not None:
-            raise Violation("durable before spoken", f"server {node} sent {message} to server {send.to} {detail}")
+            raise Violation("durable before sent", f"server {node} sent {message} to server {send.to} {detail}")
 
     # --- leaders -----------------------------------------------------------------------------------
 
@@ -386,7 +386,7 @@ def _check_notification_reply(
             f"server {view.node}, in election round {round}, did not reply to server {sender}, which is still in "
             f"round {message.round}"
         )
-        raise Violation("one election", text)
+        raise Violation("election round reply", text)
 
 
 def entry_acked_by(written: LogModel, message: object) -> Entry | None:

@@ -25,7 +25,7 @@ MAX_LINE_CHARS = 100
 """A violation message is truncated to this width in tables, and wrapped at it elsewhere."""
 MAX_SHRUNK_MESSAGE_LINES = 20
 """The number of lines shown of a shrunk run's violation message, which follows the original message."""
-MESSAGE_PREFIX = "  seen     "
+MESSAGE_PREFIX = "  message  "
 
 
 # --- recording a run ---------------------------------------------------------------------------------------
@@ -172,7 +172,7 @@ def render_violation(summary: Summary, command: str) -> str:
     when = f" after {summary.violated_at_s:.3f} simulated s" if summary.violated_at_s else ""
     return (
         f"VIOLATION in seed {summary.plan.seed}{when}\n"
-        f"  check    {summary.check}\n{_indent(_wrap(summary.text))}\n  repeat   {command}"
+        f"  check    {summary.check}\n{_indent(_wrap(summary.text))}\n  rerun    {command}"
     )
 
 

@@ -84,26 +84,26 @@ MAX_LEADERLESS_S = 30.0
 """The longest that a group may have no leader after the faults end, even with slow disks."""
 POLL_INTERVAL_S = 0.25
 REQUIRED_COVERAGE = (
-    *("elections", "step downs", "snapshots sent", "snapshots installed", "barriers passed"),
-    *("barriers failed", "messages dropped", "messages delayed", "messages duplicated", "connections reset"),
+    *("elections", "step downs", "snapshots sent", "snapshots installed", "reads confirmed"),
+    *("reads failed", "messages dropped", "messages delayed", "messages duplicated", "connections reset"),
     *("crashes", "power losses", "torn writes"),
-    *("partitions", "folders set aside", "configuration changes", "joint configurations", "learners promoted"),
-    *("members removed", "leaders removed", "refills", "transfers done", "transfers given up"),
-    *("nodes ended as removed", "wipe", "checksums compared"),
+    *("partitions", "directories quarantined", "configuration changes", "joint configurations", "learners promoted"),
+    *("members removed", "leaders removed", "resyncs", "transfers completed", "transfers aborted"),
+    *("removed nodes exited", "wipe", "checksums compared"),
 )
 """The coverage counters that a campaign with all faults must hit, in addition to those of its protocols and service.
 
 A check proves nothing if the situation that it checks never occurs.
 """
 RARE_SCENARIO_COVERAGE = (
-    *("elections amid joint configurations", "answers of earlier leaderships", "barriers answered after a restart"),
+    *("elections in joint configuration", "stale term responses", "read responses after restart"),
 )
 """The coverage counters that the scenarios in `faults.scenarios.rare_paths` hit with every protocol."""
-SNAPSHOT_TRUNCATION_KEY = "tails cut for snapshots"
+SNAPSHOT_TRUNCATION_KEY = "truncations by snapshot"
 RARE_COVERAGE = (
     "gaps filled",
     "void entries",
-    "members told by a promise",
+    "configurations learned in phase 1",
     SNAPSHOT_TRUNCATION_KEY,
     *RARE_SCENARIO_COVERAGE,
 )
@@ -302,7 +302,7 @@ class _Run:
             text = (
                 f"node {node} started serving clients at state version {version}, before catching up to {max_version}"
             )
-            self._on_violation(Violation("opening", text))
+            self._on_violation(Violation("serving before catch-up", text))
 
     def _on_unhandled_error(self, machine: Machine, context: dict[str, Any]) -> None:
         error = context.get("exception")
@@ -368,7 +368,7 @@ class _Run:
             for group in self._cluster.nodes[node].groups():
                 if divergent := group.corruption_checker.divergent_voters():
                     text = f"node {node} reports that the data of nodes {divergent} differs in group {group.group_id}"
-                    self._on_violation(Violation("alarm", text))
+                    self._on_violation(Violation("false corruption alarm", text))
 
     def _wait_for(self, condition: Callable[[], bool], timeout_s: float, description: str) -> None:
         """Run the simulation until `condition` holds, or raise a "liveness" violation after `timeout_s`."""

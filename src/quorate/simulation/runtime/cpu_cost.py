@@ -49,4 +49,4 @@ class CpuCostModel:
             self._change_count = count = self._change_count + count
         if count > MAX_CHANGES_PER_ITERATION:
             message = f"a command changed {count} keys or znodes without yielding to the event loop"
-            self._on_violation(Violation("standstill", message))
+            self._on_violation(Violation("event loop stall", message))

@@ -30,9 +30,9 @@ class ZooKeeperUnderTest:
     clients_can_restart = False
     supports_write_burst = True
     required_coverage: tuple[str, ...] = (
-        *("sessions opened", "sessions expired", "sessions moved", "sessions left", "watches fired"),
-        *("locks acquired", "fenced uses refused", "ephemerals vanished", "containers vanished"),
-        *("ephemeral paths used again", "unknown outcomes", "many znodes at once", "many ephemerals at once"),
+        *("sessions opened", "sessions expired", "sessions moved", "sessions abandoned", "watches fired"),
+        *("locks acquired", "fenced uses rejected", "ephemerals deleted with their session", "containers reaped"),
+        *("ephemeral paths reused", "unknown outcomes", "large multis", "large sessions ended"),
     )
 
     def service(self, node: NodeId, checker: StateHashChecker) -> Service:
@@ -60,15 +60,22 @@ class EtcdUnderTest:
     clients_can_restart = False
     supports_write_burst = True
     required_coverage: tuple[str, ...] = (
-        *("Range", "Put", "DeleteRange", "Txn", "Compaction", "txns succeeded", "txns failed", "reads of the past"),
-        *("Range refused: COMPACTED", "Range refused: FUTURE_REVISION", "Put refused: KEY_NOT_FOUND"),
-        *("Put refused: LEASE_NOT_FOUND", "unknown outcomes", "members changed"),
-        *("watches set", "watches resumed", "watches cancelled", "watches overtaken by compaction", "watch events"),
-        *("progress notified", "LeaseGrant", "LeaseTimeToLive", "LeaseLeases", "leases kept alive", "leases revoked"),
-        *("leases left", "leased keys deleted", "leases found to be over", "locks acquired"),
-        *("fenced writes done", "fenced writes refused", "fenced uses refused"),
-        *("values compared by order", "empty values compared", "missing keys compared", "requests refused at once"),
-        *("many keys at once", "locks by the server", "snapshots read", "hashes compared"),
+        *("Range", "Put", "DeleteRange", "Txn", "Compaction", "txns succeeded", "txns failed", "historical reads"),
+        *("Range rejected: COMPACTED", "Range rejected: FUTURE_REVISION", "Put rejected: KEY_NOT_FOUND"),
+        *("Put rejected: LEASE_NOT_FOUND", "unknown outcomes", "client switched member"),
+        *("watches created", "watches resumed", "watches cancelled", "watches compacted", "watch events"),
+        *(
+            "progress notifications",
+            "LeaseGrant",
+            "LeaseTimeToLive",
+            "LeaseLeases",
+            "leases kept alive",
+            "leases revoked",
+        ),
+        *("leases abandoned", "leased keys deleted", "keep-alives for ended leases", "locks acquired"),
+        *("fenced writes accepted", "fenced writes rejected", "fenced uses rejected"),
+        *("values compared by order", "empty values compared", "missing keys compared", "invalid requests rejected"),
+        *("bulk key deletions", "locks acquired through the Lock RPC", "snapshots read", "hashes compared"),
     )
 
     def service(self, node: NodeId, checker: StateHashChecker) -> Service:

@@ -2,7 +2,7 @@
 
 import { make } from "./base.js";
 import { runAction, choose, confirm } from "./dialogs.js";
-import { addressOf, ask, openConsole } from "./node.js";
+import { addressOf, openConsole, request } from "./node.js";
 import { plot, sparkline } from "./plot.js";
 import { scheduleRender, canModify, localReport, services, state } from "./state.js";
 import { bytes, duration, list, number, t, time } from "./words.js";
@@ -65,13 +65,13 @@ function summary() {
 
 // --- nodes -------------------------------------------------------------------------------------------
 
-const transfer = (service, node) => runAction(() => ask("/transfer", { body: { service, node, forward: true }, right: "change" }));
+const transfer = (service, node) => runAction(() => request("/transfer", { body: { service, node, forward: true }, right: "change" }));
 
 async function changeMember(change, node) {
-  const dryRun = await ask("/members", { body: { change, node, dry_run: true }, right: "change" });
+  const dryRun = await request("/members", { body: { change, node, dry_run: true }, right: "change" });
   const text = [t(`${change}.text`, { node }), dryRun.danger, dryRun.problem].filter(Boolean).join(" ");
   if (!dryRun.problem && (await confirm(t(change, { node }), text, t(`${change}.do`)))) {
-    await runAction(() => ask("/members", { body: { change, node, force: Boolean(dryRun.danger) }, right: "change" }));
+    await runAction(() => request("/members", { body: { change, node, force: Boolean(dryRun.danger) }, right: "change" }));
   } else if (dryRun.problem) await runAction(async () => dryRun);
 }
 
@@ -86,7 +86,7 @@ function menu(member) {
         choices.push({ label: t("lead", { service }), text: t("lead.text", { node: leader.leader }), run: () => transfer(service, node) });
       }
     }
-    if (!member.voter) choices.push({ label: t("promote", { node }), text: t("promote.text", { node }), run: () => runAction(() => ask("/members", { body: { change: "promote", node }, right: "change" })) });
+    if (!member.voter) choices.push({ label: t("promote", { node }), text: t("promote.text", { node }), run: () => runAction(() => request("/members", { body: { change: "promote", node }, right: "change" })) });
     choices.push({ label: t("remove", { node }), text: t("remove.short"), run: () => changeMember("remove", node).catch((error) => runAction(() => Promise.reject(error))) });
   }
   if (!choices.length) return null;

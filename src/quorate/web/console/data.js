@@ -2,7 +2,7 @@
 
 import { make } from "./base.js";
 import { runAction, confirm } from "./dialogs.js";
-import { ask } from "./node.js";
+import { request } from "./node.js";
 import { scheduleRender, canModify, services, state } from "./state.js";
 import { bytes, number, t, time } from "./words.js";
 import { encode, formatsOf, readable } from "./values.js";
@@ -21,7 +21,7 @@ const keyOf = (path) => `${service}\n${path}`;
 const query = (values) => `/-/data?${new URLSearchParams({ service, ...values })}`;
 
 async function load(path, after = "") {
-  const page = await ask(query({ view: "entries", path, after }));
+  const page = await request(query({ view: "entries", path, after }));
   const cached = directories.get(keyOf(path));
   const entries = after ? [...cached.entries, ...page.entries] : page.entries;
   directories.set(keyOf(path), { entries, next: page.next, isOpen: true });
@@ -38,7 +38,7 @@ function toggle(path) {
 async function runSearch(after = "") {
   if (!search) searchResults = null;
   else {
-    const page = await ask(query({ view: "entries", path: "", search: encode(search), after }));
+    const page = await request(query({ view: "entries", path: "", search: encode(search), after }));
     searchResults = { entries: after ? [...searchResults.entries, ...page.entries] : page.entries, next: page.next };
   }
   scheduleRender();
@@ -68,7 +68,7 @@ function updateUrl(path) {
 async function open(path) {
   updateUrl(path);
   const right = canModify() ? "change" : "look";
-  item = (await ask(query({ view: "item", path }), { right })) ?? { path, isMissing: true };
+  item = (await request(query({ view: "item", path }), { right })) ?? { path, isMissing: true };
   historyIndex = 0;
   scheduleRender();
 }
@@ -77,7 +77,7 @@ async function remove() {
   const text = t("delete.text", { name: readable(item.path) });
   if (!(await confirm(t("delete"), text, t("delete.do")))) return;
   const { path } = item;
-  if (await runAction(() => ask("/delete", { body: { service, path }, right: "change" }))) {
+  if (await runAction(() => request("/delete", { body: { service, path }, right: "change" }))) {
     item = null;
     updateUrl(null);
     for (const directory of directories.values()) directory.entries = directory.entries.filter((entry) => entry.path !== path);

@@ -1,6 +1,6 @@
 // Caches the data of a view for each service, and fetches it again when the service's applied index changes.
 
-import { ask } from "./node.js";
+import { request } from "./node.js";
 import { scheduleRender, localReport, services } from "./state.js";
 
 const cache = new Map(); // view and service -> { appliedIndex, data, isLoading }
@@ -15,7 +15,7 @@ export function fetchView(view) {
     cache.set(key, entry);
     if (appliedIndex !== entry.appliedIndex && !entry.isLoading) {
       entry.isLoading = true;
-      ask(`/-/data?${new URLSearchParams({ service, view })}`)
+      request(`/-/data?${new URLSearchParams({ service, view })}`)
         .then((data) => Object.assign(entry, { data, appliedIndex }))
         .catch(() => {})
         .finally(() => {

@@ -3,7 +3,7 @@
 import { make } from "./base.js";
 import { runAction, confirm } from "./dialogs.js";
 import { fetchView } from "./fresh.js";
-import { ask } from "./node.js";
+import { request } from "./node.js";
 import { scheduleRender, canModify, state } from "./state.js";
 import { duration, number, t } from "./words.js";
 import { readable } from "./values.js";
@@ -24,7 +24,7 @@ async function unlock(service, recipe, claim) {
   const values = { name: readable(recipe.name), holder: nameOf(claim), token: String(token) };
   const text = ["unlock.text", endsSession ? "unlock.session" : "unlock.key", "unlock.next"].map((key) => t(key, values)).join(" ");
   if (!(await confirm(t("unlock"), text, t("unlock.do")))) return;
-  if (await runAction(() => ask("/unlock", { body: { service, path, token }, right: "change" }))) scheduleRender();
+  if (await runAction(() => request("/unlock", { body: { service, path, token }, right: "change" }))) scheduleRender();
 }
 
 function claimRow(claim, isHolder, onUnlock) {

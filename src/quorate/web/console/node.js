@@ -11,7 +11,7 @@ const RECONNECT_DELAY_MS = 400;
 const authHeaders = (permission) => (localStorage.getItem(`quorate-${permission}`) ? { "quorate-key": localStorage.getItem(`quorate-${permission}`) } : {});
 
 /** Send a GET, or a POST if `body` is given, and return the JSON response. Throws the node's error message on failure. */
-export async function ask(path, { body, right: permission = "look" } = {}) {
+export async function request(path, { body, right: permission = "look" } = {}) {
   const headers = authHeaders(permission);
   const options = { headers, cache: "no-store" };
   if (body !== undefined) {
@@ -25,13 +25,13 @@ export async function ask(path, { body, right: permission = "look" } = {}) {
 }
 
 export async function logIn(credentials) {
-  const keys = await ask("/-/login", { body: credentials });
+  const keys = await request("/-/login", { body: credentials });
   for (const permission of ["look", "change"]) localStorage.setItem(`quorate-${permission}`, keys[permission]);
   state.needsLogin = false;
 }
 
 export async function logOut() {
-  await ask("/-/logout", { body: {} });
+  await request("/-/logout", { body: {} });
   for (const permission of ["look", "change"]) localStorage.removeItem(`quorate-${permission}`);
   location.reload();
 }
@@ -88,6 +88,6 @@ export function addressOf(member) {
 /** Open another node's console in a new tab, with a login link if one is available. */
 export async function openConsole(address) {
   const page = window.open("about:blank");
-  const { link } = await ask("/-/link", { right: "change" }).catch(() => ({ link: "" }));
+  const { link } = await request("/-/link", { right: "change" }).catch(() => ({ link: "" }));
   page.location.href = link ? `${address}#${link}` : address;
 }

@@ -206,7 +206,7 @@ def test_key_not_found_error_requires_missing_key() -> None:
     builder.put(b"k")
     assert builder.violations() == []
     builder.reject(request, EtcdError.KEY_NOT_FOUND)
-    assert builder.failed_checks() == {"answers"}
+    assert builder.failed_checks() == {"responses"}
 
 
 # --- compaction ----------------------------------------------------------------------------------
@@ -244,7 +244,7 @@ def test_future_revision_error_requires_future_revision() -> None:
     assert builder.violations() == []
     builder.put(b"k")
     builder.reject(messages.RangeRequest(key=b"k", revision=3), EtcdError.FUTURE_REVISION)
-    assert builder.failed_checks() == {"answers"}
+    assert builder.failed_checks() == {"responses"}
 
 
 def test_compaction_of_future_revision_must_fail() -> None:

@@ -241,11 +241,11 @@ def test_every_fault_must_be_injected_within_100_runs(simulate: SimulateCommand)
 def test_violation_is_reported_shrunk_recorded_and_reproducible(simulate: SimulateCommand) -> None:
     failed = simulate("--seeds", "100", "--jobs", "2", run=run_poisoned)
     assert failed.exit_code == 1
-    assert "VIOLATION in seed 5 after 22.500 simulated s\n  check    poisoned\n  seen     somebody" in failed.output
+    assert "VIOLATION in seed 5 after 22.500 simulated s\n  check    poisoned\n  message  somebody" in failed.output
     assert "  from     9 faults, 10 clients, 60 s\n  to       1 fault, 1 client" in failed.output
     assert "poison at 21.5 s for" in failed.output
     assert "poisoned: somebody drank it" in failed.output.partition("The last relevant events:")[2]
-    repeat_seed, repeat_plan = (line.split(None, 1)[1] for line in failed.output.splitlines() if "  repeat " in line)
+    repeat_seed, repeat_plan = (line.split(None, 1)[1] for line in failed.output.splitlines() if "  rerun " in line)
     assert repeat_seed == "quorate simulate --seed 5"
     assert repeat_plan == "quorate simulate --plan quorate-failure-5.plan.json"
 
@@ -313,7 +313,7 @@ def test_nondeterministic_run_is_a_violation(simulate: SimulateCommand) -> None:
     )
     assert result.exit_code == 1
     assert "  check    determinism\n" in result.output
-    assert "  repeat   quorate simulate --seed 3 --faults none --check-determinism\n" in result.output
+    assert "  rerun    quorate simulate --seed 3 --faults none --check-determinism\n" in result.output
     assert not list(Path().glob("quorate-failure*"))
 
 

@@ -26,7 +26,9 @@ class WalkResult:
 
     @property
     def coverage(self) -> dict[str, int]:
-        return self.walk.coverage | {"hand-overs": self.invariants.protocol_invariants.counts["hand-overs"]}
+        return self.walk.coverage | {
+            "leadership transfers": self.invariants.protocol_invariants.counts["leadership transfers"]
+        }
 
 
 def run_walk(
@@ -52,7 +54,7 @@ def run_walk(
 def test_invariants_hold_on_random_walks(nodes: int, profile: int) -> None:
     required = {"elections": 4, "commits": 20, "reads": 1}
     required |= {"changes": 4} if FAULT_PROFILES[profile].change else {}
-    required |= {"hand-overs": 2} if FAULT_PROFILES[profile].hand_over else {}
+    required |= {"leadership transfers": 2} if FAULT_PROFILES[profile].transfer_leader else {}
     seeds = range(profile, 15 * len(FAULT_PROFILES), len(FAULT_PROFILES))
     walk_until_covered((run_walk(nodes, seed, steps=3000).coverage for seed in seeds), required, at_least=3)
 

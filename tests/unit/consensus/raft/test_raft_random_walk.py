@@ -26,14 +26,14 @@ class WalkResult:
 
     @property
     def coverage(self) -> dict[str, int]:
-        return self.walk.coverage | {"hand-overs": self.leadership_transfers}
+        return self.walk.coverage | {"leadership transfers": self.leadership_transfers}
 
 
 def run_walk(nodes: int, seed: int, steps: int) -> WalkResult:
     walk = RandomWalk(PROTOCOLS["raft"], nodes, seed)
     checker = RaftChecker(walk.cluster, walk.invariants)
     walk.run(steps)
-    return WalkResult(walk, checker.raft.counts["hand-overs"])
+    return WalkResult(walk, checker.raft.counts["leadership transfers"])
 
 
 @pytest.mark.parametrize("nodes", [3, *thorough(5)])
@@ -41,7 +41,7 @@ def run_walk(nodes: int, seed: int, steps: int) -> WalkResult:
 def test_invariants_hold_on_random_walks(nodes: int, profile: int) -> None:
     required = {"elections": 4, "commits": 30, "reads": 4}
     required |= {"changes": 8} if FAULT_PROFILES[profile].change else {}
-    required |= {"hand-overs": 4} if FAULT_PROFILES[profile].hand_over else {}
+    required |= {"leadership transfers": 4} if FAULT_PROFILES[profile].transfer_leader else {}
     seeds = range(profile, 15 * len(FAULT_PROFILES), len(FAULT_PROFILES))
     walk_until_covered((run_walk(nodes, seed, steps=5000).coverage for seed in seeds), required, at_least=2)
 

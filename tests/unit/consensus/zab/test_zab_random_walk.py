@@ -49,7 +49,7 @@ def test_invariants_hold_on_random_walks(nodes: int, seeds: int, steps: int, pro
 
 
 def test_walks_cover_all_leader_actions() -> None:
-    required = {"TRUNC": 4, "snapshots installed": 4, "histories accepted": 40, "hand-overs": 4, "reads": 40}
+    required = {"TRUNC": 4, "snapshots installed": 4, "histories accepted": 40, "leadership transfers": 4, "reads": 40}
     walk_until_covered((run_walk(3, seed, steps=2500).coverage for seed in range(1, 100)), required, at_least=4)
 
 

@@ -67,7 +67,7 @@ async def enable_auth(client: WorkloadClient) -> None:
     await _call_with_retries(client, "UserGrantRole", UserRoleRequest(user=ROOT, role=ROOT))
     await _call_with_retries(client, "AuthEnable", AddRequest())
     client.shared.auth_enabled = True
-    client.shared.recorder.coverage["users switched on"] += 1
+    client.shared.recorder.coverage["auth enabled"] += 1
 
 
 async def _call_with_retries(client: WorkloadClient, method: str, request: Message) -> AuthResponse:
@@ -121,7 +121,7 @@ async def grant_and_revoke_role(client: WorkloadClient) -> None:
         status_after = await _call_with_retries(client, "AuthStatus", AddRequest())
         if status_after.authRevision <= status_before.authRevision:
             _report_violation(client, f"a role was revoked, but the auth revision is still {status_after.authRevision}")
-        client.shared.recorder.coverage["rights revoked"] += 1
+        client.shared.recorder.coverage["permissions revoked"] += 1
     watch_task.cancel()
     await asyncio.wait([watch_task])
     await guest.close()
@@ -143,4 +143,6 @@ async def _collect_revisions(guest: EtcdClient, key: bytes, event_revisions: lis
 
 
 def _report_violation(client: WorkloadClient, text: str) -> None:
-    client.shared.recorder.findings.append(EtcdViolation("rights", text, client.shared.recorder.now_s(), client.name))
+    client.shared.recorder.findings.append(
+        EtcdViolation("permissions", text, client.shared.recorder.now_s(), client.name)
+    )

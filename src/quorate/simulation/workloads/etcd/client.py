@@ -74,7 +74,7 @@ class FencedResource:
         self._recorder.history.accesses.append(
             ResourceAccess(hold.lock, hold.client, hold.token, self._recorder.now_s(), accepted)
         )
-        self._recorder.coverage["fenced uses accepted" if accepted else "fenced uses refused"] += 1
+        self._recorder.coverage["fenced uses accepted" if accepted else "fenced uses rejected"] += 1
         return accepted
 
 

@@ -42,8 +42,8 @@ async def _expect_rejection(client: WorkloadClient, request: Request, error: Etc
     deadline_s = recorder.now_s() + RETRY_LIMIT_S
     while recorder.now_s() < deadline_s:
         if (await client.etcd.call(request)).error is error:
-            recorder.coverage["requests refused at once"] += 1
+            recorder.coverage["invalid requests rejected"] += 1
             return
         await asyncio.sleep(RETRY_DELAY_S)
     text = f"{type(request).__name__} was not rejected with {error.name}, although all faults have ended"
-    recorder.findings.append(EtcdViolation("refusals", text, recorder.now_s(), client.name))
+    recorder.findings.append(EtcdViolation("invalid requests", text, recorder.now_s(), client.name))

@@ -48,4 +48,4 @@ async def use_many_keys(client: WorkloadClient) -> None:
         await client.etcd.call(TxnRequest(success=[delete_op(prefix, prefix_end(prefix)), *reads]))
     # This is needed after a lease too, because the last put had no lease.
     await client.etcd.call(DeleteRangeRequest(key=prefix, range_end=prefix_end(prefix)))
-    client.shared.recorder.coverage["many keys at once"] += 1
+    client.shared.recorder.coverage["bulk key deletions"] += 1

@@ -105,7 +105,7 @@ async def use_lease(client: WorkloadClient) -> None:
         await lease.renew_near_expiry()
     else:
         lease.abandon()
-    client.shared.recorder.coverage["leases revoked" if roll < 0.4 else "leases left"] += 1
+    client.shared.recorder.coverage["leases revoked" if roll < 0.4 else "leases abandoned"] += 1
 
 
 async def _use_leased_key(client: WorkloadClient, lease: ActiveLease) -> None:

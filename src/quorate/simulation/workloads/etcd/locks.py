@@ -124,7 +124,7 @@ async def _fenced_write(client: WorkloadClient, hold: LockAcquisition) -> bool:
     if not isinstance(call.response, TxnResponse):
         return False
     succeeded = call.response.succeeded
-    client.shared.recorder.coverage["fenced writes done" if succeeded else "fenced writes refused"] += 1
+    client.shared.recorder.coverage["fenced writes accepted" if succeeded else "fenced writes rejected"] += 1
     return succeeded
 
 

@@ -170,7 +170,7 @@ async def use_lock_service(client: WorkloadClient) -> None:
                 acquired_at,
             )
             recorder.history.acquisitions.append(hold)
-            recorder.coverage["locks by the server"] += 1
+            recorder.coverage["locks acquired through the Lock RPC"] += 1
             await run_critical_section(client, lease, hold)
     await release_lock(client, lease, claim_key)
 
@@ -187,7 +187,7 @@ async def _call_random_member(client: WorkloadClient, send: Callable[[Channel], 
                 await Authenticator(ROOT, ROOT).log_in(channel, channel.metadata, CALL_TIMEOUT_S)
             return await send(channel)
     except (GrpcError, TimeoutError):
-        client.shared.recorder.coverage["operators without an answer"] += 1
+        client.shared.recorder.coverage["maintenance calls failed"] += 1
         return None
     finally:
         await channel.close()

@@ -107,7 +107,7 @@ class RecordedWatch:
             self.record.deliveries.append(WatchDelivery(self._recorder.now_s(), response))
             if response.created:
                 created_count += 1
-                self._recorder.coverage["watches set" if created_count == 1 else "watches resumed"] += 1
+                self._recorder.coverage["watches created" if created_count == 1 else "watches resumed"] += 1
             self._update_coverage(response)
             self._changed.set()
         self._changed.set()
@@ -116,7 +116,7 @@ class RecordedWatch:
         coverage = self._recorder.coverage
         if response.canceled and response.compact_revision:
             self.compact_revision = response.compact_revision
-            coverage["watches overtaken by compaction"] += 1
+            coverage["watches compacted"] += 1
         elif response.canceled:
             coverage["watches cancelled"] += 1
         elif response.events:
@@ -124,7 +124,7 @@ class RecordedWatch:
             leased_deletes = [event for event in response.events if event.type == Event.DELETE and event.prev_kv.lease]
             coverage["leased keys deleted"] += len(leased_deletes)
         elif not response.created:
-            coverage["progress notified"] += 1
+            coverage["progress notifications"] += 1
         if response.events or response.canceled:
             record = self.record
             text = f"watch of {format_key_range(record.request.key, record.request.range_end)}"
@@ -210,7 +210,7 @@ class RecordedClient:
         call.connection = self._current_connection_id()
         self.completed_count += 1
         kind = type(call.request).__name__.removesuffix("Request")
-        self.recorder.coverage[f"{kind} refused: {text}" if call.error else kind] += 1
+        self.recorder.coverage[f"{kind} rejected: {text}" if call.error else kind] += 1
         self.recorder.trace(self.name, "return", f"{format_request(call.request)}: {text}")
 
     def _current_connection_id(self) -> int:
@@ -220,7 +220,7 @@ class RecordedClient:
             self.recorder.connection_count += 1
             self._connection_ids[etcd.connections] = self.recorder.connection_count
         if etcd.member != self._member:
-            self.recorder.coverage["members changed"] += bool(self._member)
+            self.recorder.coverage["client switched member"] += bool(self._member)
             self._member = etcd.member
         return self._connection_ids[etcd.connections]
 
@@ -228,7 +228,7 @@ class RecordedClient:
         if isinstance(call.response, TxnResponse):
             self.recorder.coverage["txns succeeded" if call.response.succeeded else "txns failed"] += 1
         elif isinstance(call.request, RangeRequest) and call.request.revision:
-            self.recorder.coverage["reads of the past"] += 1
+            self.recorder.coverage["historical reads"] += 1
 
     def _record_unknown_outcome(self, call: Call, reason: str) -> None:
         self.recorder.coverage["unknown outcomes"] += 1
@@ -253,9 +253,9 @@ class RecordedClient:
         try:
             response = await self.raw.keep_alive(lease)
         except EtcdClientError:
-            self.recorder.coverage["keep-alives without an answer"] += 1
+            self.recorder.coverage["keep-alives without a response"] += 1
             return None
         record = KeepAlive(self.name, lease, sent_at, self.recorder.now_s(), response.TTL, response.header.revision)
         self.recorder.history.keep_alives.append(record)
-        self.recorder.coverage["leases kept alive" if response.TTL > 0 else "leases found to be over"] += 1
+        self.recorder.coverage["leases kept alive" if response.TTL > 0 else "keep-alives for ended leases"] += 1
         return record

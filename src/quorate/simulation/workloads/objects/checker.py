@@ -75,7 +75,7 @@ class ObjectsHistory:
         for key, log in logs.items():
             for request_id, count in Counter(log).items():
                 if count > 1:
-                    yield "once", f"{request_id} changed {key} {count} times"
+                    yield "exactly once", f"{request_id} changed {key} {count} times"
             for version, request_id in enumerate(log, 1):
                 writes_by_request.setdefault(request_id, {})[key] = version
         requests_by_id = {record.id: record for record in self.requests}
@@ -83,9 +83,12 @@ class ObjectsHistory:
         for request in self.requests:
             writes = writes_by_request.get(request.id, {})
             if writes and request.was_rejected:
-                yield "refusals", f"{request.id} was rejected but wrote versions {writes}"
+                yield "rejected requests", f"{request.id} was rejected but wrote versions {writes}"
             if request.written_versions and request.written_versions != writes:
-                yield "answers", f"{request.id} reported writing versions {request.written_versions} but wrote {writes}"
+                yield (
+                    "responses",
+                    f"{request.id} reported writing versions {request.written_versions} but wrote {writes}",
+                )
             if writes and writes.keys() != set(request.write_keys):
                 yield (
                     "atomicity",

@@ -86,8 +86,8 @@ class WorkloadClient:
                 record.read_versions, record.written_versions = {key: version - 1}, {key: version}
         elif reply is not None and reply.problem is not None:
             record.read_versions = {key: _versions_in_refusal(reply.problem)[key]}
-            self._world.coverage["refusals"] += 1
-        self._record_reply(record, reply, "calls answered")
+            self._world.coverage["application errors"] += 1
+        self._record_reply(record, reply, "calls completed")
 
     async def run_transaction(self) -> None:
         """Run a transaction that reads some cells and writes others."""
@@ -104,7 +104,7 @@ class WorkloadClient:
                 record.written_versions = {key: record.read_versions[key] + 1 for key in write_keys}
             else:
                 record.read_versions = _versions_in_refusal(reply.problem)
-        self._record_reply(record, reply, "transactions answered")
+        self._record_reply(record, reply, "transactions completed")
 
     async def delete_or_recreate(self) -> None:
         """Delete a cell, or write it, which recreates it if it was deleted."""
@@ -135,7 +135,7 @@ class WorkloadClient:
             deletions.dust_creations += result == 1
         else:
             deletions.dust_deletions += result
-        self._record_reply(record, reply, "lives answered")
+        self._record_reply(record, reply, "deletion requests completed")
 
     async def use_journals(self) -> None:
         """Send a burst of concurrent requests, which the leader batches and pipelines."""
@@ -185,7 +185,7 @@ class WorkloadClient:
             except OutcomeUnknown:
                 reply, in_doubt = None, True
             if reply is not None and (reply.problem is None or reply.problem.code == "object_error"):
-                self._world.coverage["requests repeated"] += attempt > 0
+                self._world.coverage["requests retried"] += attempt > 0
                 return reply
             if reply is not None and reply.problem is not None:
                 self._world.coverage[f"problem {reply.problem.code}"] += 1
@@ -254,7 +254,7 @@ class WorkloadClient:
             key, started_s - CLOCK_DRIFT_FACTOR * reply.age_ms / 1000
         ):
             world.fail(
-                "age of a read", f"version {version} of {key} is older than its reported age of {reply.age_ms} ms"
+                "read staleness", f"version {version} of {key} is older than its reported age of {reply.age_ms} ms"
             )
         self._seen_versions[key] = max(self._seen_versions.get(key, 0), version)
         history.record_versions(world.now_s(), {key: version})
@@ -313,7 +313,7 @@ async def check_final_state(world: ClientWorld) -> None:
             world.fail(check, text)
             return
         for text in history.deletions.violations(*[await _read_log(client, key) for key in (GRAVE, LEAF, DUST)]):
-            world.fail("lives", text)
+            world.fail("deletions", text)
             return
 
 

@@ -36,9 +36,9 @@ class ObjectsUnderTest:
     clients_can_restart = True
     supports_write_burst = False
     required_coverage: tuple[str, ...] = (
-        *("calls answered", "transactions answered", "refusals", "requests repeated", "unknown outcomes"),
+        *("calls completed", "transactions completed", "application errors", "requests retried", "unknown outcomes"),
         *("strong reads", "bounded reads", "session reads", "eventual reads", "problem too_old", "problem conflict"),
-        *("lives answered", "journal writes", "journal revisions", "journal timers fired"),
+        *("deletion requests completed", "journal writes", "journal revisions", "journal timers fired"),
     )
 
     def service(self, node: NodeId, checker: StateHashChecker) -> Service:

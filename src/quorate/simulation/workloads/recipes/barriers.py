@@ -57,7 +57,7 @@ async def wait_at_barrier(actor: Actor) -> None:
         await actor.client.barrier(f"gate {gate}").wait(WAIT_TIMEOUT_S)
         if gate in closed_gates:
             actor.world.fail("barrier", f"a client passed gate {gate} while it was closed")
-        actor.world.coverage["gates passed"] += 1
+        actor.world.coverage["barriers passed"] += 1
 
 
 async def use_double_barrier(actor: Actor) -> None:
@@ -84,6 +84,6 @@ async def use_double_barrier(actor: Actor) -> None:
         if remaining := [other.holder.world.name for other in round_.inside if other.is_reported_held()]:
             world.fail("double barrier", f"round {hold.token} ended while {', '.join(remaining)} were still inside")
         round_.has_ended = True
-        world.coverage["rounds left"] += 1
+        world.coverage["double barrier rounds completed"] += 1
     finally:
         history.counted_until_s[attempt_id] = world.now_s() + LINGER_S

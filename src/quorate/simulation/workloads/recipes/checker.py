@@ -97,4 +97,4 @@ class FencedResource:
                 "fencing",
                 f"{self.name}: token {hold.token} is still held after a write with token {self._last_write_token}",
             )
-        world.coverage["fenced writes taken" if accepted else "fenced writes refused"] += 1
+        world.coverage["fenced writes accepted" if accepted else "fenced writes rejected"] += 1

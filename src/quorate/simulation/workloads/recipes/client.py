@@ -70,11 +70,11 @@ class Actor(Holder):
             try:
                 await self.random.choice(activities)(self)
             except Refused:
-                self.world.coverage["refused"] += 1
+                self.world.coverage["requests rejected"] += 1
             except OutcomeUnknown:
                 self.world.coverage["unknown outcomes"] += 1
             except LockLost:
-                self.world.coverage["holds lost"] += 1
+                self.world.coverage["locks lost"] += 1
             else:
                 self.world.progress()
             await asyncio.sleep(self.shared.pause_s * self.random.uniform(0.5, 1.5))

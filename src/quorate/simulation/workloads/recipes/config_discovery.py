@@ -47,7 +47,7 @@ async def update_config(actor: Actor) -> None:
     await config.update(left=value, right=value)
     state.last_confirmed = value
     state.has_writer = False
-    actor.world.coverage["settings changed"] += 1
+    actor.world.coverage["config updates"] += 1
 
 
 async def read_config(actor: Actor) -> None:
@@ -71,7 +71,7 @@ async def read_config(actor: Actor) -> None:
 async def register_service(actor: Actor) -> None:
     async with actor.client.register("api", address=actor.world.name, ttl=actor.random.choice(TTL_CHOICES_S)):
         await asyncio.sleep(actor.random.uniform(0.0, 2.0))
-    actor.world.coverage["services left"] += 1
+    actor.world.coverage["services deregistered"] += 1
 
 
 async def put_leased_key(actor: Actor) -> None:

@@ -49,7 +49,7 @@ async def increment_counter(actor: Actor) -> None:
         )
     history.totals[total] = None
     history.max_total = max(history.max_total, total)
-    world.coverage["counted"] += 1
+    world.coverage["counter increments"] += 1
 
 
 async def check_counter(history: CounterHistory, world: ClientWorld, client: AsyncClient) -> None:
@@ -66,7 +66,7 @@ async def hit_limiter(actor: Actor) -> None:
     history, world = actor.shared.history(CounterHistory), actor.world
     sent_s = world.now_s()
     if not await actor.client.limiter(LIMITER_NAME, limit=HITS_PER_WINDOW, per=WINDOW_S).hit():
-        world.coverage["hits refused"] += 1
+        world.coverage["hits rejected"] += 1
         return
     returned_s = world.now_s()
     history.hits.append((sent_s, returned_s))
@@ -89,7 +89,7 @@ async def transfer(actor: Actor) -> None:
             transaction.put("accounts/left", (left.json() if left else 0) - amount)
             transaction.put("accounts/right", (right.json() if right else 0) + amount)
     except Conflict:
-        actor.world.coverage["transactions refused"] += 1
+        actor.world.coverage["transaction conflicts"] += 1
         return
     total_balance = sum([entry.json() async for entry in client.scan("accounts/")])
     if total_balance:

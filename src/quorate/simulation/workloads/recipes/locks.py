@@ -23,6 +23,8 @@ OBSERVE_DURATION_S: Final = 4.0
 class LockType:
     """A lock-like recipe under test and the resource that it protects."""
 
+    name: str
+    """Prefix of this recipe's coverage counters."""
     resource: str
     create: Callable[..., AsyncBaseLock]
     """Creates the lock from a client and the `ttl` and `timeout` keyword arguments."""
@@ -51,11 +53,11 @@ def _create_write_lock(client: AsyncClient, **options: Any) -> AsyncBaseLock:
 
 
 LOCK_TYPES: Final = (
-    LockType("printer", _create_lock),
-    LockType("throne", _create_election),
-    LockType("gpus", _create_permit, capacity=GPU_COUNT),
-    LockType("table", _create_read_lock, shared=True),
-    LockType("table", _create_write_lock),
+    LockType("lock", "printer", _create_lock),
+    LockType("leadership", "throne", _create_election),
+    LockType("permit", "gpus", _create_permit, capacity=GPU_COUNT),
+    LockType("rwlock", "table", _create_read_lock, shared=True),
+    LockType("rwlock", "table", _create_write_lock),
 )
 
 
@@ -69,7 +71,7 @@ async def use_lock(actor: Actor) -> None:
         return
     async with lock:
         await _run_critical_section(actor, lock, lock_type)
-    actor.world.coverage[f"{lock_type.resource} released"] += 1
+    actor.world.coverage[f"{lock_type.name} released"] += 1
 
 
 async def _cancel_acquire(actor: Actor, lock: AsyncBaseLock) -> None:
@@ -80,14 +82,14 @@ async def _cancel_acquire(actor: Actor, lock: AsyncBaseLock) -> None:
     await asyncio.wait([acquire_task])
     if not acquire_task.cancelled() and acquire_task.exception() is None:
         await lock.release()
-    actor.world.coverage["holds given up"] += 1
+    actor.world.coverage["acquisitions cancelled"] += 1
 
 
 async def _run_critical_section(actor: Actor, lock: AsyncBaseLock, lock_type: LockType) -> None:
     random, world = actor.random, actor.world
     resource = actor.shared.resource(lock_type.resource, lock_type.capacity)
     hold = resource.record_acquisition(actor, lock, shared=lock_type.shared)
-    world.coverage[f"{lock_type.resource} held"] += 1
+    world.coverage[f"{lock_type.name} acquired"] += 1
     for _ in range(random.randint(1, 5)):
         await _fenced_write(actor, resource, lock, hold, lock_type)
         if random.random() < 0.03:

@@ -23,7 +23,7 @@ async def _compact(actor: Actor, client: AsyncClient) -> None:
         await etcd.compact(CompactionRequest(revision=revision))
         actor.world.coverage["compactions"] += 1
     except EtcdClientError:
-        actor.world.coverage["compactions refused"] += 1
+        actor.world.coverage["compactions failed"] += 1
 
 
 async def force_release_lock(actor: Actor) -> None:

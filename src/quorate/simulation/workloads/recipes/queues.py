@@ -47,7 +47,7 @@ async def enqueue_job(actor: Actor) -> None:
     delay_s = random.choice((0.0, 0.0, 0.0, 2.0 * random.random()))
     await actor.client.queue(QUEUE_NAME).put(number, priority=random.randint(0, 2), delay=delay_s)
     jobs.enqueued[number] = None
-    actor.world.coverage["jobs put"] += 1
+    actor.world.coverage["jobs enqueued"] += 1
 
 
 async def process_job(actor: Actor) -> None:

@@ -86,7 +86,7 @@ async def check_final_state(shared: SharedState, world: ClientWorld) -> None:
         while leased_keys := [entry.key async for entry in client.scan() if entry.lease]:
             if world.now_s() > deadline_s:
                 world.fail(
-                    "leftovers",
+                    "leaked keys",
                     f"these leased keys still exist after all clients have stopped: {', '.join(leased_keys)}",
                 )
                 return
@@ -102,18 +102,34 @@ class RecipesUnderTest:
     clients_can_restart = True
     supports_write_burst = False
     required_coverage: tuple[str, ...] = (
-        *("printer held", "throne held", "gpus held", "table held", "holds lost", "holds given up", "sessions evicted"),
+        *(
+            "lock acquired",
+            "leadership acquired",
+            "permit acquired",
+            "rwlock acquired",
+            "locks lost",
+            "acquisitions cancelled",
+            "sessions evicted",
+        ),
         *("compactions", "locks released by an operator"),
         *(
-            "fenced writes taken",
-            "fenced writes refused",
+            "fenced writes accepted",
+            "fenced writes rejected",
             "leaders observed",
             "changes watched",
-            "gates passed",
-            "rounds left",
+            "barriers passed",
+            "double barrier rounds completed",
         ),
-        *("jobs put", "jobs done", "jobs failed", "dead letters", "counted", "hits accepted", "hits refused"),
-        *("settings changed", "services left", "transactions refused", "clients crashed", "unknown outcomes"),
+        *(
+            "jobs enqueued",
+            "jobs done",
+            "jobs failed",
+            "dead letters",
+            "counter increments",
+            "hits accepted",
+            "hits rejected",
+        ),
+        *("config updates", "services deregistered", "transaction conflicts", "clients crashed", "unknown outcomes"),
     )
 
     def __init__(self, base_service: ObservedService) -> None:

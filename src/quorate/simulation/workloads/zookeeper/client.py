@@ -89,7 +89,7 @@ class FencedResource:
             self._highest_tokens[hold.lock] = hold.token
         at_s = self._recorder.now_s()
         self._recorder.history.accesses.append(ResourceAccess(hold.lock, hold.session, hold.token, at_s, accepted))
-        self._recorder.coverage["fenced uses accepted" if accepted else "fenced uses refused"] += 1
+        self._recorder.coverage["fenced uses accepted" if accepted else "fenced uses rejected"] += 1
         return accepted
 
 

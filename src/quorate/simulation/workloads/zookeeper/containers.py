@@ -18,7 +18,7 @@ async def use_container(client: WorkloadClient, session: RecordedSession) -> Non
         if await session.create_container(container):
             shared = client.shared
             if container in shared.containers:
-                shared.recorder.coverage["containers vanished"] += 1
+                shared.recorder.coverage["containers reaped"] += 1
             shared.containers.add(container)
     elif created.is_ok():
         await client.throttle()

@@ -65,4 +65,4 @@ def mark_missing(client: WorkloadClient, missing: Collection[TrackedEphemeral]) 
         if not ephemeral.delete_attempted and not ephemeral.observed_missing:
             ephemeral.observed_missing = True
             client.shared.ephemerals.remove(ephemeral)
-            client.shared.recorder.coverage["ephemerals vanished"] += 1
+            client.shared.recorder.coverage["ephemerals deleted with their session"] += 1

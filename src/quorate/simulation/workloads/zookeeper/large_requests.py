@@ -31,7 +31,7 @@ async def use_many_znodes(client: WorkloadClient, session: RecordedSession) -> N
         await session.children(parent)
     if not session.has_ended():
         await session.multi([MultiOp(CallType.DELETE, path) for path in (*paths, parent)])
-    client.shared.recorder.coverage["many znodes at once"] += 1
+    client.shared.recorder.coverage["large multis"] += 1
 
 
 async def end_large_session(client: WorkloadClient, session: RecordedSession) -> None:
@@ -48,4 +48,4 @@ async def end_large_session(client: WorkloadClient, session: RecordedSession) ->
             await large_session.close()
         else:
             large_session.abandon()
-        client.shared.recorder.coverage["many ephemerals at once"] += 1
+        client.shared.recorder.coverage["large sessions ended"] += 1

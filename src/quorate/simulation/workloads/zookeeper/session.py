@@ -127,7 +127,7 @@ class RecordedSession:
         self.zk.abandon()
         if self.record.end is None:
             self._record_end(SessionEnd.ABANDONED)
-            self.recorder.coverage["sessions left"] += 1
+            self.recorder.coverage["sessions abandoned"] += 1
 
     def has_ended(self) -> bool:
         if self.record.end is None and self.zk.state is SessionState.EXPIRED:
@@ -146,7 +146,7 @@ class RecordedSession:
             # Client clocks run at the same rate as true time, so an interval on one is valid on the other.
             elapsed_s = asyncio.get_running_loop().time() - self.zk.confirmed_at_s
             self.record.renewed_at = self.record.ended_at - elapsed_s
-            self.recorder.coverage["sessions vouched for"] += 1
+            self.recorder.coverage["sessions acknowledged"] += 1
         self.record.unexpected_events = self.zk.unmatched_events
         self.record.broken_connections = self.zk.broken_connections
 

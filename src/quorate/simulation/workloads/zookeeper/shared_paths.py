@@ -17,7 +17,7 @@ async def use_shared_path(client: WorkloadClient, session: RecordedSession) -> N
     if roll < 0.5:
         created = await session.create(path, client.new_value(), ephemeral=True)
         if created.is_ok():
-            shared.recorder.coverage["ephemeral paths used again"] += path in shared.shared_paths
+            shared.recorder.coverage["ephemeral paths reused"] += path in shared.shared_paths
             shared.shared_paths[path] = None
     elif roll < 0.75:
         await session.delete(path)
