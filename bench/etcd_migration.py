@@ -26,7 +26,7 @@ from harness.cluster import cpu_seconds
 from quorate.runtime.steps import run_to_completion
 from quorate.services.etcd.backup.bbolt.writer import DatabaseWriter
 from quorate.services.etcd.backup.bbolt_export import build_buckets
-from quorate.services.etcd.mvcc.key_value import Version
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.store.store import Store
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate
 from tests.support.fixtures.client_servers import etcd_35
@@ -39,7 +39,7 @@ def write_snapshot(path: Path, keys: int) -> None:
     """Write an etcd snapshot file with `keys` keys of one version each."""
     store = Store(1 << 40)
     for number in range(keys):
-        store._keyspace.load(Version(b"/bench/%09d" % number, b"v" * VALUE_BYTES, number + 2, number + 2, 1, 0))
+        store._keyspace.load(KeyVersion(b"/bench/%09d" % number, b"v" * VALUE_BYTES, number + 2, number + 2, 1, 0))
     store.revision = keys + 1
     writer = DatabaseWriter(run_to_completion(build_buckets(store.export(), 1, 1)))
     for _ in writer.measure():

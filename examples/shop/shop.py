@@ -56,6 +56,7 @@ class Order(quorate.Object):
 
 @quorate.transaction
 async def place_order(t: quorate.Transaction, customer: str, product: str, count: int) -> str:
+    """Take the items from the stock, charge the customer and record the order, atomically. Return the order's key."""
     cost = (await t.get(Stock, product)).take(count)
     (await t.get(Purse, customer)).pay(cost)
     return (await t.create(Order, customer=customer, product=product, count=count)).key

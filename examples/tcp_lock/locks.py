@@ -39,6 +39,7 @@ class Locks(quorate.StateMachine):
 
     @quorate.command
     def open(self, session: str, lease_ms: int) -> None:
+        """Start a session whose lease expires in `lease_ms` unless it is renewed."""
         self.leases[session] = self.now_ms + lease_ms
 
     @quorate.command

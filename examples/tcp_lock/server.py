@@ -1,7 +1,7 @@
 r"""One node of the example lock service, which serves replicated locks over a line-based TCP protocol.
 
     python -m examples.tcp_lock.server --node 0        # and nodes 1 and 2, in other terminals
-    printf 'LOCK printer\\n' | nc 127.0.0.1 7200        # or run nc interactively
+    printf 'LOCK printer\n' | nc 127.0.0.1 7200        # or run nc interactively
 
     Request        Response
     LOCK name      QUEUED name n      n clients are ahead; sent again whenever n changes
@@ -134,7 +134,7 @@ class LockServer:
             if not names:
                 continue
             # The read is linearizable, so that a lagging node never reports a grant that has already ended.
-            while (queues := await self.query_queues(sorted(names))) is None:  # noqa: ASYNC110 - who knows is elsewhere
+            while (queues := await self.query_queues(sorted(names))) is None:  # noqa: ASYNC110 - polls other nodes
                 await asyncio.sleep(0.1)
             for name, (queue, token) in queues.items():
                 for position, session in enumerate(queue):

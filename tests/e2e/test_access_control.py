@@ -187,7 +187,7 @@ def test_up_requires_operator_token_on_etcd_port_and_survives_nohup(tmp_path: Pa
         signal.signal(signal.SIGHUP, previous)
     try:
         up.wait_until_ready()
-        up.send_signal(signal.SIGHUP)
+        up.send(signal.SIGHUP)
         port, learner = up.ports["etcd"], {"peerURLs": ["http://127.0.0.1:1"], "isLearner": True}
         operator, observer = ((up.data / name).read_text().strip() for name in ("operators", "observers"))
         for path in ("cluster/member/add", "cluster/member/remove", "maintenance/transfer-leadership"):

@@ -96,7 +96,7 @@ def test_ca_rotation_causes_no_election(make_cluster: MakeCluster, tmp_path: Pat
         for name, content in change.items():
             (active_dir / name).write_bytes(content)
         for node in cluster.nodes:
-            node.send_signal(signal.SIGHUP)
+            node.send(signal.SIGHUP)
         for node in cluster.nodes:
             eventually(
                 partial(has_replaced_connections, node, 2 * number), "every node has replaced its peer connections"

@@ -42,7 +42,7 @@ from quorate.services.objects.store.store import Store as ObjectsStore
 from quorate.services.zookeeper.store import commands as zookeeper
 from quorate.services.zookeeper.store.store import Store as ZooKeeperStore
 from quorate.statemachine.store import MachineDefinition
-from quorate.statemachine.store import StateMachineStore as MachineStore
+from quorate.statemachine.store import StateMachineStore
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.zookeeper.protocol import AclEntry, Check, Create, Delete, Op, SetACL, SetData, pack_multi
 from tests.support.etcd.store_helpers import apply_all, encode_command
@@ -343,7 +343,7 @@ SERVICES = {
     "cluster": ServiceSample(ClusterStore, cluster_commands, apply_cluster, describe_cluster),
     "objects": ServiceSample(ObjectsStore, objects_commands, apply_objects, describe_objects),
     "statemachine": ServiceSample(
-        lambda: MachineStore(SHELF),
+        lambda: StateMachineStore(SHELF),
         lambda version: [SHELF.command_codec.encode(Shelf.put, ("key", sample_values()), {})],
         lambda store, commands: store.apply(commands, NOW_MS),
         lambda store: (store.applied_count, store.machine.now_ms, repr(store.machine.stored)),

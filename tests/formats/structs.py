@@ -36,9 +36,9 @@ from quorate.statemachine import store as statemachine_store
 from quorate.storage import backup
 from quorate.storage.datadir import atomic_rename, metadata
 from quorate.textbook.single_decree_paxos import messages as single_decree_messages
-from quorate.textbook.two_phase_commit import messages as transactions_messages
-from quorate.textbook.two_phase_commit import records as transactions_records
-from quorate.textbook.two_phase_commit import table as transactions_table
+from quorate.textbook.two_phase_commit import messages as two_phase_commit_messages
+from quorate.textbook.two_phase_commit import records as two_phase_commit_records
+from quorate.textbook.two_phase_commit import table as two_phase_commit_table
 
 SAMPLES: tuple[msgspec.Struct, ...] = (
     membership.Configuration(version=1, voters={2: "s3"}, learners={4: "s5"}, old_voters={6: "s7"}),
@@ -157,9 +157,9 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         purpose=handshake_messages.ConnectionPurpose.MESSAGES,
         admin="s9",
         address="s10",
-        formation={11: "s12"},
+        founders={11: "s12"},
         joining=True,
-        first_members=[13],
+        configured_founders=[13],
         services=("s14",),
         formats=(15, 16),
         is_replacement=False,
@@ -172,9 +172,9 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         incarnation="s4",
         admin="s5",
         address="s6",
-        formation={7: "s8"},
+        founders={7: "s8"},
         joining=True,
-        first_members=[9],
+        configured_founders=[9],
         formats=(10, 11),
         format=12,
     ),
@@ -467,7 +467,9 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     etcd_snapshot.LeaseChunk(leases=[(1, 2, 3)]),
     etcd_snapshot.VersionChunk(
-        versions=[etcd_key_value.Version(key=b"b1", value=b"b2", create_revision=3, mod_revision=4, version=5, lease=6)]
+        versions=[
+            etcd_key_value.KeyVersion(key=b"b1", value=b"b2", create_revision=3, mod_revision=4, version=5, lease=6)
+        ]
     ),
     etcd_snapshot.AuthChunk(
         users=[auth_records.User(name="s1", has_password=True, password=b"b2", roles=("s3",))],
@@ -475,7 +477,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
             auth_records.Role(name="s4", permissions=(auth_records.Permission(kind=5, key=b"b6", range_end=b"b7"),))
         ],
     ),
-    etcd_key_value.Version(key=b"b1", value=b"b2", create_revision=3, mod_revision=4, version=5, lease=6),
+    etcd_key_value.KeyVersion(key=b"b1", value=b"b2", create_revision=3, mod_revision=4, version=5, lease=6),
     objects_commands.CachedResult(
         value=b"b1",
         problem=objects_messages.Problem(code="s2", name="s3", message="s4", details=b"b5"),
@@ -613,44 +615,44 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         to_archive=(("s3", "s4"),),
         to_install=(("s5", "s6"),),
     ),
-    transactions_messages.TransactionId(coordinator="s1", number=2),
-    transactions_messages.Prepare(
-        transaction=transactions_messages.TransactionId(coordinator="s1", number=2),
+    two_phase_commit_messages.TransactionId(coordinator="s1", number=2),
+    two_phase_commit_messages.Prepare(
+        transaction=two_phase_commit_messages.TransactionId(coordinator="s1", number=2),
         participants=("s3",),
         finished_below=4,
         operation=b"b5",
     ),
-    transactions_messages.Vote(
-        transaction=transactions_messages.TransactionId(coordinator="s1", number=2), yes=True, result=b"b3", reason="s4"
+    two_phase_commit_messages.Vote(
+        transaction=two_phase_commit_messages.TransactionId(coordinator="s1", number=2), yes=True, result=b"b3", reason="s4"
     ),
-    transactions_messages.Decision(
-        transaction=transactions_messages.TransactionId(coordinator="s1", number=2), committed=True
+    two_phase_commit_messages.Decision(
+        transaction=two_phase_commit_messages.TransactionId(coordinator="s1", number=2), committed=True
     ),
-    transactions_messages.Acknowledgement(transaction=transactions_messages.TransactionId(coordinator="s1", number=2)),
-    transactions_messages.Inquiry(transaction=transactions_messages.TransactionId(coordinator="s1", number=2)),
-    transactions_messages.Outcome(
-        transaction=transactions_messages.TransactionId(coordinator="s1", number=2),
+    two_phase_commit_messages.Acknowledgement(transaction=two_phase_commit_messages.TransactionId(coordinator="s1", number=2)),
+    two_phase_commit_messages.Inquiry(transaction=two_phase_commit_messages.TransactionId(coordinator="s1", number=2)),
+    two_phase_commit_messages.Outcome(
+        transaction=two_phase_commit_messages.TransactionId(coordinator="s1", number=2),
         committed=True,
         results={"s3": b"b4"},
         reason="s5",
     ),
-    transactions_records.IncarnationStarted(incarnation=1, preceding_records=2),
-    transactions_records.Committed(incarnation=1, number=2, participants=("s3",)),
-    transactions_records.Forgotten(incarnation=1, number=2),
-    transactions_records.Prepared(
+    two_phase_commit_records.IncarnationStarted(incarnation=1, preceding_records=2),
+    two_phase_commit_records.Committed(incarnation=1, number=2, participants=("s3",)),
+    two_phase_commit_records.Forgotten(incarnation=1, number=2),
+    two_phase_commit_records.Prepared(
         incarnation=1,
-        transaction=transactions_messages.TransactionId(coordinator="s2", number=3),
+        transaction=two_phase_commit_messages.TransactionId(coordinator="s2", number=3),
         participants=("s4",),
         finished_below=5,
         reads=("s6",),
         writes={"s7": b"b8"},
         result=b"b9",
     ),
-    transactions_records.Resolved(
-        incarnation=1, transaction=transactions_messages.TransactionId(coordinator="s2", number=3), committed=True
+    two_phase_commit_records.Resolved(
+        incarnation=1, transaction=two_phase_commit_messages.TransactionId(coordinator="s2", number=3), committed=True
     ),
-    transactions_table.Read(key="s1"),
-    transactions_table.Create(key="s1", value=2),
-    transactions_table.Add(key="s1", amount=2, at_least=3),
-    transactions_table.Delete(key="s1"),
+    two_phase_commit_table.Read(key="s1"),
+    two_phase_commit_table.Create(key="s1", value=2),
+    two_phase_commit_table.Add(key="s1", amount=2, at_least=3),
+    two_phase_commit_table.Delete(key="s1"),
 )

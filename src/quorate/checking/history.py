@@ -92,12 +92,12 @@ OperationValidator: TypeAlias = Callable[[Operation], object]
 class HistoryBuilder:
     """Pairs a stream of invocation and completion events into operations.
 
-    Failed operations are dropped, but each is first passed to `inspect` as if its outcome were unknown. The callback
+    Failed operations are dropped, but each is first passed to `validate` as if its outcome were unknown. The callback
     raises `HistoryError` if the operation is malformed, so that a bug in the recorder cannot hide behind `fail` events.
     """
 
-    def __init__(self, inspect: OperationValidator | None = None) -> None:
-        self._inspect = inspect
+    def __init__(self, validate: OperationValidator | None = None) -> None:
+        self._validate = validate
         self._pending: dict[int | str, Event] = {}
         self._indeterminate: dict[int | str, int] = {}
         """Maps each process that had an unknown outcome to the line of its `info` event."""
@@ -156,8 +156,8 @@ class HistoryBuilder:
                     event.line, f'"value" is missing: a successful {invocation.f} must include its result'
                 )
             self._operations.append(_make_operation(invocation, event))
-        elif self._inspect is not None:
-            self._inspect(_make_operation(invocation, None))
+        elif self._validate is not None:
+            self._validate(_make_operation(invocation, None))
 
     def finish(self) -> list[Operation]:
         """Return the operations in invocation order. Those that are still pending have an unknown outcome.

@@ -57,7 +57,7 @@ class CheckResult:
     key: str | None = None
     """The invalid key, or the first undecided key."""
     counterexample: tuple[Operation, ...] = ()
-    """A small subset of the operations that cannot be linearized, in invocation order."""
+    """A small set of operations that together cannot be linearized, in invocation order."""
     order: tuple[Operation, ...] = ()
     """A longest valid order of operations from the counterexample."""
     state: str = ""
@@ -144,7 +144,11 @@ def _validate_processes(operations: Sequence[Operation]) -> None:
 
 
 class _KeyHistory:
-    """The operations on one key, with their actions and event indexes, prepared for the search."""
+    """The operations on one key, prepared for the search.
+
+    An operation's ID is its index in `operations`. `known` and `unknown` divide the IDs by whether the outcome is
+    known. `invoked` and `returned` give each operation's indexes in the sorted sequence of all events.
+    """
 
     def __init__(self, operations: list[Operation], model: Model) -> None:
         self.model = model
@@ -418,7 +422,7 @@ def _with_counterexample(key_history: _KeyHistory, required: list[int], summary:
         key=summary.key,
         counterexample=tuple(key_history.operations[op_id] for op_id in reported),
         order=tuple(key_history.operations[op_id] for op_id in result.order),
-        state=key_history.model.show(result.state),
+        state=key_history.model.describe_state(result.state),
         stuck=tuple(key_history.operations[op_id] for op_id in _stuck_operations(candidates, result)),
     )
 

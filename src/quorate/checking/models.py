@@ -82,7 +82,7 @@ class Model:
     """Maps each operation name to a function that builds its action, or raises `HistoryError` for a malformed argument
     or result.
     """
-    show: Callable[[State], str]
+    describe_state: Callable[[State], str]
     """Describes a state for a report."""
     needs_key: bool = False
     fifo: bool = False

@@ -60,8 +60,9 @@ MAX_DISCOVERY_INTERVAL_S: Final = 60.0
 PROBE_INTERVAL_S: Final = 1.0
 """After this long without a response, the client probes the node. The probe has the same timeout."""
 MIN_DEADLINE_MARGIN_S: Final = 0.1
-"""A node's timeout is this much shorter than the client's, so that its definite response arrives in time. A node checks
-its deadlines every 50 ms, and the response needs time to travel.
+"""The timeout that is sent to a node is at least this much shorter than the client's own, so that the node's definite
+response arrives in time. A node checks its deadlines every 50 ms, and the response needs time to travel. The margin is
+capped at half of the timeout.
 """
 DEADLINE_MARGIN_RATIO: Final = 0.03
 """The margin as a fraction of the timeout, used if that is larger than `MIN_DEADLINE_MARGIN_S`."""
@@ -205,9 +206,12 @@ class AsyncObjects:
             The method's return value.
 
         Raises:
+            ObjectNotFound: The object does not exist, and a field has no default. Otherwise, it is created on first
+                use.
             ObjectError: The method raised this error, and nothing was changed.
             CallFailed: The method raised another exception or exceeded a resource limit.
-            Refused: The call was not executed.
+            InvalidCommand: The method, the key or the arguments are invalid, so the call was not executed.
+            Refused: The call was not executed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
         """
         path, body = encode_call(method, key, args, kwargs)
@@ -229,7 +233,8 @@ class AsyncObjects:
         Raises:
             ObjectError: The transaction raised this error, and nothing was changed.
             CallFailed: The transaction raised another exception or exceeded a resource limit.
-            Refused: The transaction was not committed.
+            InvalidCommand: The function is not a transaction that the cluster serves, or the arguments are invalid.
+            Refused: The transaction was not committed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the transaction may have been committed.
         """
         path, body = encode_transaction(function, args, kwargs)
@@ -248,10 +253,12 @@ class AsyncObjects:
             max_age: Accept a state that is up to this many seconds old. This overrides `consistency`.
 
         Returns:
-            A local copy of the object, for reading only.
+            A local copy of the object, for reading only. If the object does not exist and all its fields have defaults,
+            the copy has those defaults.
 
         Raises:
-            ObjectNotFound: The object does not exist.
+            ObjectNotFound: The object does not exist, and a field has no default.
+            InvalidCommand: The key is invalid, or the cluster does not serve the class.
             Unavailable: No node could serve the read within the timeout.
         """
         path = build_path(object_type_of(cls).name, validate_key(cls, key))
@@ -368,7 +375,7 @@ class AsyncObjects:
                 **self._auth_headers,
                 "content-type": "application/json",
                 "idempotency-key": request_id,
-                # Attempts that were definitely not executed do not count.
+                # Marks the request as a retry only if an earlier attempt may have been executed.
                 "quorate-attempt": "2" if may_have_executed else "1",
                 "quorate-timeout": f"{node_timeout_s:.3f}",
             }
@@ -512,7 +519,7 @@ class Objects(SyncWrapper[AsyncObjects]):
         self.close()
 
     def close(self) -> None:
-        """Close all connections. Calls from other threads raise `ClientClosed`. Closing again does nothing."""
+        """Close all connections. Later calls, from any thread, raise `ClientClosed`. Closing again does nothing."""
         self.portal.close(self._wrapped.close)
 
     def call(self, method: Callable[Concatenate[A, P], R], key: str, /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -528,9 +535,12 @@ class Objects(SyncWrapper[AsyncObjects]):
             The method's return value.
 
         Raises:
+            ObjectNotFound: The object does not exist, and a field has no default. Otherwise, it is created on first
+                use.
             ObjectError: The method raised this error, and nothing was changed.
             CallFailed: The method raised another exception or exceeded a resource limit.
-            Refused: The call was not executed.
+            InvalidCommand: The method, the key or the arguments are invalid, so the call was not executed.
+            Refused: The call was not executed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
         """
         return self.portal.run(self._wrapped.call(method, key, *args, **kwargs))
@@ -551,7 +561,8 @@ class Objects(SyncWrapper[AsyncObjects]):
         Raises:
             ObjectError: The transaction raised this error, and nothing was changed.
             CallFailed: The transaction raised another exception or exceeded a resource limit.
-            Refused: The transaction was not committed.
+            InvalidCommand: The function is not a transaction that the cluster serves, or the arguments are invalid.
+            Refused: The transaction was not committed, and can be retried.
             OutcomeUnknown: No response arrived within the timeout, so the transaction may have been committed.
         """
         return self.portal.run(self._wrapped.run(function, *args, **kwargs))

@@ -77,7 +77,8 @@ class Client(SyncWrapper[AsyncClient]):
     def close(self) -> None:
         """Release all locks, revoke all leases and close the connection.
 
-        Calls from other threads raise `ClientClosed`. Closing a closed client does nothing.
+        Later calls, from any thread, raise `ClientClosed`. A write that another thread has in flight may raise
+        `OutcomeUnknown` instead. Closing a closed client does nothing.
         """
         portal = self.portal
         portal.close(self._wrapped.close)

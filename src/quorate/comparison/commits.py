@@ -43,7 +43,8 @@ class Latencies:
 class CommitResult:
     """Traffic, latency and throughput measured for one protocol variant on one network profile.
 
-    Each latency is measured by a client next to the node that the field names.
+    Latencies are measured by two clients: one next to the leader, and one next to the farthest follower. The last node
+    of the "slow-node" profile is never chosen as that follower.
     """
 
     quorum_round_trip_ms: float
@@ -58,12 +59,12 @@ class CommitResult:
     """All traffic between idle nodes, including that of the cluster's own group."""
     write_at_leader: Latencies
     write_at_follower: Latencies
-    """Measured at the farthest node other than the slow one, which forwards the writes to the leader."""
+    """Includes forwarding each write to the leader."""
     read_at_leader: Latencies
     """Linearizable reads."""
     read_at_follower: Latencies
     stale_read: Latencies
-    """Serializable reads, which any node serves locally."""
+    """Serializable reads, which the follower serves from its local state."""
     writes_per_s: float
     """Throughput of 64 writers at the leader, each with one write in flight. CPU time is only roughly simulated."""
     loaded_messages: float

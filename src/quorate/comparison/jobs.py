@@ -51,7 +51,10 @@ class BenchmarkTask:
 
 @dataclass(slots=True)
 class ComparisonResults:
-    """All results of a protocol comparison. The innermost key of each mapping is the variant's name."""
+    """All results of a protocol comparison. The innermost key of each mapping is the variant's name.
+
+    `steps` holds the commit benchmark on the artificial `STEPS` network, where latency counts round trips.
+    """
 
     steps: dict[str, CommitResult] = field(default_factory=dict)
     commits: dict[str, dict[str, CommitResult]] = field(default_factory=dict)
@@ -159,6 +162,7 @@ def _describe_task(task: BenchmarkTask) -> str:
 def collect_results(
     results: Iterator[tuple[BenchmarkTask, BenchmarkResult]] | Sequence[tuple[BenchmarkTask, BenchmarkResult]],
 ) -> ComparisonResults:
+    """Arrange the results of finished tasks by benchmark, profile and variant."""
     comparison = ComparisonResults()
     for task, result in results:
         if isinstance(result, CrashResult):

@@ -32,7 +32,9 @@ from quorate.wire.etcd.messages import RangeResponse
 LEADER: NodeId = 0
 SETTLE_TIME_S = 15.0
 REQUEST_TIMEOUT_S = 10.0
-"""Longer than the frontend lets a request wait."""
+"""Longer than the etcd frontend's own request timeout, so that the server fails a request before the client gives
+up.
+"""
 PROPAGATION_TIME_S = 1.0
 """Time for a write to reach every node that it can reach."""
 PREFIX = b"key/"

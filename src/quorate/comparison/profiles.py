@@ -26,15 +26,15 @@ FAST_SYNC_S: DelayRange = (50e-6, 300e-6)
 
 @dataclass(frozen=True, slots=True)
 class NetworkProfile:
-    """The delays, packet loss and disk speeds of a simulated deployment. Nodes are assigned to `places` round-robin."""
+    """The delays, packet loss and disk speeds of a simulated deployment. Nodes are assigned to `sites` round-robin."""
 
     name: str
     title: str
-    about: str
-    places: tuple[str, ...]
+    description: str
+    sites: tuple[str, ...]
     one_way_s: Mapping[tuple[int, int], DelayRange] = field(default_factory=dict)
-    """One-way delay for each pair of sites, with the lower index first."""
-    same_place_s: DelayRange = LOCAL_DELAY_S
+    """One-way delay for each pair of indexes into `sites`, with the lower index first."""
+    same_site_s: DelayRange = LOCAL_DELAY_S
     loss: float = 0.0
     """Fraction of the packets between two nodes that are lost and retransmitted by TCP."""
     sync_s: DelayRange = FAST_SYNC_S
@@ -44,12 +44,12 @@ class NetworkProfile:
     """The fsync duration of the last node, if it is slow."""
 
     def site_of(self, node: int) -> int:
-        return node % len(self.places)
+        return node % len(self.sites)
 
     def delay_s(self, node: int, other: int) -> DelayRange:
         """Return the range of the one-way delay between the sites of two nodes."""
         first, second = sorted((self.site_of(node), self.site_of(other)))
-        return self.same_place_s if first == second else self.one_way_s[first, second]
+        return self.same_site_s if first == second else self.one_way_s[first, second]
 
 
 RACK = NetworkProfile("rack", "one rack", "all nodes in one rack: 0.2 ms round trip", ("rack",))
@@ -79,7 +79,7 @@ LOSSY = NetworkProfile(
     "lossy",
     "lossy links",
     "three zones with 1% packet loss between nodes; TCP retransmits after 0.2 s",
-    ZONES.places,
+    ZONES.sites,
     ZONES.one_way_s,
     loss=0.01,
 )
@@ -92,7 +92,7 @@ STEPS = NetworkProfile(
     "steps",
     "every message takes exactly 50 ms one way; disks and client links take no time, so latency counts message steps",
     ("everywhere",),
-    same_place_s=(0.05, 0.05),
+    same_site_s=(0.05, 0.05),
     sync_s=(0.0, 0.0),
 )
 """An artificial network in which a latency translates directly into a number of round trips."""

@@ -1,8 +1,8 @@
 """Records the consensus messages, candidacies and leaderships of a service's replicas by wrapping them.
 
 A node is constructed with a set of protocols. Those returned by `ConsensusRecorder.wrap_protocols` build the real
-replica and wrap it in a `RecordingReplica`. Traffic other than consensus and that of the cluster's own group is not
-recorded here. The network meter in `testbed` counts the bytes of all traffic between nodes.
+replica and wrap it in a `RecordingReplica`. Only the consensus messages of the service's group are recorded, not those
+of the cluster group or any other traffic. `ClusterTestbed` counts the bytes of all traffic between nodes.
 """
 
 from __future__ import annotations
@@ -89,6 +89,7 @@ class ConsensusRecorder:
         return MappingProxyType({name: _with_recording(protocol, incarnation) for name, protocol in protocols.items()})
 
     def on_step(self, node: NodeId, effects: Effects, now_s: Callable[[], float]) -> None:
+        """Record the messages and any new leadership in the effects of one replica step."""
         for send in (*effects.messages, *effects.messages_after_persist):
             message = send.message
             self.messages[type(message).__name__] += 1

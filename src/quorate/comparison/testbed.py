@@ -123,7 +123,7 @@ class ClusterTestbed:
         """Boot a client machine with a lossless link to `node`. In the `STEPS` profile, the link has no delay."""
         host = client_host(next(self._client_ids))
         profile = self.config.profile
-        delay_s = (0.0, 0.0) if profile.sync_s == (0.0, 0.0) else profile.same_place_s
+        delay_s = (0.0, 0.0) if profile.sync_s == (0.0, 0.0) else profile.same_site_s
         for endpoints in ((host, node_host(node)), (node_host(node), host)):
             self.simulation.network.link(*endpoints).delay_s = delay_s
         return self.simulation.boot(host, host)
@@ -203,6 +203,7 @@ class ClusterTestbed:
         raise NoLeaderError(f"node {node} did not become the leader: {self.cluster.describe()}")
 
     def leader(self) -> NodeId:
+        """Wait until the cluster has converged, and return the leader's ID."""
         self.wait_for(self.is_converged)
         leader = self.cluster.leader()
         assert leader is not None
@@ -245,6 +246,7 @@ def deterministic(measure: Callable[P, T]) -> Callable[P, T]:
 
 
 def put_request(key: bytes, value: bytes = VALUE) -> tuple[str, bytes]:
+    """Return the gRPC method and body of a put."""
     return PUT_METHOD, PutRequest(key=key, value=value).SerializeToString()
 
 

@@ -51,7 +51,7 @@ class DataDirectory:
     is left unmodified.
     """
     is_saving_format: bool = False
-    """`raise_format` is waiting for the disk, so `identity.format` may not be durable yet."""
+    """Whether `upgrade_format_async` is waiting for the disk, so that `identity.format` may not be durable yet."""
     _durable_format: int = 0
 
     def check_services(self, members: ClusterStore, configured: Mapping[int, str]) -> None:
@@ -62,7 +62,7 @@ class DataDirectory:
             configured: The configured services, by group ID.
 
         Raises:
-            IdentityMismatch: The two sets of services differ.
+            IdentityMismatchError: The two sets of services differ.
         """
         latest_members = ClusterStore.deserialize(members.serialize(), members.cluster_format)
         apply_entries(latest_members, self.recovered.get(CLUSTER_GROUP, RecoveredState()).entries)
@@ -84,11 +84,11 @@ class DataDirectory:
         """Return the format that is durably recorded in the identity file."""
         return self._durable_format if self.is_saving_format else self.identity.format
 
-    async def raise_format(self, version: int) -> None:
-        """Like `use_format`, but without blocking the event loop. Run one call at a time. Raises OSError.
+    async def upgrade_format_async(self, version: int) -> None:
+        """Like `upgrade_format`, but without blocking the event loop. Run one call at a time. Raises `OSError`.
 
-        All nodes change their format at about the same moment, so on slow disks a blocking write would cost the
-        leader its quorum.
+        All nodes change their format at about the same moment, so on slow disks a blocking write would cost the leader
+        its quorum.
         """
         self._durable_format, self.is_saving_format = self.identity.format, True
         try:
@@ -97,14 +97,14 @@ class DataDirectory:
             self.is_saving_format = False
         _log.info(_FORMAT_UPGRADED_MESSAGE, version)
 
-    def use_format(self, version: int) -> None:
+    def upgrade_format(self, version: int) -> None:
         """Record that data in this format is about to be written, or has just been written. Blocks. Raises OSError."""
         if version > self.identity.format:
             self.identity.upgrade_format(version)
             _log.info(_FORMAT_UPGRADED_MESSAGE, version)
 
     def enable_writes(self) -> None:
-        """Make the directory writable. Idempotent. Raises DiskFull, LogSyncFailed or OSError."""
+        """Make the directory writable. Idempotent. Raises `DiskFullError`, `WalSyncError` or `OSError`."""
         if not self.is_writable:
             self.is_writable = True
             _prepare_for_writes(self.wal, self.snapshots, self.torn_tail)
@@ -118,12 +118,12 @@ def open_data_dir(
     A member's directory is only read. The caller must call `DataDirectory.enable_writes` once it has loaded the data.
 
     Raises:
-        IdentityMismatch: The configuration does not match the directory. Nothing has been written.
-        UnknownFormat: This release cannot read the data. Nothing has been written.
-        DamagedData: The WAL or the identity file is missing. Nothing has been written.
-        DamagedIdentity: The identity file is corrupt. Nothing has been written.
-        CorruptLog: The WAL is corrupt. Nothing has been written.
-        LogSyncFailed: The WAL could not be synced.
+        IdentityMismatchError: The configuration does not match the directory. Nothing has been written.
+        UnknownFormatError: This release cannot read the data. Nothing has been written.
+        CorruptDataError: The WAL or the identity file is missing. Nothing has been written.
+        CorruptIdentityError: The identity file is corrupt. Nothing has been written.
+        CorruptWalError: The WAL is corrupt. Nothing has been written.
+        WalSyncError: The WAL could not be synced.
         OSError: Another I/O operation failed.
     """
     stored_identity = Identity.load(disk)
@@ -184,7 +184,7 @@ def _resolve_protocols(
     """Return the protocol of each service, given the data directory and the `protocol` setting.
 
     A cluster keeps the protocols that it was bootstrapped with, so the setting must match them or be omitted. Otherwise
-    this raises IdentityMismatch. A mismatch in the set of services is left to `DataDirectory.check_services`.
+    this raises `IdentityMismatchError`. A mismatch in the set of services is left to `DataDirectory.check_services`.
     """
     configured = parse_protocols(protocol_setting, services)
     if identity is None or not identity.cluster_id:

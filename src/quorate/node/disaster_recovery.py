@@ -205,8 +205,8 @@ class RecoveryResult:
 def inspect_data_dir(disk: Disk, create_store: StoreFactory) -> RecoverySource:
     """Load a survivor's data directory, with every entry of its log applied. Nothing is written.
 
-    Raises CannotRecover, CorruptLog, CorruptSnapshot, UnknownFormat, UnfinishedRecovery, DamagedIdentity,
-    IdentityMismatch, OSError.
+    Raises `RecoveryError`, `CorruptWalError`, `CorruptSnapshotError`, `UnknownFormatError`, `UnfinishedRecoveryError`,
+    `CorruptIdentityError`, `IdentityMismatchError`, `OSError`.
     """
     source = _inspect_wal(disk)
     snapshots = SnapshotStore(disk)
@@ -228,7 +228,7 @@ def inspect_data_dir(disk: Disk, create_store: StoreFactory) -> RecoverySource:
 def inspect_backup(path: Path, create_store: StoreFactory) -> RecoverySource:
     """Verify a backup and load its snapshots. Nothing is written.
 
-    Raises CannotRecover, CorruptBackup, UnknownFormat, OSError.
+    Raises `RecoveryError`, `CorruptBackupError`, `UnknownFormatError`, `OSError`.
     """
     recovered: dict[int, RecoveredState] = {}
     groups: dict[int, GroupSummary] = {}
@@ -314,7 +314,7 @@ async def restore_store(
 def resume_recovery(disk: Disk) -> RecoveryResult | None:
     """Complete an interrupted `recover` or `restore_backup`. Return None if none was interrupted.
 
-    Raises DamagedIdentity, OSError and the errors of `inspect_data_dir`.
+    Raises `CorruptIdentityError`, `OSError` and the errors of `inspect_data_dir`.
     """
     archive_dir = finish_interrupted_rebuild(disk)
     if archive_dir is None:
@@ -329,7 +329,7 @@ def resume_recovery(disk: Disk) -> RecoveryResult | None:
 def apply_entries(store: Store, entries: Iterable[Entry], time_ms: int = 0) -> int:
     """Apply log entries, committed or not, and return the log's timestamp after them.
 
-    `time_ms` is the log's timestamp before the entries. Raises msgspec.DecodeError or UnknownFormat.
+    `time_ms` is the log's timestamp before the entries. Raises msgspec.`DecodeError` or `UnknownFormatError`.
     """
     codec = PayloadCodec()
     for entry in entries:
@@ -554,7 +554,9 @@ def _base_snapshot(snapshots: SnapshotStore, group: int, recovered: RecoveredSta
 
 
 def _load_members(recovered: RecoveredState, protocol: ConsensusProtocol, snapshots: SnapshotStore) -> ClusterStore:
-    """Return the cluster group's store with all entries applied. Raises CorruptSnapshot or UnknownFormat."""
+    """Return the cluster group's store with all entries applied. Raises `CorruptSnapshotError` or
+    `UnknownFormatError`.
+    """
     store = ClusterStore()
     check_log(CLUSTER_SERVICE, recovered, protocol, store)
     if (info := _base_snapshot(snapshots, CLUSTER_GROUP, recovered)) is not None:

@@ -159,7 +159,7 @@ def _log_reload_failure(task: asyncio.Task[None]) -> None:
 def build_services(config: NodeConfig, caller_tokens: TokenFile | None = None) -> list[HostedService]:
     """Create the configured services, each with its group ID and listen address.
 
-    `caller_tokens` are the tokens that may call objects. If it is None, calls need no token.
+    `caller_tokens` holds the bearer tokens that authorize calls to objects. If it is None, calls need no token.
     """
     return [
         HostedService(SERVICE_GROUPS[name], _create_service(name, config, caller_tokens), address.host, address.port)
@@ -221,9 +221,9 @@ def _create_service(name: str, config: NodeConfig, caller_tokens: TokenFile | No
         options = WorkerOptions(
             objects.code, objects.call_timeout_ms / 1000, objects.max_memory_bytes, config.log, config.node
         )
-        holder_of = None if caller_tokens is None else caller_tokens.authenticate
+        authenticate = None if caller_tokens is None else caller_tokens.authenticate
         key_limits = OpaqueKeyLimits(objects.idempotency_retention_s * 1000, objects.idempotency_cache_bytes)
-        return make_objects(lambda: WorkerPair(options), partial(HttpListener, authenticate=holder_of), key_limits)
+        return make_objects(lambda: WorkerPair(options), partial(HttpListener, authenticate=authenticate), key_limits)
     assert name == "etcd", name
     from quorate.services.etcd.common.config import EtcdOptions
     from quorate.services.etcd.service import make_service
@@ -232,7 +232,7 @@ def _create_service(name: str, config: NodeConfig, caller_tokens: TokenFile | No
     return make_service(
         EtcdOptions(
             quota_bytes=etcd.quota_bytes,
-            history_ms=etcd.auto_compaction_retention_s * 1_000,
+            history_retention_ms=etcd.auto_compaction_retention_s * 1_000,
             max_txn_ops=etcd.max_txn_ops,
             max_request_bytes=etcd.max_request_bytes,
             watch_progress_interval_ms=etcd.watch_progress_interval_ms,

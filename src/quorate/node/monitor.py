@@ -37,7 +37,7 @@ class NodeMonitor:
         self._next_sample_ms = 0
         self._is_transferring = False
 
-    def led(self, service: str, before: Leadership, after: Leadership) -> None:
+    def on_leadership_change(self, service: str, before: Leadership, after: Leadership) -> None:
         """Record a change in a group's leadership (see `GroupHost.on_leadership_change`)."""
         self.metrics.on_leadership_changed(service, before, after)
         self.event_log.on_leadership_changed(service, self._node, after)

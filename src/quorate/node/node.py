@@ -188,8 +188,10 @@ class Node:
         self.cluster_frontend: ClusterFrontend | None = None
         """Accepts membership changes. None until this node belongs to a cluster."""
         self._reconciler: MembershipReconciler | None = None
-        max_ms = config.timing.longest_election_timeout_ms
-        self.leader_transfer = LeaderTransfer(self._host, self._links, self._monitor.on_leadership_transferred, max_ms)
+        max_election_timeout_ms = config.timing.longest_election_timeout_ms
+        self.leader_transfer = LeaderTransfer(
+            self._host, self._links, self._monitor.on_leadership_transferred, max_election_timeout_ms
+        )
         self.snapshotter = self._build_snapshotter()
         transfers = SnapshotTransferHandler(
             self._snapshots, group_names, self.snapshotter.on_snapshot_received, self._admission.is_member
@@ -330,10 +332,10 @@ class Node:
 
         Raises:
             OSError: A listener could not be opened, or disk I/O failed.
-            IdentityMismatch: The configured services differ from the cluster's.
-            UnknownFormat: This release cannot read the data.
-            DamagedData: Data is missing.
-            CorruptSnapshot: A snapshot is corrupt.
+            IdentityMismatchError: The configured services differ from the cluster's.
+            UnknownFormatError: This release cannot read the data.
+            CorruptDataError: Data is missing.
+            CorruptSnapshotError: A snapshot is corrupt.
         """
         if self._environment.owns_loop:
             self._loop.set_exception_handler(self._handle_loop_exception)
@@ -463,6 +465,7 @@ class Node:
         )
 
     def _tick(self) -> None:
+        """Run the periodic work of all components, and schedule the next tick."""
         now_ms = self._driver.now_ms()
         self._tick_handle = self._loop.call_later(TICK_INTERVAL_S, self._tick)
         try:
@@ -527,7 +530,9 @@ class Node:
         self._monitor.event_log.on_members_changed(
             {node: member.voter for node, member in self.members.members.items()}
         )
-        self._disk_tracker.set_voters(voters, commit_quorums([item.name for item in self._protocols.values()], voters))
+        self._disk_tracker.set_voters(
+            voters, commit_quorums([protocol.name for protocol in self._protocols.values()], voters)
+        )
         self.peer_status.update_links()
 
     def request_format(self, version: int) -> None:
@@ -544,13 +549,13 @@ class Node:
 
     async def _save_format(self) -> None:
         try:
-            await self._data_dir.raise_format(self._requested_format)
+            await self._data_dir.upgrade_format_async(self._requested_format)
         except OSError as error:
             self._format_retry_ms = self._now_ms() + FORMAT_RETRY_MS
             _log.warning("cannot record format %d in the data directory, will retry: %s", self._requested_format, error)
         self._driver.schedule()
 
-    def hand_over(self, group_id: int, reason: str) -> None:
+    def start_leader_transfer(self, group_id: int, reason: str) -> None:
         """Start a leadership transfer that a service has requested (see `GroupHost.transfer_leadership`)."""
 
         async def transfer() -> None:
@@ -575,7 +580,7 @@ class Node:
         if schedule_quarantine(self._environment.disk, self._identity.protocol, reason):
             self._fail(CorruptDataError(reason))
 
-    # --- LinkEvents --------------------------------------------------------------------------
+    # --- PeerEventHandler ------------------------------------------------------------------------------
 
     def on_messages(self, peer: int, items: list[tuple[int, Message]]) -> None:
         incarnation = self._listener.incarnation_of(peer) or ""
@@ -586,6 +591,7 @@ class Node:
             self._fail(error)
 
     def _receive(self, peer: int, incarnation: str, group_id: int, message: Message) -> None:
+        """Route one peer message to its group's replica or to a node-level handler."""
         group = self._groups.get(group_id)
         if type(message) in NODE_MESSAGES:
             self._handle_node_message(peer, incarnation, group, message)
@@ -650,8 +656,8 @@ class Node:
                 self._monitor.event_log.on_peer_lost(peer)
             for group_id, group in self._groups.items():
                 group.on_peer_lost(peer, direction)
-                # After a renewal, a leader must resend messages that may have been dropped, but a follower has not lost
-                # its leader.
+                # When a connection is replaced (`is_renewal`), a leader must resend messages that may have been
+                # dropped, but a follower has not lost its leader.
                 if not is_renewal or group.leadership.role is Role.LEADER:
                     self._driver.step(group_id, PeerDisconnected(peer))
         except Exception as error:
@@ -663,9 +669,10 @@ class Node:
     # --- tasks -------------------------------------------------------------------------------
 
     def _send_snapshot(self, group_id: int, effect: SendSnapshot) -> None:
-        self._spawn(self.snapshotter.send_signal(group_id, effect), f"snapshot-to-{effect.to}")
+        self._spawn(self.snapshotter.send(group_id, effect), f"snapshot-to-{effect.to}")
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        """Run a background task. If it raises an exception, the node fails."""
         task = self._loop.create_task(coroutine, name=name)
         self._tasks[task] = None
         task.add_done_callback(self._on_task_done)
@@ -688,7 +695,7 @@ class Node:
         return {"started": self.snapshotter.request_all()}
 
     def newest_snapshot(self, group: ReplicatedGroup) -> SnapshotInfo | None:
-        """Return the group's latest snapshot, or None. Shared test cases rely on this method."""
+        """Return the group's newest snapshot, or None if there is none or it is corrupt. Tests use this method."""
         return self.snapshotter.newest(group.group_id)
 
     def remember_addresses(self, addresses: Mapping[int, str]) -> None:
@@ -706,6 +713,7 @@ class Node:
         return self._environment.wall_ms()
 
     def reset_max_stall(self) -> dict[str, Any]:
+        """Reset the longest recorded event loop stall, and return a JSON response with its previous value."""
         max_ms = self._monitor.loop_lag.max_stall_ms
         self._monitor.loop_lag.reset()
         return {"event_loop_max_stall_ms": max_ms}
@@ -793,11 +801,11 @@ class _NodeGroupHost:
         self.send_applied_indexes = lambda to: node.peer_status.send_applied_indexes(to)
         self.have_applied = lambda *args: node.peer_status.have_applied(*args)
         self.install_snapshot = lambda group_id, index: node.snapshotter.install(group_id, index)
-        self.on_leadership_change = monitor.led
-        self.transfer_leadership = node.hand_over
+        self.on_leadership_change = monitor.on_leadership_change
+        self.transfer_leadership = node.start_leader_transfer
         self.on_diverged = node.quarantine_data
         self.format = data_dir.format
         self.request_format = node.request_format
-        self.record_format = data_dir.use_format
+        self.record_format = data_dir.upgrade_format
         self.is_disk_full = disk_tracker.is_local_full
         self.rejects_writes = disk_tracker.rejects_writes

@@ -25,7 +25,7 @@ from quorate.storage.wal.errors import CorruptWalError
 _log = logging.getLogger(__name__)
 
 CORRUPTION_ERRORS = (CorruptWalError, CorruptSnapshotError, CorruptDataError, CorruptIdentityError)
-"""Errors for data that is missing or fails a checksum. Intact data that does not decode raises UnknownFormat."""
+"""Errors for data that is missing or fails a checksum. Intact data that does not decode raises `UnknownFormatError`."""
 
 
 async def start_node(config: NodeConfig, disk: Disk, create_node: Callable[[NodeConfig], Node]) -> Node:

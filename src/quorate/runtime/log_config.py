@@ -1,4 +1,4 @@
-"""Configures the logging to standard error of a node and its helper processes."""
+"""Configures how a node and its helper processes log to standard error."""
 
 from __future__ import annotations
 

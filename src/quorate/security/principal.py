@@ -51,7 +51,7 @@ class Transport(Protocol):
 
 
 def principal_of(transport: Transport) -> Principal:
-    """Return the principal that the connection's TLS client certificate identifies, or `ANONYMOUS` without one.
+    """Return the principal that the other endpoint's TLS certificate identifies, or `ANONYMOUS` if there is none.
 
     The name comes from the certificate's Quorate identity URI if it has one, and otherwise from its common name.
     """

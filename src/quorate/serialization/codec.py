@@ -12,7 +12,7 @@ from quorate.serialization.plain_values import PlainState, shared_positions
 from quorate.serialization.schema import CodecBuilder
 from quorate.serialization.struct_codecs import FieldCodecs
 from quorate.serialization.type_codecs import (
-    REFERENCE_MARKER_BYTES,
+    ENCODED_REFERENCE_MARKER,
     ContainerCodec,
     DecodedObjects,
     Plain,
@@ -109,7 +109,7 @@ class AttributesCodec:
         data = _pack(self._to_plain(values, seen))
         return data, shared_positions(
             [values[name] for name in self._codecs], seen
-        ) if REFERENCE_MARKER_BYTES in data else []
+        ) if ENCODED_REFERENCE_MARKER in data else []
 
     def decode_migrated(self, state: PlainState) -> dict[str, Any]:
         """Convert the plain fields of a migrated state to the declared types. Raises `SerializationError`."""
@@ -146,7 +146,7 @@ class AttributesCodec:
     def _verify_round_trip(self, plain: dict[str, Plain], data: bytes) -> Iterator[int]:
         decoded: DecodedObjects = []
         seen: dict[int, int] = {}
-        has_references = REFERENCE_MARKER_BYTES in data
+        has_references = ENCODED_REFERENCE_MARKER in data
         verified_bytes = _header_bytes(plain)
         for name, field_value in plain.items():
             verified_bytes += len(_pack(name))

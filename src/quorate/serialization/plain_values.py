@@ -1,7 +1,8 @@
 """Converts encoded state to plain values and back, for code that migrates it without the old declarations.
 
-Plain values are None, bool, int, float, str, bytes, list and dict. They contain no markers and share no containers. The
-markers are stored separately, so a value that the migration keeps or moves gets its class back.
+The values that a migration sees are None, bool, int, float, str, bytes, list and dict. Unlike `Plain` values, they
+contain no markers and share no containers. The markers are stored separately, so a value that the migration keeps or
+moves gets its class back.
 
 A `same` marker counts only mutable objects, and the bytes do not distinguish a list from a tuple, or a frozen dataclass
 from a mutable one. `shared_positions` therefore records, during encoding, which container each marker refers to.

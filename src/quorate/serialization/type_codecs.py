@@ -46,6 +46,7 @@ class SerializationError(ValueError):
         self._path = ""
 
     def prepend_path(self, segment: str) -> SerializationError:
+        """Add an outer segment to the path in the message, and return this exception."""
         self._path = segment + self._path
         return self
 
@@ -54,11 +55,12 @@ class SerializationError(ValueError):
 
 
 REFERENCE_MARKER: Final = "same"
-REFERENCE_MARKER_BYTES: Final = msgspec.msgpack.encode(REFERENCE_MARKER)
+ENCODED_REFERENCE_MARKER: Final = msgspec.msgpack.encode(REFERENCE_MARKER)
 """Encoded data that does not contain these bytes has no shared objects."""
 
 
 def encode_marker(marker: str, *args: Plain) -> Ext:
+    """Return the MessagePack extension value that holds a marker's name and arguments."""
     return Ext(MARKER_EXT_TYPE, msgspec.msgpack.encode((marker, *args)))
 
 

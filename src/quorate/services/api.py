@@ -194,7 +194,7 @@ class SnapshotLoader(Protocol):
 
         Raises:
             ValueError: The bytes are not a chunk of this kind of snapshot.
-            UnknownFormat: The chunk was written in a format that this release cannot read.
+            UnknownFormatError: The chunk was written in a format that this release cannot read.
         """
         ...
 
@@ -320,13 +320,11 @@ class Group(Protocol):
         ...
 
     def session_token(self) -> int:
-        """Return the session token that guarantees a client's later reads a state at least as new as the current
-        one.
-        """
+        """Return a session token for the current state. A read with this token sees a state that is at least as new."""
         ...
 
     def format(self) -> int:
-        """Return the format (`quorate.runtime.format_version`) that the cluster has adopted. Every member reads it.
+        """Return the format (`quorate.runtime.format_version`) that the cluster has adopted. Every member can read it.
 
         `Store.cluster_format` can be lower, until the leader has learned of the format and an entry is applied.
         """

@@ -61,7 +61,8 @@ def command(method: F) -> F:
     """Mark a method of a `StateMachine` as a command, which may change the state.
 
     Every node runs the same commands in the same order, so the method must be deterministic. Its parameters need type
-    annotations. To report an error to the caller, raise `CommandError`. Any other exception stops the node.
+    annotations. To report an error to the caller, raise `CommandError`. Changes that the method made before raising are
+    not rolled back. Any other exception stops the node.
 
     Args:
         method: The method to decorate.

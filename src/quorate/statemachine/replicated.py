@@ -101,7 +101,7 @@ class AsyncReplicated(Generic[M]):
         ```python
         members = {0: "127.0.0.1:7000", 1: "127.0.0.1:7001", 2: "127.0.0.1:7002"}
         async with quorate.AsyncReplicated(Stock, node=0, members=members, data_dir="data") as stock:
-            await stock.wait_ready()
+            await stock.wait_ready()  # blocks until the other nodes have been started too
             await stock.submit(Stock.add, "apples", 3)
             print(await stock.query(Stock.count, "apples"))
         ```

@@ -26,7 +26,9 @@ SNAPSHOT_CHUNK_BYTES: Final = 1 << 16
 MAX_CHECKSUM_STATE_BYTES: Final = 1 << 20
 """A larger state is not compared with other replicas, because encoding it in one step would block the event loop."""
 CHECKSUM_BYTES_PER_ROUND: Final = 1 << 14
-"""The average amount of state per checksum round. A larger state is compared proportionally less often."""
+"""The average number of state bytes that are encoded per checksum round. A larger state is compared proportionally less
+often.
+"""
 
 VALIDATION_BUDGET_BYTES: Final = 1 << 16
 """After startup, the state is validated after every command until this many bytes have been encoded. From then on, it
@@ -89,8 +91,8 @@ class MachineDefinition(Generic[M]):
             if self._state_codec is not None
             else SNAPSHOT_FORMAT
         )
-        """Includes the declared types, so that nodes whose classes differ, as during an upgrade, do not compare
-        checksums.
+        """Identifies the checksum format. It includes the declared types, so that nodes whose classes differ, as during
+        an upgrade, do not compare checksums.
         """
         try:
             data = self.snapshot(sample)
@@ -295,7 +297,8 @@ class StateMachineStore(Generic[M]):
 
 
 class VerifiedChunks:
-    """Splits an encoded state into `quorate.services.api.SnapshotChunks`, verifying each before it is yielded.
+    """A `quorate.services.api.SnapshotChunks` that splits an encoded state into chunks and verifies each before
+    yielding it.
 
     The log is compacted once all chunks have been written, so the snapshot must be known to be restorable by then.
     """

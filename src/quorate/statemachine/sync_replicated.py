@@ -36,7 +36,7 @@ class Replicated(Generic[M]):
         ```python
         members = {0: "127.0.0.1:7000", 1: "127.0.0.1:7001", 2: "127.0.0.1:7002"}
         with quorate.Replicated(Stock, node=0, members=members, data_dir="data") as stock:
-            stock.wait_ready()
+            stock.wait_ready()  # blocks until the other nodes have been started too
             stock.submit(Stock.add, "apples", 3)
             print(stock.query(Stock.count, "apples"))
         ```

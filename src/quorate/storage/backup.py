@@ -134,6 +134,7 @@ class BackupEncoder:
         self._groups: dict[int, BackupGroup] = {}
 
     def begin(self, header: BackupHeader) -> bytes:
+        """Return the preamble and the header frame."""
         assert not self._file_bytes, "begin() must be called only once"
         preamble = _PREAMBLE.pack(_MAGIC, self._version)
         self._crc = value(preamble)
@@ -164,6 +165,7 @@ class BackupEncoder:
             yield self._encode_frame(_CHUNK_FRAME, chunk)
 
     def finish(self) -> bytes:
+        """Return the end frame, which holds the totals of the backup."""
         trailer = _Trailer(len(self._groups), self._snapshot_bytes, self._file_bytes)
         return self._encode_frame(_END_FRAME, msgspec.msgpack.encode(trailer))
 

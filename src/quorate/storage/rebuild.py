@@ -61,7 +61,7 @@ class NewIdentity(msgspec.Struct, frozen=True):
     node: NodeId
     incarnation: str
     protocol: str
-    formation: dict[NodeId, str] = {}
+    founders: dict[NodeId, str] = {}
     recovered_from: str = ""
 
 
@@ -77,8 +77,9 @@ def rebuild_data_dir(
 ) -> str:
     """Durably replace the WAL and identity of a data directory.
 
-    After an error, the directory keeps its old state and the unpacked snapshots are discarded, unless the rename plan
-    was already saved. In that case `finish_interrupted_rebuild` completes the rebuild.
+    After an error, the directory keeps its old state, unless the rename plan was already saved. In that case
+    `finish_interrupted_rebuild` completes the rebuild. An error while staging the new files also discards the unpacked
+    snapshots.
 
     Args:
         disk: The data directory.
@@ -115,7 +116,7 @@ def rebuild_data_dir(
             identity.incarnation,
             identity.protocol,
             cluster_id=identity.cluster_id,
-            founders=identity.formation,
+            founders=identity.founders,
             recovered_from=identity.recovered_from,
             format=format_version.NEWEST,
             path=_STAGED_IDENTITY_PATH,

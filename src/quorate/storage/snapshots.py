@@ -107,7 +107,7 @@ class SnapshotStore:
     def open(self, info: SnapshotInfo) -> Generator[bytes]:
         """Yield the snapshot's slices as they were written.
 
-        Raises `CorruptSnapshotError` on reaching the first corrupt frame, or `OSError`.
+        Raises `CorruptSnapshotError` on reaching the first corrupt frame, `UnknownFormatError` or `OSError`.
         """
         file = self._disk.open(info.path)
         try:
@@ -269,6 +269,7 @@ class SnapshotReceiver:
 
 
 def snapshot_path(directory: str, group: int, index: int, term: int, service: str) -> str:
+    """Return the path of a snapshot file. Raises `ValueError` if the arguments do not form a valid file name."""
     name = f"{group}-{index:020d}-{term:020d}-{service}.snapshot"
     if _FILE_NAME_PATTERN.fullmatch(name) is None:
         raise ValueError(f"invalid snapshot file name: {name!r}")

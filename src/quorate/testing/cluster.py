@@ -39,9 +39,13 @@ class Cluster:
 
     Example:
         ```python
-        with Cluster() as cluster:
-            client = quorate.Client(cluster.address)
+        from quorate.testing.cluster import Cluster
+
+        with Cluster() as cluster, quorate.Client(cluster.address) as client:
+            client.put("greeting", "hello")
             cluster.kill_leader()
+            cluster.wait_ready()
+            assert client.get("greeting").text == "hello"
         ```
     """
 

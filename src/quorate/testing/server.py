@@ -55,8 +55,8 @@ class Server:
 
     Example:
         ```python
-        with quorate.Server() as server:
-            client = quorate.Client(server.address)
+        with quorate.Server() as server, quorate.Client(server.address) as client:
+            client.put("greeting", "hello")
         ```
     """
 

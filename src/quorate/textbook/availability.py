@@ -271,7 +271,9 @@ class DirectLinkModel:
 
 
 SLOT_BITS = 4
-"""Bits per node in a state of `DirectLinkModel`. A state packs all deficits (at most 11 each) into one integer."""
+"""The width of a *slot*, which holds one node's deficit (at most 11). `DirectLinkModel` packs all slots of a state into
+one integer.
+"""
 SLOT_MASK = (1 << SLOT_BITS) - 1
 
 

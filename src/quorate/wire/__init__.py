@@ -1,1 +1,1 @@
-"""Protocol definitions that clients and servers share. The `etcd` package defines the etcd v3 API."""
+"""Protocol definitions that clients and servers share: `etcd` for the etcd v3 API, and `zookeeper` for ZooKeeper."""

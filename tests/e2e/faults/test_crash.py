@@ -39,7 +39,7 @@ def kill_random_nodes(cluster: Cluster, rng: random.Random, seconds: float) -> i
         else:
             victims = rng.sample(cluster.nodes, {"one": 1, "two": 2, "all": 3}[kind])
         for node in victims:
-            node.send_signal(signal.SIGKILL)
+            node.send(signal.SIGKILL)
         for node in victims:
             node.kill()
         kills += len(victims)

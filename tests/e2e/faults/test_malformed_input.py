@@ -173,7 +173,7 @@ def hello(target: Node, **changes: Any) -> bytes:
         purpose=ConnectionPurpose.MESSAGES,
         admin="127.0.0.1:1",
         address=str(target.config.members[other]),
-        formation={},
+        founders={},
         formats=(OLDEST, NEWEST),
     )
     return bytes(FrameEncoder().encode(msgspec.structs.replace(valid, **changes)))

@@ -72,26 +72,26 @@ MUTANTS: Final = (
         (
             Change(
                 _PROPOSALS,
-                "self._in_flight_bytes += weight_bytes\n",
-                """if self._held_until:
+                "self._in_flight[self._sequence] = _InFlightBatch(waiters, weight_bytes, first.term)\n",
+                """self._in_flight[self._sequence] = _InFlightBatch(waiters, weight_bytes, first.term)
+        if self._held_until:
             pending.appendleft(_Submission(commands, waiters, weight_bytes, first.term))
             self._waiting_bytes += weight_bytes
             self._held_until = False
-        self._in_flight_bytes += weight_bytes
 """,
             ),
             Change(
                 _PROPOSALS,
-                "            self._confirm_pause_if_drained()\n",
-                """            self._held_until = True
-            self._confirm_pause_if_drained()
+                "self._pause = _Pause(self._host.now_ms() + MAX_PAUSE_MS, (sender, request.term))\n",
+                """self._pause = _Pause(self._host.now_ms() + MAX_PAUSE_MS, (sender, request.term))
+            self._held_until = True
 """,
             ),
             Change(
                 _PROPOSALS,
-                "self._last_sent_commands = 0\n",
-                """self._held_until = False
-        self._last_sent_commands = 0
+                "self._sequence = 0\n",
+                """self._sequence = 0
+        self._held_until = False
 """,
             ),
         ),

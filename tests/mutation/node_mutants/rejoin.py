@@ -18,11 +18,10 @@ MUTANTS: Final = (
         (
             Change(
                 _PEER_ADMISSION,
-                """previous_incarnation = member.incarnation if member is not None else founding_incarnation or ""
-""",
-                """previous_incarnation = member.incarnation if member is not None else founding_incarnation or ""
-        if previous_incarnation:
+                "self.join_requests[peer.node] = JoinRequest(\n",
+                """if previous_incarnation:
             return
+        self.join_requests[peer.node] = JoinRequest(
 """,
             ),
             Change(
@@ -42,8 +41,8 @@ MUTANTS: Final = (
         (
             Change(
                 _PEER_ADMISSION,
-                "if peer.formation.get(self.node) == self._identity.incarnation:",
-                "if self.node in peer.formation:",
+                "if peer.founders.get(self.node) == self._identity.incarnation:",
+                "if self.node in peer.founders:",
             ),
         ),
     ),

@@ -113,9 +113,9 @@ MUTANTS: Final = (
         (
             Change(
                 _SNAPSHOTTER,
-                "info = await writer.finish()\n",
-                """self._snapshots.remove_older(group.group_id, index)
-            info = await writer.finish()
+                "                    chunk_start_s = clock()\n",
+                """                    chunk_start_s = clock()
+            self._snapshots.remove_older(group.group_id, index)
 """,
             ),
         ),
@@ -163,10 +163,10 @@ MUTANTS: Final = (
         (
             Change(
                 _PROPOSALS,
-                """self.resume()
-        self.abandon_in_flight()
+                """self.abandon_in_flight()
+        if leadership.role is not Role.LEADER:
 """,
-                "self.resume()\n",
+                "if leadership.role is not Role.LEADER:\n",
             ),
         ),
     ),

@@ -121,10 +121,10 @@ MUTANTS: Final = (
         (
             Change(
                 _SNAPSHOTS,
-                """await self._file.sync_async()
-        self._file.close()
+                """self._append_frame(_END_FRAME, _END_BODY.pack(self._slice_count, self._slice_bytes))
+        await self._file.sync_async()
 """,
-                "self._file.close()\n",
+                "self._append_frame(_END_FRAME, _END_BODY.pack(self._slice_count, self._slice_bytes))\n",
             ),
         ),
     ),
@@ -134,10 +134,10 @@ MUTANTS: Final = (
         (
             Change(
                 _SNAPSHOTS,
-                """await self._disk.sync_directory_async(self._directory)
-        info = self._info
+                """self._disk.rename(self._partial_path, self._info.path)
+        await self._disk.sync_directory_async(self._directory)
 """,
-                "info = self._info\n",
+                "self._disk.rename(self._partial_path, self._info.path)\n",
             ),
         ),
     ),
@@ -147,10 +147,10 @@ MUTANTS: Final = (
         (
             Change(
                 _SNAPSHOTS,
-                """await self._file.sync_async()
-            self._file.close()
+                """await asyncio.sleep(0)
+            await self._file.sync_async()
 """,
-                "self._file.close()\n",
+                "await asyncio.sleep(0)\n",
             ),
         ),
     ),

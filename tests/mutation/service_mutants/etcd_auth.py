@@ -22,8 +22,8 @@ MUTANTS: Final = (
         "Permissions are checked when a command is applied: any client with an auth token may do anything",
         Change(
             _STORE,
-            "permissions, entry = auth_store.unwrap_command(entry)",
-            "entry = auth_store.unwrap_command(entry)[1]",
+            "permissions, raw_command = auth_store.unwrap_command(raw_command)",
+            "raw_command = auth_store.unwrap_command(raw_command)[1]",
         ),
     ),
     _etcd(

@@ -43,14 +43,11 @@ MUTANTS: Final = (
         "Invalid requests fail immediately: a read at a future revision waits until it times out",
         Change(
             _READ_QUEUE,
-            """result = result.finish()
-        self._pending_bytes -= charged_bytes
-""",
+            "result = result.finish()\n",
             """result = result.finish()
         if result.error is EtcdError.FUTURE_REVISION:
             self._awaiting_retry.append(_ReadBatch((queued,), deadline_ms))
             return
-        self._pending_bytes -= charged_bytes
 """,
         ),
     ),
@@ -174,8 +171,8 @@ MUTANTS: Final = (
         "A lease lasts for its TTL: a new leader allows only the grace period before expiring it",
         Change(
             _LESSOR,
-            "clock.add(lease_id, lease.ttl_s * 1_000, now_ms + self._margin_ms)",
-            "clock.add(lease_id, lease.ttl_s * 1_000, now_ms + self._margin_ms - lease.ttl_s * 1_000)",
+            "expiry_queue.add(lease_id, lease.ttl_s * 1_000, now_ms + self._margin_ms)",
+            "expiry_queue.add(lease_id, lease.ttl_s * 1_000, now_ms + self._margin_ms - lease.ttl_s * 1_000)",
         ),
     ),
     _etcd(
@@ -192,8 +189,8 @@ MUTANTS: Final = (
         "A renewed lease lasts for its TTL: keep-alives sent through a follower are confirmed but ignored",
         Change(
             _LESSOR,
-            "rejected = [lease_id for lease_id in lease_ids if not clock.renew(lease_id, now_ms)]",
-            "rejected = [lease_id for lease_id in lease_ids if clock.is_expiring(lease_id)]",
+            "rejected = [lease_id for lease_id in lease_ids if not expiry_queue.renew(lease_id, now_ms)]",
+            "rejected = [lease_id for lease_id in lease_ids if expiry_queue.is_expiring(lease_id)]",
         ),
     ),
 )

@@ -136,8 +136,8 @@ MUTANTS: Final = (
         "A recreated key gets a new create revision: it gets an earlier revision instead",
         Change(
             _KEYSPACE,
-            "                version = Version(key, value, revision, revision, 1, lease)\n",
-            "                version = Version(key, value, revision - 1, revision, 1, lease)\n",
+            "                version = KeyVersion(key, value, revision, revision, 1, lease)\n",
+            "                version = KeyVersion(key, value, revision - 1, revision, 1, lease)\n",
         ),
     ),
     _etcd(

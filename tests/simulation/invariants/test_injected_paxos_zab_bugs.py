@@ -16,11 +16,11 @@ import pytest
 from quorate.consensus.api.replica import Message, NodeId, Send
 from quorate.consensus.common.read_index import HeartbeatRounds
 from quorate.consensus.common.state import ReplicaState
-from quorate.consensus.paxos import state as paxos_core
+from quorate.consensus.paxos import state as paxos_state
 from quorate.consensus.paxos.candidate import Candidate, PromiseProgress
 from quorate.consensus.paxos.hard_state import encode_hard_state
 from quorate.consensus.paxos.messages import PreVoteResponse, Promise
-from quorate.consensus.zab import state as zab_core
+from quorate.consensus.zab import state as zab_state
 from quorate.consensus.zab.discovery import Discovery
 from quorate.consensus.zab.leader import Leader as ZabLeader
 from quorate.consensus.zab.messages import AckLeader
@@ -85,10 +85,10 @@ def lead_without_a_quorum(self: Discovery) -> bool:
     return self.epoch is not None and self.state.promise_is_durable()
 
 
-def save_the_epoch_first() -> Callable[[zab_core.ZabState], None]:
-    accept = zab_core.ZabState.accept_history
+def save_the_epoch_first() -> Callable[[zab_state.ZabState], None]:
+    accept = zab_state.ZabState.accept_history
 
-    def patched(self: zab_core.ZabState) -> None:
+    def patched(self: zab_state.ZabState) -> None:
         accept(self)
         self.effects.records.insert(0, self.effects.records.pop())
 
@@ -103,7 +103,7 @@ def commit_before_noop(self: ZabLeader) -> None:
 
 PAXOS_BUGS: dict[str, tuple[Patch, str]] = {
     "count own acceptance before its ballot is durable": (
-        (paxos_core.PaxosState, "accepted_index", ReplicaState.accepted_index),
+        (paxos_state.PaxosState, "accepted_index", ReplicaState.accepted_index),
         "durable before sent",
     ),
     "count pre-votes as promises": (
@@ -114,9 +114,9 @@ PAXOS_BUGS: dict[str, tuple[Patch, str]] = {
         (Candidate, "receive_promise", prefer_own_value()),
         "leader completeness",
     ),
-    "do not save the promise": ((paxos_core, "encode_hard_state", encode_without_promise), "durable before sent"),
+    "do not save the promise": ((paxos_state, "encode_hard_state", encode_without_promise), "durable before sent"),
     "promise before it is durable": (
-        (paxos_core.PaxosState, "send", send_before_persist(paxos_core.PaxosState, Promise)),
+        (paxos_state.PaxosState, "send", send_before_persist(paxos_state.PaxosState, Promise)),
         "durable before sent",
     ),
     "reuse the previous heartbeat round": ((HeartbeatRounds, "begin", reuse_previous_round()), "read index"),
@@ -124,7 +124,7 @@ PAXOS_BUGS: dict[str, tuple[Patch, str]] = {
 ZAB_BUGS: dict[str, tuple[Patch, str]] = {
     "lead before a quorum has promised": ((Discovery, "is_complete", lead_without_a_quorum), "discovery"),
     "save the current epoch before its history": (
-        (zab_core.ZabState, "accept_history", save_the_epoch_first()),
+        (zab_state.ZabState, "accept_history", save_the_epoch_first()),
         "initial history",
     ),
     "commit before the no-op entry is on a quorum": (
@@ -132,7 +132,7 @@ ZAB_BUGS: dict[str, tuple[Patch, str]] = {
         "commit after sync",
     ),
     "acknowledge the leader before it is durable": (
-        (zab_core.ZabState, "send", send_before_persist(zab_core.ZabState, AckLeader)),
+        (zab_state.ZabState, "send", send_before_persist(zab_state.ZabState, AckLeader)),
         "durable before sent",
     ),
     "reuse the previous heartbeat round": ((HeartbeatRounds, "begin", reuse_previous_round()), "read index"),

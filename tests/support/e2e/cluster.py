@@ -167,20 +167,20 @@ class Node:
     def is_running(self) -> bool:
         return self.process is not None and self.process.poll() is None
 
-    def send_signal(self, number: signal.Signals) -> None:
+    def send(self, number: signal.Signals) -> None:
         os.kill(self.pid, number)
 
     def kill(self) -> None:
         """Send SIGKILL and wait for the process to exit."""
         assert self.process is not None
         if self.is_running():
-            self.send_signal(signal.SIGKILL)
+            self.send(signal.SIGKILL)
         self.process.wait()
         self.paused = False
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
         """Signal the node to stop, and return its exit code."""
-        self.send_signal(number)
+        self.send(number)
         return self.exit_code()
 
     def exit_code(self, within_s: float = READY_TIMEOUT_S) -> int:
@@ -189,11 +189,11 @@ class Node:
         return self.process.wait(within_s)
 
     def suspend(self) -> None:
-        self.send_signal(signal.SIGSTOP)
+        self.send(signal.SIGSTOP)
         self.paused = True
 
     def resume(self) -> None:
-        self.send_signal(signal.SIGCONT)
+        self.send(signal.SIGCONT)
         self.paused = False
 
     def shut_down(self) -> None:

@@ -63,7 +63,7 @@ class UpCommand:
         assert self._process is not None
         return self._process.wait(READY_TIMEOUT_S)
 
-    def send_signal(self, number: signal.Signals) -> None:
+    def send(self, number: signal.Signals) -> None:
         """Send a signal without waiting for the process to exit."""
         assert self._process is not None
         self._process.send_signal(number)

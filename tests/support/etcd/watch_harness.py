@@ -13,7 +13,7 @@ from typing import Any
 
 from quorate.services.etcd.common.config import EtcdOptions
 from quorate.services.etcd.common.response_header import HeaderWriter
-from quorate.services.etcd.mvcc.key_value import Version
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
@@ -34,12 +34,12 @@ class CountingStore(Store):
         self.versions_read = 0
         self.previous_version_lookups = 0
 
-    def changes_since(self, from_revision: int) -> Iterator[Version]:
+    def changes_since(self, from_revision: int) -> Iterator[KeyVersion]:
         for version in super().changes_since(from_revision):
             self.versions_read += 1
             yield version
 
-    def version_before(self, version: Version) -> Version | None:
+    def version_before(self, version: KeyVersion) -> KeyVersion | None:
         self.previous_version_lookups += 1
         return super().version_before(version)
 

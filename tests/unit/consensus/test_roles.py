@@ -13,20 +13,20 @@ from quorate.consensus.paxos.candidate import Candidate as PaxosCandidate
 from quorate.consensus.paxos.follower import Follower as PaxosFollower
 from quorate.consensus.paxos.leader import Leader as PaxosLeader
 from quorate.consensus.paxos.replica import PaxosReplica
-from quorate.consensus.paxos.state import PaxosState as PaxosCore
+from quorate.consensus.paxos.state import PaxosState
 from quorate.consensus.raft.candidate import Candidate as RaftCandidate
 from quorate.consensus.raft.follower import Follower as RaftFollower
 from quorate.consensus.raft.leader import Leader as RaftLeader
 from quorate.consensus.raft.replica import RaftReplica
-from quorate.consensus.raft.state import RaftState as RaftCore
+from quorate.consensus.raft.state import RaftState
 from quorate.consensus.zab.follower import Follower as ZabFollower
 from quorate.consensus.zab.leader import Leader as ZabLeader
 from quorate.consensus.zab.replica import ZabReplica
-from quorate.consensus.zab.state import ZabState as ZabCore
+from quorate.consensus.zab.state import ZabState
 
-RAFT = (RaftReplica, RaftCore, RaftFollower, RaftCandidate, RaftLeader)
-PAXOS = (PaxosReplica, PaxosCore, PaxosFollower, PaxosCandidate, PaxosLeader)
-ZAB = (ZabReplica, ZabCore, ZabFollower, ZabLeader)
+RAFT = (RaftReplica, RaftState, RaftFollower, RaftCandidate, RaftLeader)
+PAXOS = (PaxosReplica, PaxosState, PaxosFollower, PaxosCandidate, PaxosLeader)
+ZAB = (ZabReplica, ZabState, ZabFollower, ZabLeader)
 
 
 def abstract_methods(role_class: type) -> list[str]:

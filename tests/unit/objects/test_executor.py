@@ -178,7 +178,7 @@ class FakeNode:
         return 204
 
     async def request(self, message: ToWorker) -> Any:
-        self.worker.send_signal(message)
+        self.worker.send(message)
         return await self.received.get()
 
     async def call(
@@ -454,8 +454,8 @@ def test_transaction_reports_unused_prefetches() -> None:
 def test_cancelled_transaction_is_stopped() -> None:
     async def scenario(node: FakeNode) -> None:
         assert isinstance(await node.request(RunTransaction(1, "swap", b'{"one": "a", "other": "b"}')), ReadObject)
-        node.worker.send_signal(CancelWork(1))
-        node.worker.send_signal(ObjectState(1, ObjectName("alarm", "a"), 0, None))
+        node.worker.send(CancelWork(1))
+        node.worker.send(ObjectState(1, ObjectName("alarm", "a"), 0, None))
         # The read of the second object, sent before the cancellation.
         assert isinstance(await node.received.get(), ReadObject)
         response = await node.call(ObjectName("alarm", "a"), call(""))
@@ -469,7 +469,7 @@ def test_transaction_resubmitted_right_after_cancellation_is_executed() -> None:
         run = RunTransaction(1, "swap", b'{"one": "a", "other": "b"}')
         assert isinstance(await node.request(run), ReadObject)
         assert isinstance(await node.received.get(), ReadObject)
-        node.worker.send_signal(CancelWork(1))
+        node.worker.send(CancelWork(1))
         message = await node.request(run)
         while isinstance(message, ReadObject):
             message = await node.request(ObjectState(1, message.target, 0, None))

@@ -97,16 +97,14 @@ class WorkerHarness:
         assert isinstance(await self._received.get(), Catalogue)
 
     async def call(self, work_id: int, method: str) -> BatchResult:
-        self.worker.send_signal(
-            CallBatch(work_id, ObjectName(self._type_name, str(work_id)), 0, None, (Call(method, b"{}"),))
-        )
+        self.worker.send(CallBatch(work_id, ObjectName(self._type_name, str(work_id)), 0, None, (Call(method, b"{}"),)))
         response = await self._received.get()
         assert isinstance(response, BatchResult)
         assert response.work_id == work_id
         return response
 
     async def run(self, work_id: int) -> TransactionResult:
-        self.worker.send_signal(RunTransaction(work_id, "spin", b""))
+        self.worker.send(RunTransaction(work_id, "spin", b""))
         response = await self._received.get()
         assert isinstance(response, TransactionResult)
         return response
@@ -260,7 +258,7 @@ def test_slow_method_does_not_block_other_calls(tmp_path: Path) -> None:
     pair = WorkerPair(WorkerOptions(file, time_limit_s=30.0, memory_bytes=150 << 20))
 
     def call(work_id: int, key: str, method: str) -> None:
-        pair.send_signal(CallBatch(work_id, ObjectName("wild", key), 0, None, (Call(method, b"{}"),)))
+        pair.send(CallBatch(work_id, ObjectName("wild", key), 0, None, (Call(method, b"{}"),)))
 
     def responses() -> dict[int, BatchResult | TransactionResult]:
         return {
@@ -281,7 +279,7 @@ def test_slow_method_does_not_block_other_calls(tmp_path: Path) -> None:
         call(3, "c", "sleep")
         call(4, "d", "add")
         await wait_for_responses(4)
-        pair.send_signal(RunTransaction(5, "doze", b"{}"))
+        pair.send(RunTransaction(5, "doze", b"{}"))
         call(6, "e", "add")
         await wait_for_responses(6)
         await pair.stop()

@@ -204,7 +204,7 @@ def test_abandoned_request_is_logged_with_unknown_outcome() -> None:
     async def send() -> None:
         responses = iter([asyncio.sleep(0, text_response("1")), asyncio.sleep(60, text_response("2"))])
         handler = with_audit_log(lambda request: next(responses), sink, lambda request: request.principal)
-        put = Request("POST", "/jar/a/put", host="127.0.0.1", port=1)
+        put = Request("POST", "/jar/a/put", client_host="127.0.0.1", client_port=1)
         for timeout_s in (None, 0.01):
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):

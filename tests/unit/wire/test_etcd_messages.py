@@ -134,9 +134,9 @@ def test_unknown_fields_are_skipped() -> None:
     class NewerMessage(protobuf.Message):
         """A message from a newer schema, with fields that `KeyValue` does not have."""
 
-        key: bytes = protobuf.octets(1)
+        key: bytes = protobuf.bytes_(1)
         number: int = protobuf.int64(90)
-        name: str = protobuf.text(91)
+        name: str = protobuf.string(91)
         inner: KeyValue = protobuf.message(92, KeyValue)
 
     newer = NewerMessage(key=b"k", number=-1, name="n" * 200, inner=KeyValue(key=b"i")).SerializeToString()

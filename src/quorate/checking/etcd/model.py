@@ -78,9 +78,11 @@ class VersionedKeyspace:
             self._versions[item_key].append(event.kv if event.type == Event.PUT else None)
 
     def changes(self, revision: int) -> tuple[Event, ...]:
+        """Return the events that created `revision`."""
         return self._changes[revision - FIRST_REVISION - 1] if revision > FIRST_REVISION else ()
 
     def get(self, item_key: bytes, revision: int) -> KeyValue | None:
+        """Return the key-value pair at `revision`, or `None` if the key did not exist then."""
         index = bisect_right(self._revisions.get(item_key, ()), revision)
         return self._versions[item_key][index - 1] if index else None
 

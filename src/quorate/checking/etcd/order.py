@@ -130,6 +130,7 @@ class _OrderBuilder:
     # --- Replaying one revision ------------------------------------------------------------------------
 
     def add_revision(self, revision: int) -> None:
+        """Determine the events of `revision` and their cause, and append them to the keyspace."""
         keyspace = self.order.keyspace
         observed = self._observed_events.get(revision)
         call = self._acknowledged.get(revision)
@@ -164,6 +165,9 @@ class _OrderBuilder:
         return events
 
     def _find_cause(self, revision: int, observed: tuple[Event, ...]) -> None:
+        """Attribute the observed events to writes with unknown outcomes or to the end of a lease, or report a
+        violation.
+        """
         keyspace = self.order.keyspace
         puts = [event for event in observed if event.type == Event.PUT]
         writer = self._unknown_by_value.get(puts[0].kv.value) if puts else None
@@ -186,6 +190,7 @@ class _OrderBuilder:
                 )
 
     def _can_explain(self, call: Call, revision: int, observed: tuple[Event, ...]) -> bool:
+        """Return whether `call` could have been applied at `revision` and would have produced exactly these events."""
         if self._bounds.lower_bound(call.invoked_at) >= revision:
             return False
         try:

@@ -77,6 +77,7 @@ class Call:
     """Set only if the request definitely had no effect."""
 
     def is_unknown(self) -> bool:
+        """Return whether the outcome is unknown, so that the request may or may not have taken effect."""
         return self.response is None and self.error is None
 
     @property

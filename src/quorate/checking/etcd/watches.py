@@ -42,7 +42,7 @@ def _is_filtered(request: WatchCreateRequest, event: Event) -> bool:
 class _WatchChecker:
     """Compares the responses that one watch received with the events of the reference model.
 
-    Each `_check_...` method returns a description of the problem, or an empty string if there is none.
+    Each private check method returns a description of the problem, or an empty string if there is none.
     """
 
     def __init__(

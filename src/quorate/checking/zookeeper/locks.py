@@ -45,6 +45,10 @@ def check_locks(history: History) -> Iterator[ZooKeeperViolation]:
 def _check_no_overlap(
     previous: LockAcquisition, acquisition: LockAcquisition, served_zxid: int
 ) -> Iterator[ZooKeeperViolation]:
+    """Check that `previous` had a lower token and had lost the lock before `acquisition` held it.
+
+    `served_zxid` is the highest zxid at which the previous holder's session received a reply.
+    """
     if previous.claim == acquisition.claim:
         return
     description = f"{acquisition.claim} holds {acquisition.lock} at zxid 0x{acquisition.held_zxid:x}"

@@ -101,6 +101,7 @@ class Call:
         return self.returned_at is not None and self.code == OK
 
     def is_unknown(self) -> bool:
+        """Return whether the call has no reply, so that it may or may not have taken effect."""
         return self.returned_at is None
 
 

@@ -163,6 +163,7 @@ def check_watches(
 
 
 def _check_not_missed(watch: Watch, changes: _ChangeIndex, replies: _SessionReplies) -> Iterator[ZooKeeperViolation]:
+    """Check that the watch fired before its session received a reply that reflects the triggering change."""
     if watch.kind is WatchKind.EXIST:
         if changes.may_be_deleted(watch.path):
             return
@@ -186,6 +187,7 @@ def _check_not_missed(watch: Watch, changes: _ChangeIndex, replies: _SessionRepl
 
 
 def _check_not_spurious(watch: Watch, changes: _ChangeIndex, replies: _SessionReplies) -> Iterator[ZooKeeperViolation]:
+    """Check that the watch fired at most once, with a valid event type, and only after a possible change."""
     if not watch.fire_count:
         return
     index = bisect_right(replies.arrivals, watch.fired_arrival)

@@ -30,7 +30,9 @@ _UNKNOWN_CA_CODES = (18, 19, 20)
 _HOST_MISMATCH_CODES = (62, 64)
 """OpenSSL's codes for a certificate that names another host or IP address."""
 _PLAINTEXT_REPLY_REASONS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
-"""OpenSSL's reasons for a reply that is not a TLS record. They depend on the OpenSSL version."""
+"""OpenSSL's error reasons for a reply that is not a TLS record. Which one is reported depends on the OpenSSL
+version.
+"""
 MAX_ERROR_BODY_BYTES = 1000
 """The number of bytes kept from each chunk of a failed backup response, for the error message."""
 
@@ -474,7 +476,7 @@ async def _http_request(
 async def _connect(address: Address, credentials: Credentials) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Connect to an admin listener.
 
-    The listener is on 127.0.0.1 by default, and a node's certificate rarely names that address.  On a loopback address
+    The listener is on 127.0.0.1 by default, and a node's certificate rarely names that address. On a loopback address,
     the command therefore also accepts any node certificate from the trusted CA, as the nodes do among themselves.
     """
     try:

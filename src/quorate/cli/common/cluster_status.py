@@ -28,8 +28,8 @@ from quorate.node.config.protocols import CLUSTER_GROUP, quorum_sizes
 STATUS_TIMEOUT_S = 2.0
 
 MAX_DISCOVERY_ROUNDS = 3
-"""The limit on rounds of querying newly discovered members. One is normally enough, unless the membership changes
-meanwhile.
+"""The maximum number of rounds of querying newly discovered members. One is enough unless the membership is
+changing.
 """
 
 
@@ -223,7 +223,7 @@ def term_heading(term_names: Iterable[str]) -> str:
 
 
 def group_quorum(group: GroupStatus) -> Quorum | ThresholdQuorum:
-    """Return the quorum system that decides in a group. The group must have voters."""
+    """Return the quorum system that a group uses to commit entries. The group must have voters."""
     voters = tuple(sorted(set(group.voters)))
     if (sizes := quorum_sizes(group.protocol)) is not None:
         return FlexibleQuorum(voters, *sizes).phase_2

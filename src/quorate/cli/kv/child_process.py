@@ -17,10 +17,10 @@ if TYPE_CHECKING:
     from quorate.cli.kv.connect import Lock
 
 SIGTERM_TTL_FRACTION: Final = 0.2
-"""The child receives SIGTERM when this fraction of the TTL remains, according to the client's clock."""
+"""The child receives SIGTERM when `lock.remaining` falls to this fraction of the TTL."""
 SIGKILL_TTL_FRACTION: Final = 0.05
-"""The same for SIGKILL. The client's clock runs ahead by `CLOCK_MARGIN` (5%), so 25% and 10% of the TTL remain on the
-server when the two signals are sent.
+"""The same for SIGKILL. `lock.remaining` already excludes 5% of the TTL (`CLOCK_MARGIN`), so at least 25% and 10% of
+the TTL remain on the server when the two signals are sent.
 """
 UPDATES_PER_TTL: Final = 20
 
@@ -147,6 +147,7 @@ class WatchdogFeeder:
         return self._lost or not self._lock.remaining or time.monotonic() >= self._terminate_at_s
 
     async def run(self) -> None:
+        """Update the deadlines `UPDATES_PER_TTL` times per TTL, until the lock is lost or this task is cancelled."""
         while self._lock.remaining:
             await asyncio.sleep(self._ttl_s / UPDATES_PER_TTL)
             self._send_deadlines()

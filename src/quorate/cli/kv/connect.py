@@ -120,6 +120,7 @@ class ConnectionConfig:
             raise click.BadParameter(str(error), param_hint="--url") from error
 
     def unreachable_error(self) -> ClusterUnreachableError:
+        """Return the error to raise if no server can be reached, with advice that fits these options."""
         if self.url is None:
             return ClusterUnreachableError(
                 "no cluster is running on this machine. Start one with `quorate up`, or pass the address of your "
@@ -256,7 +257,10 @@ async def _connect_and_run(
 
 
 def exit_with_signal(signum: int, *, group: bool = False) -> NoReturn:
-    """Terminate as if the signal had not been caught, so that a calling shell script also stops."""
+    """Terminate as if the signal had not been caught, so that a calling shell script also stops.
+
+    If `group` is true, the signal is sent to the whole process group.
+    """
     signal.signal(signum, signal.SIG_DFL)
     if group:
         os.killpg(0, signum)

@@ -33,10 +33,12 @@ def entry_to_dict(entry: Entry) -> dict[str, object]:
 
 
 def encode_key(key: str) -> bytes:
+    """Return the original bytes of a key, even if they are not valid UTF-8."""
     return key.encode("utf-8", "surrogateescape")
 
 
 def text_or_base64(name: str, data: bytes) -> dict[str, object]:
+    """Return a JSON field `name` with `data` as text, or with the suffix "_base64" if it is not valid UTF-8."""
     try:
         return {name: data.decode()}
     except UnicodeDecodeError:

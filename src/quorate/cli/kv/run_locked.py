@@ -198,6 +198,7 @@ async def _acquire(
 async def _run_and_release(
     task: LockedCommand, lock: Lock, environment: Mapping[str, str], watchdog: Watchdog
 ) -> CommandResult:
+    """Run the command under the watchdog, and then release the lock, which must already be held."""
     import asyncio
 
     from quorate import errors

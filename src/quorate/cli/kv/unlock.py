@@ -82,6 +82,7 @@ def _create_recipe(store: Store, kind: str, name: str) -> AsyncBaseLock:
 
 
 def _select_holder(holders: list[Contender], token: int | None, description: str) -> Contender:
+    """Return the holder with `token`, or the only holder if `token` is `None`. Otherwise raise `CommandError`."""
     if not holders:
         raise CommandError(f"{description} is not held. For another kind of recipe, use --kind.")
     matching = [holder for holder in holders if token in (None, holder.token)]

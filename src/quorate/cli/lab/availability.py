@@ -361,9 +361,9 @@ def build_rows(nodes: int, coordinator: int, flexible_sizes: Sequence[str]) -> l
     ]:
         check_flexible_quorums(nodes, phase_1_size, phase_2_size)
         name = f"flexible {phase_1_size}, {phase_2_size}"
-        leader_or_next = failover_quorums(nodes, coordinator, phase_1_size, phase_2_size)
+        with_failover = failover_quorums(nodes, coordinator, phase_1_size, phase_2_size)
         leader_only = fixed_coordinator_quorums(nodes, coordinator, phase_2_size)
-        decisions.append(QuorumRow(f"{name}: phase 2", phase_2_size, leader_only, leader_or_next))
+        decisions.append(QuorumRow(f"{name}: phase 2", phase_2_size, leader_only, with_failover))
         decisions.append(simple_row(f"{name}: both phases", max(phase_1_size, phase_2_size)))
     decisions.append(simple_row("2-phase commit", nodes))
     return decisions
@@ -382,12 +382,12 @@ def compute_columns(graph: Graph, decisions: Sequence[QuorumRow], coordinator: i
     The results do not depend on the node failure probabilities, so a plot can reuse them for many values.
     """
     requirements = dict.fromkeys(
-        needs for decision in decisions for needs in (decision.fixed_coordinator, decision.any_coordinator)
+        requirement for decision in decisions for requirement in (decision.fixed_coordinator, decision.any_coordinator)
     )
     progress = ProgressLine(sys.stderr)
     direct, relayed = DirectLinkModel(graph), RelayModel(graph)
     results: dict[str, dict[QuorumSizes, list[float]]] = {"direct": {}, "relayed": {}}
-    for number, needs in enumerate(requirements, 1):
+    for number, requirement in enumerate(requirements, 1):
 
         def on_progress(done: int, number: int = number) -> None:
             progress.update(
@@ -397,8 +397,8 @@ def compute_columns(graph: Graph, decisions: Sequence[QuorumRow], coordinator: i
                 )
             )
 
-        results["direct"][needs] = direct.conditional_unavailability(needs, on_progress)
-        results["relayed"][needs] = relayed.conditional_unavailability(needs)
+        results["direct"][requirement] = direct.conditional_unavailability(requirement, on_progress)
+        results["relayed"][requirement] = relayed.conditional_unavailability(requirement)
     progress.clear()
     columns = []
     for routing, by_requirement in results.items():
@@ -443,6 +443,7 @@ def compute_curves(spec: GraphSpec, decisions: Sequence[QuorumRow], columns: Seq
 def render_report(
     spec: GraphSpec, graph: Graph, decisions: Sequence[QuorumRow], columns: Sequence[ModelColumn], coordinator: int
 ) -> str:
+    """Return the text output: a summary of the graph, the availability table and an explanation."""
     failures = [
         [
             textbook_unavailability(graph.node_failure, decision.quorum),

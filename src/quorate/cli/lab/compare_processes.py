@@ -50,7 +50,7 @@ SETTLE_DELAY_S: Final = 0.5
 
 
 class RealClusterError(Exception):
-    """A benchmark cluster did not start or recover in time. The message says where to find its logs."""
+    """A benchmark cluster did not start, accept a connection or recover in time."""
 
 
 @dataclass(frozen=True, slots=True)

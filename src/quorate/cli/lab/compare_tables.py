@@ -15,7 +15,7 @@ from quorate.comparison.partitions import PartitionResult, SideResult
 from quorate.comparison.profiles import PROFILES, STEPS, parse_variant
 
 WIDTH = 118
-STEP_ROUND_TRIP_MS = 2000 * STEPS.same_place_s[0]
+STEP_ROUND_TRIP_MS = 2000 * STEPS.same_site_s[0]
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +143,7 @@ def _latency_sections(
         "Latency: milliseconds per request on an otherwise idle cluster, p50 and p99",
         "\n".join(
             [
-                *(f"{PROFILES[profile].title}: {PROFILES[profile].about}." for profile in commits),
+                *(f"{PROFILES[profile].title}: {PROFILES[profile].description}." for profile in commits),
                 "quorum: round-trip time to the node that completes the leader's quorum. trips: write latency in "
                 "units of that time. write/s: throughput of 64 writers next to the leader.",
             ]

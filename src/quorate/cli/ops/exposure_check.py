@@ -72,6 +72,7 @@ def extra_ca_warnings(statuses: Sequence[NodeStatus]) -> list[str]:
 
 
 def _is_missing(protection: str, listener: str, protections: Collection[str]) -> bool:
+    """Return whether a listener lacks `protection` and has no other protection that makes up for it."""
     if protection in protections:
         return False
     if protection == "loopback":

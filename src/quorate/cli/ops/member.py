@@ -383,10 +383,12 @@ def replace(
 
 
 def until_present(node: int) -> Callable[[MemberList], bool]:
+    """Return a completion condition that holds once `node` is in the member list."""
     return lambda members: members.member(node) is not None
 
 
 def until_absent(node: int) -> Callable[[MemberList], bool]:
+    """Return a completion condition that holds once `node` is no longer in the member list."""
     return lambda members: members.member(node) is None
 
 

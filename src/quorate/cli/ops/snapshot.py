@@ -338,6 +338,7 @@ def run_restore(
 def create_recovery_options(
     node: int | None, peer: Address | None, revision_bump: int, cluster: str | None = None
 ) -> RecoveryOptions:
+    """Return the options for a restore or recovery, with a new random cluster ID and incarnation."""
     from quorate.node.disaster_recovery import RecoveryOptions
 
     return RecoveryOptions(

@@ -108,6 +108,7 @@ class NodeProcess:
             )
 
     async def _wait(self, process: asyncio.subprocess.Process, stopping: asyncio.Event) -> int:
+        """Return the process's exit code. Once `stopping` is set, terminate it, and kill it after `STOP_GRACE_S`."""
         exited = asyncio.ensure_future(process.wait())
         await _wait_first(exited, stopping.wait())
         if not exited.done():

@@ -96,6 +96,7 @@ class _CallerState:
         self.call: _Call[Any] | None = None
 
     def lost_error(self) -> LockLost | None:
+        """Return the error of the first lost guard, or `None` if none is lost or a cleanup is running."""
         if self.is_cleaning_up:
             return None
         return next((guard.lost_error() for guard in self.guards if guard.is_lost), None)

@@ -32,6 +32,7 @@ class BackgroundTasks:
         self._running: dict[asyncio.Task[None], None] = {}
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run `coroutine` in a new task that belongs to this set, and return the task."""
         task = asyncio.get_running_loop().create_task(coroutine)
         self._running[task] = None
         task.add_done_callback(self._on_done)

@@ -173,9 +173,7 @@ class EtcdClient:
             tls.set_alpn_protocols(["h2"])
         self._authenticator = Authenticator(user, password) if user else None
         self.connections = 0
-        """The number of connections made so far. It does not change while a call awaits its response, unless that call
-        fails.
-        """
+        """The number of connections made so far. Callers compare it with an earlier value to detect a reconnection."""
         self.member = ""
         """The `host:port` of the most recent connection."""
         self._watches = WatchStream(self._authenticator)

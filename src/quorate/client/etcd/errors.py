@@ -68,13 +68,13 @@ class Rejected(NotExecuted):
 class OutcomeUnknown(EtcdClientError, errors.OutcomeUnknown):
     """The request may have been executed, or may still be executed later.
 
-    If `error` is `ANSWER_TOO_LARGE`, it was executed, but the response was too large to deliver.
+    If `error` is `RESPONSE_TOO_LARGE`, it was executed, but the response was too large to deliver.
     """
 
 
 AMBIGUOUS_ERRORS: Final = frozenset(
     {
-        EtcdError.ANSWER_TOO_LARGE,  # the request was executed
+        EtcdError.RESPONSE_TOO_LARGE,  # the request was executed
         EtcdError.LEADER_CHANGED,
         EtcdError.STOPPED,  # etcd also reports this for requests that are in flight
         EtcdError.TIMEOUT,

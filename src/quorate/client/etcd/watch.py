@@ -38,8 +38,8 @@ class Watch:
     def __init__(self, stream: WatchStream, request: WatchCreateRequest) -> None:
         self.request = request
         self.next_revision = request.start_revision
-        """According to the server, all events before this revision were delivered. 0 until the start revision is
-        known.
+        """The first revision that the watch has not yet delivered, according to the server. It is 0 until the start
+        revision is known.
         """
         self.resume_revision = request.start_revision
         """The revision from which the watch resumes on a new connection.
@@ -98,6 +98,7 @@ class Watch:
             self.resume_revision = max(self.resume_revision, revision)
 
     def connection_lost(self) -> None:
+        """Discard the fragments of an incomplete response, which the next stream delivers again."""
         self._partial_response = None
 
     def close(self) -> None:
@@ -140,6 +141,7 @@ class WatchStream:
             self._stream.send(WatchRequest(create_request=request).SerializeToString())
 
     def cancel(self, watch: Watch) -> None:
+        """Ask the server to cancel `watch`, or end it immediately if there is no stream."""
         watch_id = next((watch_id for watch_id, other in self._watches_by_id.items() if other is watch), None)
         if watch_id is None:
             return

@@ -104,7 +104,7 @@ class AsyncKVClient:
         Args:
             key: The key to write.
             value: Bytes are stored unchanged, text as UTF-8, and anything else as JSON.
-            lease: Delete the key when this lease ends.
+            lease: Delete the key when this lease ends. With `None`, the key is detached from any previous lease.
 
         Returns:
             The revision of the write.
@@ -143,12 +143,13 @@ class AsyncKVClient:
         Args:
             entry: The entry that an earlier read returned.
             value: Bytes are stored unchanged, text as UTF-8, and anything else as JSON.
-            lease: Delete the key when this lease ends.
+            lease: Delete the key when this lease ends. With `None`, the key is detached from any previous lease.
 
         Returns:
             The revision of the write.
 
         Raises:
+            TypeError: `entry` is not an `Entry`, for example because `get` returned `None`.
             Conflict: The key was modified or deleted after it was read.
             Refused: The key was not written for another reason.
             OutcomeUnknown: The response was lost, so the key may have been written.
@@ -186,12 +187,13 @@ class AsyncKVClient:
         """Atomically delete all keys that start with a prefix.
 
         Args:
-            prefix: The prefix, which must not be empty.
+            prefix: The prefix of the keys to delete.
 
         Returns:
             The number of deleted keys.
 
         Raises:
+            ValueError: `prefix` is empty.
             Refused: The keys were not deleted.
             OutcomeUnknown: The response was lost, so the keys may have been deleted.
         """

@@ -105,6 +105,7 @@ def move_job_op(job: KeyValue, key: bytes, record: JobRecord, on_failure: list[R
 
 
 def compare_unchanged(job: KeyValue) -> Compare:
+    """Return a condition that holds if the job's key has not been modified or moved since it was read."""
     return Compare(key=job.key, target=Compare.MOD, result=Compare.EQUAL, mod_revision=job.mod_revision)
 
 

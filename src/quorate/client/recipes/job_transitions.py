@@ -33,7 +33,7 @@ LOG: Final = logging.getLogger("quorate.client.queue")
 MAX_TXN_BYTES: Final = 1 << 20
 """The maximum size of the jobs in one transaction. etcd accepts requests of up to 1.5 MiB."""
 JOB_OVERHEAD_BYTES: Final = 16 << 10
-"""Added to each job's size, which keeps a transaction well below etcd's limit of 128 operations."""
+"""Added to each job's size, so that a transaction has at most 64 jobs. etcd's limit is 128 operations."""
 TAKE_BATCH_SIZE: Final = 16
 MAX_CANDIDATES: Final = 16
 RETRY_DELAY_S: Final = 0.1
@@ -45,7 +45,9 @@ TakeResult: TypeAlias = AsyncJob | int
 
 
 class NewJob(NamedTuple):
-    """A job that has not been written yet: its key prefix, priority rank and encoded value."""
+    """A job that has not been written yet: its key prefix, its priority encoded as a sortable rank, and its encoded
+    value.
+    """
 
     prefix: bytes
     rank: bytes

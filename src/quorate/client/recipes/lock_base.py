@@ -72,7 +72,7 @@ class AsyncBaseLock:
         self._local_lock = asyncio.Lock()
         self._claim: Claim | None = None
         self._subscriptions: list[Callable[[], object]] = []
-        """Each cancels one notification about the loss of the claim."""
+        """Functions that cancel the notifications about the loss of the claim."""
         self._cancel_scope = CancelScope(self.lost_error)
         self.interrupt_block: Callable[[], None] = self._cancel_scope.interrupt
         """Aborts the running `with` block when the lock is lost. It is called before the `on_lost` callbacks."""
@@ -144,6 +144,7 @@ class AsyncBaseLock:
         Raises:
             NotAcquired: The cluster confirmed that other clients still held the lock after the timeout.
             Unavailable: The cluster did not respond. This is raised at most 2 seconds after the timeout.
+            TypeError: `timeout` is a bool. Unlike `threading.Lock.acquire`, this method has no `blocking` parameter.
         """
         if isinstance(timeout, bool):
             raise TypeError(
@@ -216,8 +217,8 @@ class AsyncBaseLock:
     async def release(self) -> None:
         """Release the lock, so that the next waiter can acquire it.
 
-        A `with` block may call this to release early, unless the object is shared. In that case, the end of the block
-        would release another user's acquisition.
+        A `with` block may call this to release the lock early, but only if no other task or thread uses the same lock
+        object. Otherwise, the end of the block could release that other user's acquisition.
 
         Raises:
             LockLost: The lock had already been lost.
@@ -415,6 +416,7 @@ class BaseLock(SyncWrapper[H]):
         Raises:
             NotAcquired: The cluster confirmed that other clients still held the lock after the timeout.
             Unavailable: The cluster did not respond. This is raised at most 2 seconds after the timeout.
+            TypeError: `timeout` is a bool. Unlike `threading.Lock.acquire`, this method has no `blocking` parameter.
         """
         portal, lock = self.portal, self._wrapped
         return Handoff(portal).run(partial(lock.acquire, timeout), lambda _: lock.make_releaser())
@@ -422,8 +424,8 @@ class BaseLock(SyncWrapper[H]):
     def release(self) -> None:
         """Release the lock, so that the next waiter can acquire it.
 
-        A `with` block may call this to release early, unless the object is shared. In that case, the end of the block
-        would release another user's acquisition.
+        A `with` block may call this to release the lock early, but only if no other thread uses the same lock object.
+        Otherwise, the end of the block could release that thread's acquisition.
 
         Raises:
             LockLost: The lock had already been lost.

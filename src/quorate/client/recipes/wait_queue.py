@@ -66,6 +66,7 @@ class Contender:
 
 
 def range_oldest_first(prefix: bytes, limit: int = 0, *, with_values: bool = False) -> RangeRequest:
+    """Return a request that reads the keys under `prefix` in creation order. A `limit` of 0 reads all of them."""
     return RangeRequest(
         key=prefix,
         range_end=prefix_range_end(prefix),
@@ -77,7 +78,7 @@ def range_oldest_first(prefix: bytes, limit: int = 0, *, with_values: bool = Fal
 
 
 async def revoke_claim(etcd: EtcdClient, claim: KeyValue) -> bool:
-    """Remove another client's claim in a way that this client notices.  Return False if the claim is already gone."""
+    """Remove another client's claim in a way that its owner notices. Return False if the claim is already gone."""
     is_same_claim = Compare(
         key=claim.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=claim.create_revision
     )

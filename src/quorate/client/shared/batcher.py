@@ -17,7 +17,7 @@ R = TypeVar("R")
 class Batcher(Generic[Q, R]):
     """Combines concurrent requests into batches and executes one batch at a time.
 
-    For example, 64 concurrent callers cost the cluster as much as one, and wait at most twice as long.
+    If all pending requests fit into one batch, a caller waits for at most two batches: the one in flight and its own.
     """
 
     def __init__(

@@ -17,8 +17,8 @@ Update: TypeAlias = Callable[[bytes], tuple[bytes, R]]
 """Maps the old value to the new value and the caller's result. An empty value stands for a missing key."""
 UPDATE_BATCH_SIZE: Final = 1000
 CONFLICT_DELAY_MS: Final = 4
-"""The maximum random backoff grows by this much with each conflict, up to 64 times, to keep clients from colliding
-again.
+"""The maximum random backoff grows by this much with each conflict, up to 64 times this value. The backoff keeps
+clients from colliding again.
 """
 
 
@@ -78,4 +78,7 @@ class CasLoop:
             await asyncio.sleep(delay_ms / 1000)
 
     async def commit(self, puts: Sequence[PutRequest], condition: Compare, on_failure: RequestOp) -> CommitResult:
+        """Commit one compare-and-swap attempt. A subclass can override this, for example to attach a lease to the
+        key.
+        """
         return await self.context.commit([RequestOp(request_put=put) for put in puts], [condition], [on_failure])

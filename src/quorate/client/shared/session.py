@@ -32,7 +32,9 @@ from quorate.wire.etcd.messages import (
 )
 
 CLOCK_MARGIN: Final = 0.05
-"""The fraction of the TTL that is reserved for clock drift. It allows each of two clocks to drift by two percent."""
+"""The fraction of the TTL that is reserved for clock drift. It allows the client's and the server's clock to drift by
+two percent each.
+"""
 RENEWALS_PER_TTL: Final = 3
 RETRY_DELAY_S: Final = 0.05
 SESSIONS_PREFIX: Final = b"quorate/sessions/"

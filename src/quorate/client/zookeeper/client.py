@@ -159,8 +159,8 @@ class ZooKeeperClient:
         self.connections = 0
         """The number of connections that this session has had."""
         self.messages_received = 0
-        """The number of replies and events received on all connections. A watch callback runs while its event is the
-        latest.
+        """The number of replies and events received on all connections. Inside a watch callback, it is the sequence
+        number of that callback's event.
         """
         self.reply_zxid = 0
         self.reply_sequence = 0

@@ -67,7 +67,7 @@ class InvalidStateError(ValueError):
 
 
 def check_state_format(protocol: str, data: bytes, supported_version: int) -> None:
-    """Raise an error if this release cannot read the format version of a hard state.
+    """Raise `UnknownFormatError` if this release cannot read the format version of a hard state.
 
     In every format version, a hard state starts with the version (1 byte) and a term (8 bytes). Shorter data is left
     for the caller to reject.

@@ -39,8 +39,9 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return ()
 
     def payload_bytes(self) -> int:
-        """Return the payload bytes that the receiver would have to store. A node with a full disk must drop such
-        messages.
+        """Return the number of payload bytes that the receiver would have to store.
+
+        A node with a full disk must drop the message if this is not 0.
         """
         return sum(map(len, self.payloads()))
 
@@ -150,8 +151,9 @@ class ChangeMembers(msgspec.Struct, frozen=True):
     target's version. New members first become learners. Future voters must then catch up, and the request fails with
     `Rejection.NOT_CAUGHT_UP` until they have. Finally, joint consensus replaces the old voters with the new ones.
 
-    `target` must not be joint. It is rejected as `Rejection.OUTDATED` if its version is not above that of the latest
-    configuration, unless it is that configuration or the target of a change in progress.
+    `target` must not be joint. It is rejected as `Rejection.OUTDATED` if the latest configuration has a higher version,
+    or has the same version, is committed and final, and differs from `target`. Any other target is rejected as
+    `Rejection.CHANGE_IN_PROGRESS` while the latest configuration is joint or uncommitted.
     """
 
     target: Configuration
@@ -225,7 +227,7 @@ class ReadIndexConfirmed(msgspec.Struct, frozen=True, gc=False):
 
 
 class Role(enum.Enum):
-    """The protocol-independent role of a node in its group. `Status.protocol_state` has the protocol's own term for
+    """The protocol-independent role of a node in its group. `Status.protocol_state` has the protocol's own name for
     it.
     """
 

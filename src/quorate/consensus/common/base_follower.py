@@ -109,4 +109,5 @@ class BaseFollower(Generic[StateT]):
             self.state.effects.reads_confirmed.append(ReadIndexConfirmed(read_id, index))
 
     def fail_reads(self) -> None:
+        """Fail all forwarded reads that are still waiting for the leader's response."""
         self.state.effects.reads_failed.extend(self.forwarded_reads.pop_all())

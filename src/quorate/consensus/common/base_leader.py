@@ -78,6 +78,7 @@ class BaseLeader(Generic[StateT, ProgressT]):
         return {peer: self._match_indexes[peer] for peer in self.state.peers}
 
     def caught_up_peers(self) -> tuple[NodeId, ...]:
+        """Return the responsive peers that have all entries that were committed at the last heartbeat."""
         return tuple(filter(self._has_caught_up, self.state.peers))
 
     def fail_reads(self) -> None:
@@ -316,8 +317,9 @@ class BaseLeader(Generic[StateT, ProgressT]):
     def change_members(self, target: Configuration) -> Rejection | None:
         """Take one step toward the `target` configuration (see `ChangeMembers`), or return the reason for rejecting it.
 
-        Nothing happens if the target is already the latest configuration. A target is unsupported if it has no voters,
-        is joint, or changes the incarnation of a current voter. Such a voter must first be removed from the voters.
+        Nothing happens if the target is already the latest configuration and is committed. A target that fails
+        `is_valid_target` is unsupported. In particular, a voter must be removed from the voters before its incarnation
+        can change.
         """
         state = self.state
         latest = state.configuration

@@ -185,6 +185,7 @@ class Progress:
         self.next_index = self.match_index + 1
 
     def become_snapshot(self) -> None:
+        """Stop sending entries until the peer has received a snapshot."""
         self.snapshot_retry_ms = None
         self.become_probe(self.match_index + 1)
         self.state = ProgressState.SNAPSHOT

@@ -109,6 +109,7 @@ class ForwardedReads:
         return self._expiry_ms.pop(read_id, None) is not None
 
     def pop_expired(self, now_ms: int) -> list[int]:
+        """Remove the reads that have expired by `now_ms`, and return their IDs."""
         expired: list[int] = []
         self.next_expiry_ms = None
         for read_id, expiry_ms in self._expiry_ms.items():

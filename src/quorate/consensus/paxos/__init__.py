@@ -35,6 +35,9 @@ phase 1a and 1b           Prepare, Promise
 phase 2a and 2b           Accept, Accepted
 ```
 
+The papers call any server that finds out the chosen values a *learner*. In the membership configuration, the same word
+means a non-voting member.
+
 ## Reading order
 
 1. `ballots` encodes a ballot as an integer.

@@ -63,6 +63,7 @@ def decode_hard_state(data: bytes | None) -> HardState:
 
     Raises:
         InvalidHardStateError: The data has the wrong length.
+        UnknownFormatError: This release cannot read the format version.
     """
     if data is None:
         return HardState()

@@ -154,6 +154,9 @@ class PaxosReplica(PreVoteReplica[PaxosState]):
             role.receive_read_index_response(message.read_nonce, message.read_id, message.index)
 
     def _receive_pre_vote(self, sender: NodeId, message: PreVote) -> None:
+        """Tell the sender whether this server would promise its ballot. The request is ignored while the leader is
+        alive.
+        """
         state = self._state
         if self._leader_is_alive():
             return
@@ -183,6 +186,9 @@ class PaxosReplica(PreVoteReplica[PaxosState]):
         return first_index > self._state.log.base_index
 
     def _receive_rejected(self, sender: NodeId, message: Rejected) -> None:
+        """Handle a rejection of the current ballot. A leader steps down if a higher ballot was promised, and a
+        candidate counts the rejection.
+        """
         role, promised = self._role, self._state.promised
         if message.rejected_ballot != promised:
             return

@@ -26,6 +26,7 @@ def decode_hard_state(data: bytes | None) -> tuple[int, NodeId | None]:
 
     Raises:
         InvalidHardStateError: The data has the wrong length.
+        UnknownFormatError: This release cannot read the format version.
     """
     if data is None:
         return 0, None

@@ -105,7 +105,7 @@ class Discovery:
         state = self.state
         if message.epoch != self.epoch or sender not in state.peers:
             return True
-        local_history = state.vote_for_self()
+        local_history = state.make_self_vote()
         follower_history = Vote(message.current_epoch, message.term, message.index, local_history.node)
         if sender in state.voters and follower_history > local_history:
             self._voters_ahead.add(sender)

@@ -42,6 +42,7 @@ def decode_hard_state(data: bytes | None) -> HardState:
 
     Raises:
         InvalidHardStateError: The data has the wrong length, or the current epoch is above the accepted epoch.
+        UnknownFormatError: This release cannot read the format version.
     """
     if data is None:
         return HardState(0, None, 0)

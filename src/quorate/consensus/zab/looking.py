@@ -57,7 +57,7 @@ class Looking:
         self.vote = self._initial_vote() if self.state.can_campaign() else fallback_vote
 
     def _initial_vote(self) -> Vote:
-        state, vote = self.state, self.state.vote_for_self()
+        state, vote = self.state, self.state.make_self_vote()
         return (
             vote if state.now_ms >= state.deprioritized_until_ms else msgspec.structs.replace(vote, deprioritized=True)
         )

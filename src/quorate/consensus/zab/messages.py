@@ -2,7 +2,7 @@
 
 The paper assumes TCP connections. Here every message may be lost, duplicated or reordered, so messages that depend on
 ordering identify the entry or round that they refer to. Every message carries its sender's accepted epoch, which for a
-leader is the epoch that it leads.
+leader is the epoch that it leads. The exception is `TakeOver`, which carries the epoch of the old leader.
 """
 
 from __future__ import annotations

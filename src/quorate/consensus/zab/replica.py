@@ -210,6 +210,7 @@ class ZabReplica(BaseReplica[ZabState]):
                 self._follow(sender)
 
     def _count_votes(self, looking: Looking) -> None:
+        """Start discovery if this server has won the election, or follow the winner if another server has."""
         vote = looking.winning_vote()
         if vote is None:
             return
@@ -221,6 +222,7 @@ class ZabReplica(BaseReplica[ZabState]):
     # --- Discovery -----------------------------------------------------------------------
 
     def _receive_follower_info(self, sender: NodeId, message: FollowerInfo) -> None:
+        """Handle CEPOCH. A server that is neither leading nor in discovery responds with its vote, if it has one."""
         state, role = self._state, self._role
         if isinstance(role, Discovery):
             role.receive_follower_info(sender, message)
@@ -257,7 +259,7 @@ class ZabReplica(BaseReplica[ZabState]):
         elif message.epoch < state.accepted_epoch or not (message.established or state.promised_to == sender):
             state.send_follower_info(sender)
             return
-        history = state.vote_for_self()
+        history = state.make_self_vote()
         state.send(sender, AckEpoch(state.accepted_epoch, history.current_epoch, history.term, history.index))
 
     def _receive_ack_epoch(self, sender: NodeId, message: AckEpoch) -> None:
@@ -275,6 +277,7 @@ class ZabReplica(BaseReplica[ZabState]):
             self._count_acks(self._role)
 
     def _count_acks(self, discovery: Discovery) -> None:
+        """Become the leader if a quorum has accepted the new epoch."""
         if discovery.is_complete():
             self._role = Leader(self._state, discovery.acks)
 
@@ -284,9 +287,12 @@ class ZabReplica(BaseReplica[ZabState]):
         state, role = self._state, self._role
         is_from_leader = isinstance(role, Follower) and role.established and role.leader == sender
         if is_from_leader and message.epoch == state.accepted_epoch and state.is_synchronized() and state.is_voter:
-            self._begin_discovery(state.vote_for_self(), transfer=True)
+            self._begin_discovery(state.make_self_vote(), transfer=True)
 
     def _receive_take_over(self, sender: NodeId, message: TakeOver) -> None:
+        """Follow the target of a leadership transfer, if this server is the transferring leader or an established
+        follower.
+        """
         state, role = self._state, self._role
         if message.epoch != state.accepted_epoch:
             return
@@ -317,7 +323,7 @@ class ZabReplica(BaseReplica[ZabState]):
         """Join the next election round or, if this server cannot campaign, wait for a leader to contact it."""
         self._exit_role()
         if self._state.can_campaign():
-            self._role = Looking(self._state, self._state.election_round + 1, self._state.vote_for_self())
+            self._role = Looking(self._state, self._state.election_round + 1, self._state.make_self_vote())
             self._role.broadcast_vote()
             self._count_votes(self._role)
         else:

@@ -124,7 +124,7 @@ class ZabState(LogState):
         """
         return node != self.node_id or self.can_campaign()
 
-    def vote_for_self(self) -> Vote:
+    def make_self_vote(self) -> Vote:
         """Return a vote for this server, which describes how recent its history is.
 
         A log that contains an entry of an epoch also contains that epoch's entire initial history. This holds even if

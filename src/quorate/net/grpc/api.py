@@ -92,7 +92,7 @@ class Call(Protocol):
         ...
 
     def defer_if_backlogged(self, resume: Callable[[Call], None]) -> bool:
-        """Check whether a unary call that has not been answered yet must wait for its client to read.
+        """Defer a unary call's response if its client has too many unread responses.
 
         Args:
             resume: Called with this call after the client has caught up, unless the call ends first. It should call

@@ -121,6 +121,7 @@ class _Connection:
         self.writer.close()
 
     async def exchange(self, method: str, path: str, headers: Mapping[str, str], body: bytes) -> ClientResponse:
+        """Send one request and return its response, and set `is_reusable` accordingly."""
         self.is_reusable = False
         fields = [*headers.items(), ("content-length", str(len(body)))]
         request_line = f"{method} {path} HTTP/1.1"

@@ -25,9 +25,9 @@ class Request(msgspec.Struct, frozen=True):
     body: bytes = b""
     principal: Principal = ANONYMOUS
     """The client's identity as established by TLS."""
-    host: str = ""
-    """The client's address."""
-    port: int = 0
+    client_host: str = ""
+    """The client's IP address."""
+    client_port: int = 0
     """The client's port, which distinguishes its connections."""
     set_held_bytes: Callable[[int], None] = lambda size_bytes: None
     """A handler calls this to report how much memory it holds for the response. If the total for all clients exceeds

@@ -177,8 +177,9 @@ class HttpServer:
             connection.abort()
 
     def _is_over_capacity(self) -> bool:
-        """Return whether a connection that has sent nothing must be evicted. The last one stays, so that it can get a
-        503.
+        """Return whether to evict the oldest connection that has sent nothing yet.
+
+        A single such connection is never evicted, so that it can receive a 503 response.
         """
         assert self._sniffer is not None
         pending_count = len(self._sniffer.pending)
@@ -249,7 +250,7 @@ MAX_BODY_CHUNKS: Final = 1_000
 client could send one byte per chunk.
 """
 SMALL_BODY_BYTES: Final = 1 << 10
-"""Bodies up to this size are not charged to the output budget. The connection itself uses more memory."""
+"""Fast-path bodies up to this size are not charged to the output budget. The connection itself uses more memory."""
 
 
 class HttpConnection(asyncio.Protocol):
@@ -357,7 +358,7 @@ class HttpConnection(asyncio.Protocol):
             self._h11.receive_data(data)
         if self._has_eof and not self.has_queued_input:
             self._h11.receive_data(b"")
-        self._process_input()
+        self._parse_or_reject()
 
     def _try_fast_path(self, data: bytes) -> bool:
         """Handle `data` without h11. Return False if it is not a simple request within the size limit."""
@@ -428,7 +429,7 @@ class HttpConnection(asyncio.Protocol):
 
     # --- Requests ----------------------------------------------------------------------------
 
-    def _process_input(self) -> None:
+    def _parse_or_reject(self) -> None:
         """Parse the buffered input, and send an error response if it is malformed."""
         try:
             self._parse()
@@ -475,6 +476,7 @@ class HttpConnection(asyncio.Protocol):
         self._send(text_response(message, HTTPStatus.REQUEST_ENTITY_TOO_LARGE))
 
     def _respond(self, request: Request) -> None:
+        """Call the handler, and send its response now or arrange to send it when it is ready."""
         self._clear_deadline()
         self._server.mark_active(self)
         response = self._server.handle(request)
@@ -567,6 +569,7 @@ class HttpConnection(asyncio.Protocol):
         self._send(text_response(message, HTTPStatus.REQUEST_TIMEOUT))
 
     def _send(self, response: Response) -> None:
+        """Send a complete response, without h11 if the request took the fast path."""
         assert self._transport is not None
         if self._simple_request and not self._server.is_stopping:
             self._write(encode_simple_response(response))
@@ -648,8 +651,9 @@ class HttpConnection(asyncio.Protocol):
         self._set_deadline(self._options.drain_timeout_s, self._transport.abort)
 
     def _set_deadline(self, timeout_s: float, on_deadline: Callable[[], None]) -> None:
-        """Replace the current deadline. Every request extends it, so the timer is only rescheduled when it fires too
-        early.
+        """Replace the current deadline.
+
+        Every request extends the deadline, so a timer that is due earlier is kept and is rescheduled when it fires.
         """
         self._deadline_s = self._loop.time() + timeout_s
         self._on_deadline = on_deadline

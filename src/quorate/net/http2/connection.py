@@ -524,6 +524,7 @@ class Http2Connection:
         self._close_remote(stream)
 
     def on_data(self, payload: bytes, flags: int, stream_id: int) -> None:
+        """Handle a DATA frame: charge it to the flow-control windows, validate it and emit its payload."""
         size = len(payload)
         if size > self._receive_window:
             raise ProtocolError(ErrorCode.FLOW_CONTROL_ERROR, "connection flow-control window exceeded")

@@ -48,6 +48,7 @@ class TokenBucket:
         self._last_refill_s: float | None = None
 
     def refill(self, now_s: float, bonus_tokens: int = 0) -> None:
+        """Add the tokens accrued since the last call, plus `bonus_tokens`. The first call only starts the clock."""
         if self._last_refill_s is not None:
             accrued_tokens = max(0.0, now_s - self._last_refill_s) * self._rate
             self._tokens = min(self._tokens + accrued_tokens + bonus_tokens, self._burst)

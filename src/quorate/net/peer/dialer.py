@@ -42,17 +42,17 @@ class ClientHandshake:
         """Prepare the first frame. Raise `HandshakeError` if the peer's certificate is not for `to_node`."""
         handshake.verify_certificate(principal, to_node)
         hello = msgspec.structs.replace(handshake.hello(to_node, purpose), is_replacement=is_replacement)
-        self._proof = None
+        self._authenticator = None
         self.first_frame: Hello | AuthRequest = hello
         """The frame that opens the handshake."""
         if handshake.secret is not None:
-            self._proof = ClientAuthenticator(handshake.secret, to_node, msgspec.msgpack.encode(hello))
-            self.first_frame = self._proof.request
+            self._authenticator = ClientAuthenticator(handshake.secret, to_node, msgspec.msgpack.encode(hello))
+            self.first_frame = self._authenticator.request
 
     def next_frame(self, body: bytes) -> AuthResponse | None:
         """Return the next frame to send, or None if `body` is the reply to the `Hello`. May raise `HandshakeError`."""
-        proof, self._proof = self._proof, None
-        return None if proof is None else proof.respond(body)
+        authenticator, self._authenticator = self._authenticator, None
+        return None if authenticator is None else authenticator.respond(body)
 
 
 async def dial(
@@ -63,7 +63,7 @@ async def dial(
     Any error that the event loop raises for the address is propagated.
 
     Raises:
-        HandshakeRefused: The peer failed authentication.
+        HandshakeError: The peer failed authentication.
         TimeoutError: Connecting or the handshake took too long.
         FrameError: The reply is too large.
         EOFError: The peer closed the connection.

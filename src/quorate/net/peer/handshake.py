@@ -81,9 +81,9 @@ class LocalIdentity:
     address: str
     admin: str = ""
     cluster_id: str = ""
-    formation: Mapping[int, str] = field(default_factory=dict)
+    founders: Mapping[int, str] = field(default_factory=dict)
     joining: bool = False
-    first_members: Sequence[int] = ()
+    configured_founders: Sequence[int] = ()
     services: tuple[str, ...] = LEGACY_SERVICES
     release: str = __version__
     formats: tuple[int, int] = (OLDEST, NEWEST)
@@ -98,12 +98,12 @@ class PeerIdentity:
     node: int
     incarnation: str
     cluster_id: str
-    formation: Mapping[int, str]
+    founders: Mapping[int, str]
     admin: str
     address: str
     release: str
     joining: bool
-    first_members: Sequence[int]
+    configured_founders: Sequence[int]
     formats: tuple[int, int]
     is_outgoing: bool
     """True if this node dialed the peer."""
@@ -160,9 +160,9 @@ def make_hello(local: LocalIdentity, to_node: int, purpose: ConnectionPurpose) -
         purpose=purpose,
         admin=local.admin,
         address=local.address,
-        formation=dict(local.formation),
+        founders=dict(local.founders),
         joining=local.joining,
-        first_members=list(local.first_members),
+        configured_founders=list(local.configured_founders),
         services=local.services,
         formats=local.formats,
         format=local.format,
@@ -239,9 +239,9 @@ class Handshake:
             incarnation=local.incarnation,
             admin=local.admin,
             address=local.address,
-            formation=dict(local.formation),
+            founders=dict(local.founders),
             joining=local.joining,
-            first_members=list(local.first_members),
+            configured_founders=list(local.configured_founders),
             formats=local.formats,
             format=local.format,
         )
@@ -293,12 +293,12 @@ class Handshake:
             node=remote.node,
             incarnation=remote.incarnation,
             cluster_id=remote.cluster_id,
-            formation=remote.formation,
+            founders=remote.founders,
             admin=remote.admin,
             address=remote.address,
             release=remote.release,
             joining=remote.joining,
-            first_members=remote.first_members,
+            configured_founders=remote.configured_founders,
             formats=remote.formats,
             is_outgoing=is_outgoing,
             format=min(remote.format, local.formats[1]),
@@ -373,7 +373,7 @@ def _validate_identity(remote: Hello | HelloAck) -> None:
         raise HandshakeError(
             f"node {remote.node} sent the cluster id {remote.cluster_id[:40]!r}: it must be 32 hexadecimal digits"
         )
-    if not all(map(is_incarnation, remote.formation.values())):
+    if not all(map(is_incarnation, remote.founders.values())):
         raise HandshakeError(f"node {remote.node} sent an invalid incarnation for a founding member")
     match = _ADDRESS_PATTERN.fullmatch(remote.address)
     if match is None or not 1 <= int(match[1]) <= 65535:

@@ -63,11 +63,11 @@ class Hello(msgspec.Struct, frozen=True, tag="hello"):
     admin: str
     address: str
     """The `host:port` at which peers can reach this node."""
-    formation: dict[int, str] = msgspec.field(name="formation")
+    founders: dict[int, str] = msgspec.field(name="formation")
     """The incarnation of each founding member if the sender helped to form the cluster, and otherwise empty."""
     joining: bool = False
     """Whether the node is waiting to join an existing cluster instead of forming a new one."""
-    first_members: list[int] = msgspec.field(default_factory=list, name="first_members")
+    configured_founders: list[int] = msgspec.field(default_factory=list, name="first_members")
     """The founding members according to the sender's configuration, while it is forming a cluster."""
     services: tuple[str, ...] = LEGACY_SERVICES
     """The services that the node provides, which must be identical on all nodes."""
@@ -88,9 +88,9 @@ class HelloAck(msgspec.Struct, frozen=True, tag="welcome"):
     incarnation: str
     admin: str
     address: str
-    formation: dict[int, str] = msgspec.field(name="formation")
+    founders: dict[int, str] = msgspec.field(name="formation")
     joining: bool = False
-    first_members: list[int] = msgspec.field(default_factory=list, name="first_members")
+    configured_founders: list[int] = msgspec.field(default_factory=list, name="first_members")
     formats: tuple[int, int] = (UNVERSIONED, UNVERSIONED)
     format: int = UNVERSIONED
 

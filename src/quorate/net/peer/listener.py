@@ -20,7 +20,7 @@ from quorate.net.peer.handshake_messages import ConnectionPurpose, HandshakeErro
 from quorate.net.peer.shared_secret_auth import AuthChallenge, ServerAuthenticator
 from quorate.net.server.acceptor import ProtocolFactory, listen
 from quorate.net.server.input_scheduler import InputScheduler
-from quorate.net.server.rejection_log import LogThrottle
+from quorate.net.server.rejection_log import RejectionLogThrottle
 from quorate.net.tls.server import TlsAcceptor
 from quorate.security.principal import ANONYMOUS, principal_of
 
@@ -215,7 +215,7 @@ class PeerListener:
         """
         self.pending_handshakes: dict[_IncomingConnection, None] = {}
         """Connections that have not completed the handshake, oldest first."""
-        self.log_throttle = LogThrottle()
+        self.log_throttle = RejectionLogThrottle()
         self._server: asyncio.Server | None = None
 
     async def start(self, host: str, port: int) -> None:

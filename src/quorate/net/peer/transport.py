@@ -265,7 +265,7 @@ class PeerLink:
     async def _try_connect(self, connection: _OutgoingConnection, context: TlsContext | None) -> tuple[str, bool]:
         """Make one connection attempt. Return the error message ("" on success) and whether to try the next TLS mode.
 
-        Any exception counts as a failed attempt, because the event loop does not raise only OSError for a bad address.
+        Any exception counts as a failed attempt, because a bad address can raise errors other than `OSError`.
         """
         loop, address = asyncio.get_running_loop(), self.address
         address_text = f"[{address[0]}]:{address[1]}" if ":" in address[0] else f"{address[0]}:{address[1]}"

@@ -19,7 +19,9 @@ _log = logging.getLogger(__name__)
 BACKLOG: Final = 4096
 """Length of the kernel's accept queue. If it overflows, clients retry after a second."""
 ACCEPT_BATCH_SIZE: Final = 16
-"""Connections accepted per event loop iteration. Each costs 0.1 to 0.2 ms, and a write needs several iterations."""
+"""Connections accepted per event loop iteration. Each takes 0.1 to 0.2 ms, and longer iterations delay clients' write
+requests, which need several iterations each.
+"""
 MAX_ACCEPT_ATTEMPTS: Final = 256
 """Limit on `accept` calls per iteration. In a flood, many connections are already closed and are cheap to discard."""
 ACCEPT_BUDGET_S: Final = 0.002
@@ -88,8 +90,8 @@ def _accepts_whole_backlog(loop: asyncio.AbstractEventLoop) -> bool:
     """Return whether the loop calls `accept` up to `backlog` times per iteration, as asyncio's own loop does.
 
     Without free file descriptors, each of these calls logs a traceback and starts a retry timer, and the retries
-    multiply until the loop does nothing else.  So this loop is given a backlog of 1, and the socket gets the real one
-    afterwards.
+    multiply until the loop does nothing else. Such a loop is therefore given a backlog of 1, and the socket gets the
+    real one afterwards.
     """
     return isinstance(loop, asyncio.SelectorEventLoop)
 

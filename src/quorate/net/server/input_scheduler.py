@@ -25,12 +25,12 @@ INITIAL_QUANTUM_BYTES: Final = 2 << 10
 QUANTUM_RANGE_BYTES: Final = range(512, 64 << 10)
 """A connection's quantum grows while it is processed quickly, and shrinks if its bytes are expensive."""
 TIME_BUDGET_S: Final = 0.004
-"""Time per iteration for immediate processing, which may take up to twice this. Queued small input gets the same time
-again.
+"""Time budget per iteration for processing input immediately. A budget can carry over into the next iteration, which
+may therefore take up to twice as long. Queued small input gets a separate budget of the same size.
 """
 BULK_TIME_BUDGET_S: Final = 0.001
-"""Time per iteration for bulk input while small requests compete with it, because each of their writes needs several
-iterations. It also applies to new connections, unless established ones have a backlog too.
+"""Time budget per iteration for bulk input while there are small requests too. It is short because each write request
+needs several iterations. It also applies to new connections, unless established ones have a backlog.
 """
 
 
@@ -41,7 +41,7 @@ leave together.
 
 
 class Closeable(Protocol):
-    """The part of `asyncio.Closeable` that the input scheduler needs to close a connection."""
+    """The part of `asyncio.Transport` that the input scheduler needs to close a connection."""
 
     def close(self) -> None: ...
 
@@ -189,6 +189,7 @@ class InputScheduler:
             self._call_soon(self._close_batch)
 
     def _enqueue(self, connection: ScheduledConnection, data: bytes, is_new: bool) -> None:
+        """Add `data` to the connection's backlog, and put that at the end of the queue for new, small or bulk input."""
         if connection.has_queued_input:
             queue = next(
                 queue for queue in (self._small_queue, self._new_queue, self._bulk_queue) if connection in queue

@@ -9,7 +9,7 @@ LOG_INTERVAL_S: Final = 60.0
 MAX_ENTRIES: Final = 256
 
 
-class LogThrottle:
+class RejectionLogThrottle:
     """Decides which of a listener's rejected connections to log, suppressing repeats for the same host and reason."""
 
     def __init__(self) -> None:

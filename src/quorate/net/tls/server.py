@@ -21,7 +21,7 @@ from collections.abc import Callable
 from typing import Any, Final, cast
 
 from quorate.net.server.input_scheduler import InputScheduler
-from quorate.net.server.rejection_log import LogThrottle
+from quorate.net.server.rejection_log import RejectionLogThrottle
 from quorate.net.tls.credentials import Credentials
 
 _log = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ class TlsAcceptor:
         """Connections whose handshake is incomplete, oldest first."""
         self.client_certificates: dict[_TlsProtocol, bytes] = {}
         """The certificate (DER) of each connection that authenticated with one."""
-        self.log_throttle = LogThrottle()
+        self.log_throttle = RejectionLogThrottle()
         self.failed_handshakes = 0
         """Number of handshakes that failed, timed out or were dropped because of the limit."""
 

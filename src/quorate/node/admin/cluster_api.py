@@ -32,7 +32,7 @@ _log = logging.getLogger(__name__)
 
 
 class ClusterApi:
-    """Implements the `Cluster` interface for one service's frontend, using the same operations as the admin API."""
+    """Implements `ClusterAdmin` for one service's frontend, using the same operations as the admin API."""
 
     def __init__(self, node: NodeApi, service: str, authorizer: Authorizer) -> None:
         self._node = node

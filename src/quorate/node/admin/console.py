@@ -56,7 +56,9 @@ CACHE_TTL_MS: Final = 1_000
 """A view is computed at most once in this time, however many browsers request it."""
 MAX_CACHED_VIEWS: Final = 100
 MAX_CONCURRENT_VIEWS: Final = 4
-"""The number of views that are computed concurrently. Each takes about a millisecond per event loop iteration."""
+"""The maximum number of views that are computed concurrently. Each takes about a millisecond per event loop
+iteration.
+"""
 
 
 class _LoginRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -151,7 +153,7 @@ class Console:
         login = self._authorizer.browser_sessions.log_in(credentials.link, credentials.token)
         if login is None:
             if self._audit is not None:
-                self._audit.record_denial("admin", ANONYMOUS, request.host, "POST /-/login", "unauthorized")
+                self._audit.record_denial("admin", ANONYMOUS, request.client_host, "POST /-/login", "unauthorized")
             return json_response(
                 {"problem": "the link or token is invalid, expired or already used"}, HTTPStatus.UNAUTHORIZED
             )
@@ -203,7 +205,7 @@ class Console:
         return response
 
     def _browser(self, service: str) -> DataBrowser:
-        """Return the data browser of a service. Raises BadRequest if there is none."""
+        """Return the data browser of a service. Raises `BadRequestError` if there is none."""
         for group in self._groups():
             if group.service_name == service and (browser := group.frontend.data_browser()) is not None:
                 return browser

@@ -1,8 +1,8 @@
 """Converts status documents between the current field names and those of earlier releases.
 
-Nodes send each other their status as JSON for the console (the `Report` message). That message keeps the earlier names,
-so that the console works on every node during a rolling upgrade. The CLI also uses `from_legacy` to read the status of
-nodes that have not been upgraded yet.
+Nodes send each other their status as JSON for the console (the `StatusResponse` message). That message keeps the
+earlier names, so that the console works on every node during a rolling upgrade. The CLI also uses `from_legacy` to read
+the status of nodes that have not been upgraded yet.
 """
 
 from __future__ import annotations

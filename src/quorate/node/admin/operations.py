@@ -92,7 +92,7 @@ class ChangeResult(NamedTuple):
     """The membership version after the request."""
     lines: list[str]
     rejection: str | None
-    """Why the change was not made, or None if it was accepted."""
+    """Why the change was rejected or could not be confirmed, or None if it was accepted."""
     is_outcome_unknown: bool
     """Whether the change may have been committed even though `rejection` is set."""
 
@@ -276,7 +276,7 @@ class AdminOperations:
         return StreamingResponse("application/octet-stream", self._stream_backup(snapshots))
 
     async def _fresh_snapshot(self, group: ReplicatedGroup) -> SnapshotInfo:
-        """Return a snapshot that includes everything the group has applied so far. Raises SnapshotFailed."""
+        """Return a snapshot that includes everything the group has applied so far. Raises `SnapshotError`."""
         index, snapshotter = group.applied_index, self._node.snapshotter
         has_started = False
         while True:

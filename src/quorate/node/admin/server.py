@@ -44,7 +44,9 @@ from quorate.node.security.audit_log import AuditLog
 from quorate.node.security.authorizer import Authorizer, Caller, Permission
 
 HTTP_OPTIONS: Final = HttpOptions(max_connections=MAX_SUBSCRIBERS + 64, max_body_bytes=64 << 10)
-"""The connection limit stays below `RESERVED_FDS`, the number of file descriptors that are kept free of clients."""
+"""The connection limit stays below `RESERVED_FDS`, the number of file descriptors that client connections may not
+use.
+"""
 
 CACHE_TTL_MS: Final = 100
 
@@ -139,7 +141,7 @@ class AdminRouter:
         self._console = console
 
     def handle(self, request: Request) -> HandlerResult:
-        """Authorize and dispatch a request. A handler that raises BadRequest produces an error response."""
+        """Authorize and dispatch a request. A handler that raises `BadRequestError` produces an error response."""
         if self._console is not None and (public_response := self._console.handle_public(request)) is not None:
             return public_response
         caller = self._authorizer.authenticate(request)
@@ -150,7 +152,9 @@ class AdminRouter:
         if (rejection := self._authorize(request, caller, needs_operator)) is not None:
             if self._audit is not None:
                 reason = rejection.status.phrase.lower()
-                self._audit.record_denial("admin", caller.principal, request.host, f"{request.method} {path}", reason)
+                self._audit.record_denial(
+                    "admin", caller.principal, request.client_host, f"{request.method} {path}", reason
+                )
             return rejection
         if (
             self._console is not None
@@ -200,7 +204,7 @@ class AdminRouter:
             raise
         finally:
             operation = f"{request.method} {request.path}"
-            audit.record("admin", caller.principal, request.host, operation, body, outcome)
+            audit.record("admin", caller.principal, request.client_host, operation, body, outcome)
 
     def _no_route_response(self, path: str) -> Response:
         if methods := [method for method, known_path in self._routes if known_path == path]:

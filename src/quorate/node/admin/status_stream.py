@@ -159,6 +159,7 @@ class StatusStream:
     # --- peer messages -----------------------------------------------------------------------
 
     def on_message(self, peer: NodeId, message: StatusRequest | StatusResponse) -> None:
+        """Respond to a peer's status request, or store a peer's response."""
         if isinstance(message, StatusResponse):
             if self.subscriber_count:
                 self._store_report(peer, message)

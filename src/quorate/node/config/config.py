@@ -42,7 +42,7 @@ from quorate.node.config.security import (
     read_tls,
 )
 from quorate.node.config.security import TlsConfig as TlsConfig
-from quorate.node.config.security import render_security as render_protection
+from quorate.node.config.security import render_security
 from quorate.runtime.log_config import LogConfig
 
 SettingValue: TypeAlias = str | int
@@ -314,8 +314,8 @@ class NodeConfig:
         return self.name or f"node-{self.node}"
 
     def advertised_addresses(self) -> tuple[tuple[str, str], ...]:
-        """Return each service with the `host:port` at which clients reach it. A wildcard host is replaced by the node's
-        own.
+        """Return each service with the `host:port` at which clients reach it. A wildcard host is replaced by the host
+        of this node's peer address.
         """
         peer_address = self.members[self.node]
         return tuple(
@@ -502,7 +502,7 @@ def render_config(config: NodeConfig) -> str:
             lines += ["", f"[{name}]", *(f"{setting} = {toml_value(getattr(section, setting))}" for setting in changed)]
     lines += render_objects(config.objects)
     lines += render_log(config.log)
-    lines += render_protection(config.tls, config.tls_of, config.admin, config.audit)
+    lines += render_security(config.tls, config.tls_of, config.admin, config.audit)
     return "\n".join(lines) + "\n"
 
 

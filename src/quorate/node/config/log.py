@@ -14,6 +14,7 @@ _ALLOWED_VALUES: Final = MappingProxyType({"level": ("info", "warning", "error")
 
 
 def read_log(reader: SettingsReader) -> LogConfig:
+    """Read the `[log]` section. Invalid values are reported to `reader`."""
     section = reader.read_section("log") or {}
     values: dict[str, str] = {}
     for name, allowed in _ALLOWED_VALUES.items():

@@ -37,6 +37,7 @@ class ObjectsConfig:
 
 
 def read_objects(reader: SettingsReader, is_enabled: bool) -> ObjectsConfig:
+    """Read the `[objects]` section. `code` is required only if the service is enabled."""
     section = reader.read_section("objects") or {}
     values: dict[str, Any] = {}
     if "code" in section:

@@ -39,10 +39,12 @@ class SettingsReader:
         self._directory = directory
 
     def report_invalid(self, name: str, value: object, requirement: str) -> None:
+        """Record that the value of a setting does not meet `requirement`."""
         formatted = json.dumps(value, default=str) if isinstance(value, str | int | float | bool | list) else str(value)
         self.problems.append(f"{name} = {formatted}: {requirement}")
 
     def report_missing(self, name: str, hint: str) -> None:
+        """Record that a required setting is absent, with a hint on how to set it."""
         self.problems.append(f"{name} is not set: {hint}")
 
     def read_section(self, name: str) -> dict[str, Any] | None:
@@ -62,6 +64,7 @@ class SettingsReader:
 
 
 def toml_value(value: int | str | Path | Collection[str]) -> str:
+    """Format a value as a TOML literal."""
     # TOML basic strings match JSON strings, except that TOML has no surrogate pairs and requires DEL to be escaped.
     serializable = str(value) if isinstance(value, Path) else value
     return json.dumps(serializable, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -134,6 +134,7 @@ def read_insecure(reader: SettingsReader) -> tuple[str, ...]:
 
 
 def read_admin(reader: SettingsReader) -> AdminConfig:
+    """Read the `[admin]` section. Invalid values are reported to `reader`."""
     section = reader.read_section("admin") or {}
     files = {
         name: reader.read_path(f"admin.{name}", section[name], "file with one token per line")
@@ -148,6 +149,7 @@ def read_admin(reader: SettingsReader) -> AdminConfig:
 
 
 def read_audit(reader: SettingsReader) -> AuditConfig:
+    """Read the `[audit]` section. Invalid values are reported to `reader`."""
     section = reader.read_section("audit") or {}
     file = reader.read_path("audit.file", section["file"], "file") if "file" in section else None
     requests = section.get("requests", [])

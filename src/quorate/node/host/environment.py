@@ -17,8 +17,8 @@ class ApplyLimits:
     """Limits how much of a log entry is applied to a store before yielding to the event loop."""
 
     batch_size: int = 64
-    """The number of commands passed to a store per call. It must be the same on every node, so that all stores see the
-    same calls.
+    """The maximum number of commands passed to a store per call. It must be the same on every node, so that all stores
+    see the same calls.
     """
     time_budget_s: float = 0.01
     """After this many seconds, the rest of the entry is applied in the next event loop iteration, so that heartbeats
@@ -45,4 +45,4 @@ class Environment:
     """Whether to measure event loop lag. A simulated loop stalls only when a stall is injected."""
     apply_limits: ApplyLimits = ApplyLimits()
     owns_loop: bool = False
-    """The event loop runs nothing but this node, so the node installs its own exception handler."""
+    """Whether the event loop runs nothing but this node. If so, the node installs its own exception handler."""

@@ -16,8 +16,9 @@ from quorate.node.config.config import NodeConfig
 _log = logging.getLogger(__name__)
 
 RESERVED_FDS = 384
-"""File descriptors reserved for everything but clients: WAL and snapshot files, peers, unauthenticated peer connections
-(`MAX_PENDING_HANDSHAKES`), admin requests, and connections that are about to be rejected.
+"""File descriptors reserved for everything but clients: WAL and snapshot files, peers, unauthenticated peer
+connections, admin requests, and connections that are about to be rejected. Each TLS listener reserves another
+`MAX_PENDING_HANDSHAKES`.
 """
 PREFERRED_FD_LIMIT = 65_536
 """The limit is raised to this value even if less is needed, to leave headroom for connection bursts on other

@@ -46,11 +46,11 @@ class GcScheduler:
     def __init__(
         self, before_pause: Callable[[float], Awaitable[None]], cpu_clock: Callable[[], float] = time.thread_time
     ) -> None:
-        """Create a collector.
+        """Create a scheduler.
 
         Args:
-            before_pause: Awaited before each full collection, with its expected duration in seconds.
-            cpu_clock: Measures collections, in seconds.  CPU time does not depend on the load of the machine.
+            before_pause: Awaited before each scheduled full collection, with its expected duration in seconds.
+            cpu_clock: Measures collections, in seconds. CPU time does not depend on the load of the machine.
         """
         self._before_pause = before_pause
         self._cpu_clock = cpu_clock

@@ -108,8 +108,8 @@ class PeerAdmission:
         """The addresses of peers that are known only from their own handshakes."""
         self.join_requests: dict[NodeId, JoinRequest] = {}
         """The latest attempt of each node that was rejected because of its data directory."""
-        self._met_by: dict[NodeId, Mapping[NodeId, str]] = {}
-        """While forming, the peers that each founding member reports to have met."""
+        self._reported_founders: dict[NodeId, Mapping[NodeId, str]] = {}
+        """While forming, the peers that each founding member says it has met, with their incarnations."""
         self._newest_formats: dict[NodeId, int] = {}
         """While forming, the newest format that each founding member can read."""
         self._advertised_addresses: dict[NodeId, str] = {}
@@ -150,8 +150,8 @@ class PeerAdmission:
         """Return the initial configuration of every group, or `NO_CONFIGURATION` if this node is not a founding
         member.
         """
-        formation = self._identity.founders
-        return Configuration.make(1, formation) if formation else NO_CONFIGURATION
+        founders = self._identity.founders
+        return Configuration.make(1, founders) if founders else NO_CONFIGURATION
 
     @property
     def membership_version(self) -> int:
@@ -322,16 +322,16 @@ class PeerAdmission:
             address=str(config.members[config.node]),
             services=self._services,
             release=self._release,
-            formation=identity.founders,
+            founders=identity.founders,
             joining=self.state is JoinState.JOINING,
-            first_members=sorted(config.members) if self.state is JoinState.FORMING else (),
+            configured_founders=sorted(config.members) if self.state is JoinState.FORMING else (),
         )
 
     def admit(self, peer: PeerIdentity) -> None:
         """Admit a peer that has identified itself in a handshake, or reject it.
 
         Raises:
-            HandshakeRefused: The peer is not admitted.
+            HandshakeError: The peer is not admitted.
             OSError: State that must be persisted first cannot be written.
         """
         if self.state is JoinState.FORMING:
@@ -371,9 +371,10 @@ class PeerAdmission:
             raise HandshakeError(
                 f"node {peer.node} is not one of the founding members {sorted(members)}", RejectionCode.UNKNOWN
             )
-        if sorted(peer.first_members) != sorted(members) and not peer.joining:
+        if sorted(peer.configured_founders) != sorted(members) and not peer.joining:
             raise HandshakeError(
-                f"node {peer.node} is configured with the founding members {sorted(peer.first_members)}, but node "
+                f"node {peer.node} is configured with the founding members {sorted(peer.configured_founders)}, but "
+                "node "
                 f"{self.node} with {sorted(members)}: give all nodes the same [members]",
                 RejectionCode.INCOMPATIBLE,
             )
@@ -394,7 +395,7 @@ class PeerAdmission:
     def on_bootstrap_peers(self, peer: NodeId, incarnation: str | None, met: Mapping[NodeId, str]) -> None:
         """Record which nodes a founding member has met and persisted. `incarnation` is that of its connection."""
         if self.state is JoinState.FORMING and self._identity.discovered_founders.get(peer) == incarnation:
-            self._met_by[peer] = met
+            self._reported_founders[peer] = met
             self._form_if_all_met()
 
     def bootstrap_peers(self) -> dict[NodeId, str] | None:
@@ -407,31 +408,31 @@ class PeerAdmission:
         From then on, none of them can take part in forming a different cluster.
         """
         config, identity = self._config, self._identity
-        formation = {**identity.discovered_founders, config.node: identity.incarnation}
-        if formation.keys() != config.members.keys():
+        founders = {**identity.discovered_founders, config.node: identity.incarnation}
+        if founders.keys() != config.members.keys():
             return
         for node, incarnation in identity.discovered_founders.items():
-            if {**self._met_by.get(node, {}), node: incarnation} != formation:
+            if {**self._reported_founders.get(node, {}), node: incarnation} != founders:
                 return
         readable = [self._newest_formats.get(node, format_version.OLDEST) for node in identity.discovered_founders]
         common_format = min([self.local_identity().formats[1], *readable])
-        self._become_member(compute_cluster_id(config.cluster, formation), formation, common_format)
+        self._become_member(compute_cluster_id(config.cluster, founders), founders, common_format)
 
     def _adopt_formed_cluster(self, peer: PeerIdentity) -> None:
         """Handle a peer that is already a member. This node becomes one too if the cluster was formed with its data
         directory.
         """
-        if peer.formation.get(self.node) == self._identity.incarnation:
-            self._become_member(peer.cluster_id, peer.formation, peer.format)
+        if peer.founders.get(self.node) == self._identity.incarnation:
+            self._become_member(peer.cluster_id, peer.founders, peer.format)
             return
         self.state = JoinState.JOINING
         _log.warning("cluster %s was formed without this data directory: waiting to be admitted", peer.cluster_id[:8])
         self._admit_while_joining(peer)
 
-    def _become_member(self, cluster_id: str, formation: Mapping[NodeId, str], format: int) -> None:
-        self._identity.record_bootstrap(cluster_id, formation, format)
+    def _become_member(self, cluster_id: str, founders: Mapping[NodeId, str], format: int) -> None:
+        self._identity.record_bootstrap(cluster_id, founders, format)
         self.state = JoinState.MEMBER
-        _log.info("the cluster was formed by nodes %s with id %s", sorted(formation), cluster_id)
+        _log.info("the cluster was formed by nodes %s with id %s", sorted(founders), cluster_id)
         self._on_member()
 
     # --- joining -----------------------------------------------------------------------------
@@ -492,9 +493,9 @@ class PeerAdmission:
                 f"{peer.address}: if it has moved and lost its data directory, use `quorate member replace`",
                 RejectionCode.OTHER_INCARNATION,
             )
-        if (static_reason := fixed_membership_reason(self._identity.protocol)) is not None:
+        if (fixed_reason := fixed_membership_reason(self._identity.protocol)) is not None:
             raise HandshakeError(
-                f"node {peer.node} has a different data directory: {static_reason}", RejectionCode.OTHER_INCARNATION
+                f"node {peer.node} has a different data directory: {fixed_reason}", RejectionCode.OTHER_INCARNATION
             )
         previous_incarnation = member.incarnation if member is not None else founding_incarnation or ""
         self.join_requests[peer.node] = JoinRequest(

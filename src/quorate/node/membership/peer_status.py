@@ -91,11 +91,13 @@ class PeerStatus:
         return min(candidates)[1] if candidates else None
 
     def on_peer_stopping(self, peer: NodeId) -> None:
+        """Record that a peer is shutting down, so that it is not chosen as the next leader."""
         if (link := self._links.links.get(peer)) is not None:
             link.is_stopping = True
             self._on_stopping(peer)
 
     def on_applied_indexes(self, peer: NodeId, incarnation: str, report: AppliedIndexes) -> None:
+        """Process a peer's periodic report: its applied indexes, membership version, format and checksums."""
         self._applied_indexes[peer] = report.applied
         self.newest_membership_version = max(self.newest_membership_version, report.membership_version)
         if report.format > self._host.format() and peer in (self._admission.other_members() or ()):

@@ -92,6 +92,7 @@ class MembershipReconciler:
         """The last time at which this node had the newest membership, or had a leader to receive it from."""
 
     def tick(self, now_ms: int) -> None:
+        """Run one reconciliation step, at most once every `STEP_INTERVAL_MS`."""
         if now_ms < self._next_step_ms:
             return
         self._next_step_ms = now_ms + STEP_INTERVAL_MS
@@ -113,6 +114,7 @@ class MembershipReconciler:
     # --- as leader of a group ----------------------------------------------------------------
 
     def _reconcile_group(self, group: ReplicatedGroup, now_ms: int) -> None:
+        """Move a group toward the target configuration, or report that it has committed that configuration."""
         store, replica = self._store, group.replica
         if not store.version:
             return
@@ -150,6 +152,7 @@ class MembershipReconciler:
     # --- as leader of the cluster group ------------------------------------------------------
 
     def _advance_membership(self, now_ms: int) -> None:
+        """Submit the initial membership, or the next automatic promotion or swap."""
         if not self._store.version:
             if self._identity.founders:
                 self._submit(self._build_form_command(), now_ms)
@@ -189,6 +192,7 @@ class MembershipReconciler:
         )
 
     def _process_join_request(self, request: JoinRequest, now_ms: int) -> None:
+        """Register a member's new data directory once the old one is gone. A voter is demoted and resynced."""
         member = self._store.member(request.node)
         if member is None or member.incarnation == request.incarnation or self._may_be_alive(member, now_ms):
             return

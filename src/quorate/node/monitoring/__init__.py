@@ -1,5 +1,5 @@
 """Metrics, the event log and stall detection.
 
-Start with `stall_detector`, which decides when a slow leader should step aside. `node.monitor` connects these modules
-to a node.
+Start with `stall_detector`, which decides when a slow leader should transfer leadership. `node.monitor` connects these
+modules to a node.
 """

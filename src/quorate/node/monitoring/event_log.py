@@ -42,10 +42,10 @@ class ClusterEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     node: NodeId = NO_NODE
     generation: int = 0
     previous_leader: NodeId = msgspec.field(default=NO_NODE, name="former")
-    """The previous leader, for a `on_leadership_changed` event."""
+    """The previous leader, for a "led" event."""
     reason: str = msgspec.field(default="", name="why")
-    """For `on_leadership_changed`: first, stops, lost, silent, yields or again. For `handed`: one of
-    `TRANSFER_REASONS`. For `slow`: disk or loop.
+    """For "led": first, stops, lost, silent, yields or again. For "handed": one of `TRANSFER_REASONS`. For "slow": disk
+    or loop.
     """
     took_ms: int = 0
     """How long the group had no leader, or how long the stall lasted."""
@@ -88,6 +88,7 @@ class EventLog:
         reason: str = "",
         duration_ms: int = 0,
     ) -> None:
+        """Append a `ClusterEvent` with a unique timestamp, and call `on_event`."""
         last_ms = self.events[-1].at_ms if self.events else 0
         at_ms = max(self._wall_ms(), last_ms + 1)
         self.events.append(ClusterEvent(at_ms, kind, service, node, term, previous_leader, reason, duration_ms))

@@ -90,7 +90,7 @@ class Metrics:
         self.slow_syncs = 0
         self.snapshots_sent = 0
         self.member_resyncs = 0
-        """How often this node, as leader of the cluster group, started to resync a member."""
+        """The number of member resyncs that this node submitted and the cluster group accepted."""
         self.elections = {(service, outcome): 0 for service in services for outcome in ("won", "lost")}
         self.leader_changes = dict.fromkeys(services, 0)
         self.leader_transfers = dict.fromkeys(TRANSFER_REASONS, 0)

@@ -1,4 +1,5 @@
-"""Backpressure for large commands: a node's next one waits until the other nodes have applied the previous one.
+"""Backpressure for large commands: a node delays each large command until the other voters have applied the previous
+one.
 
 A client gets its response as soon as its own node has applied the command. If it could send the next large command
 immediately, slower nodes would build up a growing backlog, and the writes of their clients would queue behind all of

@@ -67,8 +67,8 @@ class CorruptionChecker:
         self._pass_start_index = -1
         """The last log index when the current pass began."""
         self._partitions: list[Mapping[NodeId, str]] = []
-        """The voters and their incarnations, grouped by checksum, from the last check that found a mismatch. The
-        largest group is first.
+        """The voters and their incarnations, partitioned by checksum, from the last check that found a mismatch. The
+        largest partition is first.
         """
 
     # --- requests and responses --------------------------------------------------------------
@@ -85,6 +85,7 @@ class CorruptionChecker:
         return None
 
     def _next_request(self) -> ChecksumRequest | None:
+        """Return the request for the next part, or None if there is no other voter or nothing new to check."""
         if len(self._replica.configuration().voters) < 2:
             return None
         last_index = self._replica.status().last_index
@@ -101,6 +102,7 @@ class CorruptionChecker:
         self._request, self._requested_at_ms, self._is_evaluated = request, now_ms, False
 
     def compute_checksum(self) -> None:
+        """Compute and record this node's checksum, unless the request is for another store format."""
         request = self._request
         if request.format == self._store.format:
             checksum = Checksum(request.index, crc32(request.part), self._store.checksum(request.part))
@@ -134,6 +136,7 @@ class CorruptionChecker:
     # --- evaluation --------------------------------------------------------------------------
 
     def _evaluate(self) -> None:
+        """Compare the checksums, log any mismatch, and call `on_diverged` if a quorum disagrees with this node."""
         self._is_evaluated = True
         values = self._current_values()
         if self._node not in values or len(values) < 2:
@@ -154,8 +157,7 @@ class CorruptionChecker:
             self._on_diverged(message)
 
     def divergent_voters(self) -> list[NodeId]:
-        """Return the voters whose data differs from that of the largest group, or all compared voters if there is a
-        tie.
+        """Return the voters whose data differs from the most common checksum, or all compared voters if there is a tie.
 
         A voter is reported until it has been resynced or removed.
         """

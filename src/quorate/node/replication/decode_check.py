@@ -36,7 +36,7 @@ def check_log(service: str, recovered: RecoveredState, protocol: ConsensusProtoc
     """Check that a group's hard state, configurations and commands decode. The store is not changed.
 
     Raises:
-        UnknownFormat: A record does not decode.
+        UnknownFormatError: A record does not decode.
     """
     with decoding(f"the state of {service} in the log"):
         protocol.term_of(recovered.state)
@@ -58,7 +58,7 @@ def load_snapshot(description: str, chunks: Iterable[bytes], store: Store) -> Sn
     """Load a whole snapshot into a store without yielding to the event loop, and return its header.
 
     Raises:
-        UnknownFormat: The snapshot does not decode. The message includes `description`.
+        UnknownFormatError: The snapshot does not decode. The message includes `description`.
     """
     remaining = iter(chunks)
     with decoding(description):

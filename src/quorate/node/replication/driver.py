@@ -67,7 +67,7 @@ class Driver:
         self,
         wal: WriteAheadLog,
         outbox: Outbox,
-        stalls: StallDetector,
+        stall_detector: StallDetector,
         clock: Callable[[], float],
         send_snapshot: Callable[[int, SendSnapshot], None],
         on_failure: Callable[[BaseException], None],
@@ -76,7 +76,7 @@ class Driver:
         self._wal = wal
         self._outbox = outbox
         self._sync_policy = SyncPolicy()
-        self._stalls = stalls
+        self._stall_detector = stall_detector
         self._clock = clock
         """Returns seconds, for durations within one event loop iteration, during which the loop's own clock may not
         advance.
@@ -182,6 +182,7 @@ class Driver:
         return effects
 
     def schedule(self) -> None:
+        """Schedule a flush for the next event loop iteration, unless one is already scheduled."""
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self._loop.call_soon(self._flush_if_scheduled)
@@ -262,7 +263,7 @@ class Driver:
 
     async def _sync_in_thread(self, block: _Block) -> None:
         start_s = self._clock()
-        self._stalls.on_sync_started(self.now_ms())
+        self._stall_detector.on_sync_started(self.now_ms())
         await self._wal.sync_async()
         self._record_sync_duration(block, (self._clock() - start_s) * 1000)
         if not self._halted:
@@ -272,7 +273,7 @@ class Driver:
     def _record_sync_duration(self, block: _Block, duration_ms: float) -> None:
         block.sync_ms = int(duration_ms)
         self._sync_policy.observe(duration_ms)
-        self._stalls.on_sync_finished(self.now_ms(), duration_ms)
+        self._stall_detector.on_sync_finished(self.now_ms(), duration_ms)
 
     def _on_sync_done(self, task: asyncio.Task[None]) -> None:
         self._sync_task = None

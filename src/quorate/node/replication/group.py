@@ -119,14 +119,14 @@ class ReplicatedGroup:
             group_id, config.node_id, boot_id, host, leader_wait_timeout_ms, config.max_uncommitted_bytes
         )
         self._apply_lag = ApplyLagGate(group_id, config.node_id, self.replica, host)
-        self._pace = environment.apply_limits
+        self._apply_limits = environment.apply_limits
         self._unapplied_entries: deque[Entry] = deque()
         self._current_entry: Iterator[None] | None = None
         """The partially applied entry that follows `applied_index`. Each step of the iterator applies more of its
         commands.
         """
         self._entry_abandoned = False
-        """The store holds part of an entry that will not be finished. Only loading a snapshot repairs that."""
+        """Whether the store holds part of an entry that will not be finished. Only loading a snapshot repairs that."""
         self.apply_paused = False
         """While this is set, no new entry is started, because a snapshot is waiting for the current entry to finish."""
         self._unapplied_waiters: Sequence[Waiter] = ()
@@ -336,7 +336,7 @@ class ReplicatedGroup:
         if self._unapplied_entries or self._current_entry is not None:
             start_s = clock()
             while (
-                self._continue_entry(start_s + self._pace.time_budget_s)
+                self._continue_entry(start_s + self._apply_limits.time_budget_s)
                 and self._unapplied_entries
                 and not self.apply_paused
             ):
@@ -453,7 +453,7 @@ class ReplicatedGroup:
                     yield
                 self.store.cluster_format = payload.format
             self.time_ms = time_ms = max(self.time_ms, payload.time_ms)
-            max_commands = self._pace.batch_size
+            max_commands = self._apply_limits.batch_size
             if len(entry.payload) >= LARGE_COMMAND_BYTES:
                 large_origins = self._apply_lag.before_apply(entry.index, payload.batches)
             for batch in payload.batches:

@@ -30,11 +30,13 @@ class GroupHost(Protocol):
         ...
 
     def format(self) -> int:
-        """Return the format of the data directory, which every member reads. New entries are stamped with it."""
+        """Return the format of the data directory, which every member can read. New entries are stamped with it."""
         ...
 
     def request_format(self, format: int) -> None:
-        """Start raising `format()` in the background, if it is lower. A flush follows when that is done."""
+        """Start upgrading `format()` in the background, if it is lower than `format`. A flush follows when that is
+        done.
+        """
         ...
 
     def record_format(self, format: int) -> None:

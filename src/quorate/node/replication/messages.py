@@ -47,8 +47,8 @@ class Payload(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Unix time on the leader's clock. It is clamped before stores see it, so that it never decreases."""
     batches: list[Batch]
     format: int = UNVERSIONED
-    """The format with which stores apply the entry (`Store.cluster_format`). Like the time, it never decreases for
-    them.
+    """The format with which stores apply the entry (`Store.cluster_format`). Like `time_ms`, it is clamped so that it
+    never decreases.
     """
 
 
@@ -209,7 +209,7 @@ class PayloadCodec:
 
         Raises:
             msgspec.DecodeError: The payload is malformed.
-            UnknownFormat: The payload has a newer format than this release can read.
+            UnknownFormatError: The payload has a newer format than this release can read.
         """
         cached = self._cache.pop(id(data), None)
         return self._decode(data) if cached is None else cached[1]

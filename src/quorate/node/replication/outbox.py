@@ -42,7 +42,7 @@ class Outbox:
         self._closed = False
 
     def put(self, group_id: int, send: Send, now_ms: int) -> None:
-        """Queue a replica's message. It is dropped if the recipient is not a member."""
+        """Queue a replica's message. It is dropped if there is no link to the recipient."""
         link = self._links.links.get(send.to)
         if link is None:
             return

@@ -112,7 +112,9 @@ class FrontendCallbacks:
 
 
 class ProposalQueue:
-    """Queues one group's commands on a node, proposes or forwards them in batches, and tracks them until they apply."""
+    """Queues one group's commands on a node, proposes or forwards them in batches, and tracks them until they are
+    applied.
+    """
 
     def __init__(
         self,
@@ -175,6 +177,7 @@ class ProposalQueue:
     # --- called by the frontend --------------------------------------------------------------
 
     def submit(self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None = None) -> None:
+        """Queue commands for the next flush, with one waiter each. See `Group.submit`."""
         assert len(commands) == len(waiters) > 0
         for start in range(0, len(commands), MAX_ENTRY_COMMANDS):
             end = start + MAX_ENTRY_COMMANDS
@@ -198,7 +201,9 @@ class ProposalQueue:
         return self._overloaded
 
     def take_latencies_ms(self) -> list[float]:
-        """Return the write latencies sampled since the last call. The first call enables sampling and returns none."""
+        """Return the write latencies sampled since the last call. The first call enables sampling and returns an empty
+        list.
+        """
         samples, self._latencies_ms = self._latencies_ms, deque(maxlen=MAX_LATENCY_SAMPLES)
         return [*(samples or ())]
 
@@ -448,6 +453,7 @@ class ProposalQueue:
                 self._host.schedule()
 
     def on_forward_rejected(self, rejection: ForwardRejected) -> None:
+        """Fail a forwarded batch that the leader did not append."""
         in_flight = self._in_flight.pop(rejection.sequence, None) if rejection.boot_id == self._boot_id else None
         if in_flight is None:
             return
@@ -507,6 +513,7 @@ class ProposalQueue:
         self.reject_pending(RejectReason.NO_LEADER)
 
     def reject_pending(self, reason: RejectReason) -> None:
+        """Reject all commands that have not been proposed or forwarded yet."""
         pending, self._pending = self._pending, deque()
         self._reject(pending, reason)
 

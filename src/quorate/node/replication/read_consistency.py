@@ -39,6 +39,7 @@ class ConsistentReads:
         """Whether a background read index, which no client is waiting for, is in flight."""
 
     def read(self, options: ReadOptions, applied_index: int, callback: Callable[[ReadInfo | None], None]) -> None:
+        """Invoke `callback` once the local store satisfies the requested level. See `Group.read`."""
         requested_s = self._clock()
         age_s = requested_s - self._fresh_as_of_s
         level = options.level

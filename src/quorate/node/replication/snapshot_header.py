@@ -28,7 +28,7 @@ def decode_header(chunk: bytes) -> SnapshotHeader:
     """Decode the first chunk of a snapshot.
 
     Raises:
-        UnknownFormat: This release cannot read the format. This is checked before the other fields.
+        UnknownFormatError: This release cannot read the format. This is checked before the other fields.
         msgspec.DecodeError: The chunk is malformed.
     """
     format_version.check_array_item("a snapshot", chunk, 2, *range(format_version.OLDEST, format_version.NEWEST + 1))
@@ -39,8 +39,8 @@ def read_header(snapshots: SnapshotStore, info: SnapshotInfo) -> SnapshotHeader:
     """Read the header of a snapshot file.
 
     Raises:
-        CorruptSnapshot: The file is corrupt.
-        UnknownFormat: This release cannot read the format.
+        CorruptSnapshotError: The file is corrupt.
+        UnknownFormatError: This release cannot read the format.
         ValueError: The first chunk is not a header.
     """
     with closing(snapshots.open(info)) as chunks:

@@ -212,6 +212,7 @@ class Snapshotter:
             _log.log(level, "%s; retrying in 30 s", self.last_error, exc_info=exc_info)
 
     async def _take_snapshot(self, group: ReplicatedGroup) -> None:
+        """Wait for the current entry to finish, write the store to a snapshot file, and compact the log."""
         group.apply_paused = True
         try:
             while group.is_mid_entry():  # noqa: ASYNC110 - some turns of the loop at most, and rarely
@@ -282,8 +283,8 @@ class Snapshotter:
 
         Raises:
             CorruptDataError: The snapshot is missing.
-            CorruptSnapshot: The snapshot file is corrupt.
-            UnknownFormat: This release cannot decode the snapshot.
+            CorruptSnapshotError: The snapshot file is corrupt.
+            UnknownFormatError: This release cannot decode the snapshot.
         """
         info = self._find(group_id, index)
         with decoding(info.path):
@@ -356,7 +357,7 @@ class Snapshotter:
 
     # --- transfers between peers -------------------------------------------------------------
 
-    async def send_signal(self, group_id: int, request: SendSnapshot) -> None:
+    async def send(self, group_id: int, request: SendSnapshot) -> None:
         """Send the newest snapshot to a peer and report the outcome to the replica, which may retry."""
         sent_index: int | None = None
         info = self.newest(group_id)

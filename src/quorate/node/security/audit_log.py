@@ -83,6 +83,7 @@ class AuditLog:
     def record(
         self, listener: str, principal: Principal, remote_address: str, operation: str, details: object, outcome: str
     ) -> None:
+        """Queue a record for writing, or drop it if too many are pending."""
         if len(self._pending) >= MAX_PENDING_RECORDS:
             self._dropped += 1
             return

@@ -74,7 +74,7 @@ class Authorizer:
         self.caller_tokens = (
             None if caller_token_file is None else TokenFile("objects.token_file", "caller", caller_token_file)
         )
-        """The tokens that may call objects. If None, any client that can connect may call them."""
+        """The bearer tokens that authorize calls to objects. If None, any client that can connect may call objects."""
         self._cluster = config.cluster
         self._is_open = not self._tokens and (tls is None or tls.ca is None)
         """True if no authentication is configured, so that every caller is an operator. Such a listener is open to

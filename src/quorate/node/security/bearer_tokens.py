@@ -14,7 +14,7 @@ _log = logging.getLogger(__name__)
 
 
 MIN_TOKEN_BYTES: Final = 16
-"""The minimum token length. It also keeps a name whose token was left out from being accepted as a token."""
+"""The minimum token length. It also prevents a line with only a name from being accepted as a token."""
 
 
 class TokenFile:

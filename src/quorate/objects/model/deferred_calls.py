@@ -1,4 +1,4 @@
-"""Defines `TaskBuilder`, and encodes calls as a URL path with JSON arguments for both tasks and clients."""
+"""Schedules tasks from user code, and encodes calls as a URL path with JSON arguments for tasks and clients."""
 
 from __future__ import annotations
 

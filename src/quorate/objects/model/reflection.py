@@ -54,7 +54,9 @@ class _StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
     version: int
     fields: msgspec.Raw
     shared: list[int] | None = None
-    """See `quorate.serialization.plain_values.shared_positions`. Omitted if nothing is shared, and before format 4."""
+    """See `quorate.serialization.plain_values.shared_positions`. Omitted if nothing is shared, and before cluster
+    format 4.
+    """
 
 
 class RemoteFunction:
@@ -217,7 +219,7 @@ class ObjectType(Generic[O]):
         """Encode the instance for storage. Equal states produce equal bytes.
 
         Raises:
-            `SerializationError`: A field is undeclared, or its value does not match its type.
+            SerializationError: A field is undeclared, or its value does not match its type.
             TooLarge: The result exceeds `MAX_STATE_BYTES`.
         """
         values = vars(instance)
@@ -261,8 +263,11 @@ class ObjectType(Generic[O]):
             raise SchemaMismatchError(summary, f"{error}; {advice} must convert them") from error
 
     def _upgrade_fields(self, key: str, stored: _StoredObject) -> dict[str, Any]:
-        """Run `advice()` on the plain fields of an older version. Raises `SchemaMismatchError` or
-        `SerializationError`.
+        """Run the class's `upgrade` hook on the plain fields of an older version, and return the decoded fields.
+
+        Raises:
+            SchemaMismatchError: The hook failed.
+            SerializationError: The upgraded fields do not match the declared types.
         """
         summary = f"{self.cls.__name__} {key} could not be upgraded from version {stored.version}"
         try:
@@ -335,9 +340,7 @@ def function_type_hints(function: Callable[..., Any], label: str) -> dict[str, A
 
 
 def decode_custom_type(hint: Any, value: Any) -> Any:
-    """Decode the types that msgspec does not support: objects and the dicts from `collections`. This is a
-    `dec_hook`.
-    """
+    """A msgspec `dec_hook` that decodes objects and the dicts from `collections`."""
     origin, type_args = get_origin(hint) or hint, get_args(hint)
     if origin in DICT_SUBCLASSES:
         if type_args:

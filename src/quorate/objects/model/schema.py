@@ -58,6 +58,7 @@ def parse_schema(text: str) -> Schema:
 
 
 def schema_of(code: UserCode) -> Schema:
+    """Return the schema of the loaded code."""
     classes = {}
     for name, object_type in code.object_types.items():
         types, with_default = (
@@ -152,9 +153,10 @@ def incompatible_changes(old: Schema, new: Schema) -> Iterator[tuple[str, str]]:
 
 
 def has_type_changes(old: StateSchema, new: StateSchema) -> bool:
-    """Return whether a field or an enum member has another type or value within the same version.
+    """Return whether a field or an enum member has another type or value within the same class version.
 
-    Stored objects could then decode to other values. A rollback never does this, because the release was checked too.
+    Stored objects could then decode to other values. Rolling back a release never causes such a change, because the
+    release passed the same check when it was deployed.
     """
     return old.version == new.version and any(
         new.fields.get(name, old_type) != old_type for name, old_type in old.fields.items()

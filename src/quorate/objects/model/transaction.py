@@ -174,8 +174,8 @@ class Transaction:
         if tracked is None:
             raise ValueError(f"{target!r} does not belong to this transaction: load it with get() first")
         self._pending_tasks += tracked.take_tasks()
-        # The store cancels committed tasks, but not these. Change the list in place, because each `TaskBuilder` shares
-        # it.
+        # The store cancels only committed tasks, so cancel the uncommitted ones here. Change the list in place, because
+        # each `TaskBuilder` shares it.
         for task in self._pending_tasks:
             if task.spec.owner(task.spec.origin) == tracked.name:
                 task.spec = msgspec.structs.replace(task.spec, url="", body=b"", headers=())
@@ -218,7 +218,7 @@ class Transaction:
         """Return a write for each object that was changed, created or deleted. The worker calls this, not user code.
 
         Raises:
-            `SerializationError`: A state does not match the declared fields.
+            SerializationError: A state does not match the declared fields.
         """
         writes = []
         for tracked in self._tracked.values():
@@ -230,6 +230,7 @@ class Transaction:
         return tuple(writes)
 
     def has_read(self, name: ObjectName) -> bool:
+        """Return whether the transaction has accessed the object. The worker calls this, not user code."""
         return name in self._tracked
 
     def collect_tasks(self) -> list[PendingTask]:

@@ -20,14 +20,12 @@ class Worker(Protocol):
 
         Args:
             on_message: Receives the worker's messages. It is called on the event loop's thread, and never from inside
-                `send_signal`.
+                `send`.
         """
         ...
 
-    def send_signal(self, message: ToWorker) -> None:
-        """Send a message to the worker. Messages are processed in order, but a transaction may wait for an
-        `ObjectState`.
-        """
+    def send(self, message: ToWorker) -> None:
+        """Send a message to the worker. Different work items may run and finish in any order."""
         ...
 
     async def stop(self) -> None:

@@ -24,6 +24,7 @@ server.
 
 
 def real_environment(on_progress: Callable[[int, int], None] = lambda work_id, call_index: None) -> Environment:
+    """Return the production `Environment`, which reports the running work item to `on_progress`."""
     thread_pool = ThreadPoolExecutor(MAX_CONCURRENT_POSTS)
 
     async def post(outbound: OutboundRequest) -> int:

@@ -27,7 +27,7 @@ class InlineWorker:
         self._executor = Executor(self._code, self._environment, deliver)
         loop.call_soon(on_message, self._code.catalogue)
 
-    def send_signal(self, message: ToWorker) -> None:
+    def send(self, message: ToWorker) -> None:
         if self._executor is not None:
             self._executor.handle(message)
 

@@ -70,7 +70,7 @@ def main() -> None:
                 serve(code, real_environment(marker.set_current_work), marker, time_limit_s, _RealSystem(socket_fd))
             )
         finally:
-            # A task started by user code has stopped the loop. Exit before `asyncio.Executor` cancels all transactions,
+            # A task started by user code has stopped the loop. Exit before `asyncio.Runner` cancels all transactions,
             # which would report them as failed.
             _crash()
 

@@ -64,7 +64,7 @@ class KeyDetails(msgspec.Struct):
     value: str | None
     """The value, truncated if it is long. `None` if the caller is not allowed to see it."""
     metadata: dict[str, int | str]
-    """The names of time fields end in `_format_ms`."""
+    """Service-specific fields. The names of time fields end in `_ms`."""
     history: list[PastVersion] = []
     """The versions of the key, newest first, including the current one."""
 

@@ -1,8 +1,8 @@
 """Batches the keep-alives of a node's sessions or leases into reports, which the leader confirms.
 
 An *id* identifies a session or a lease. Only the leader decides when an id expires, so every other frontend sends it a
-*report* of the ids that were active. The report is sent immediately after a ping, and otherwise on the next tick. The
-leader responds with a *confirmation*.
+*report* of the ids that were active. The report is sent immediately after a *ping* (a keep-alive that the client
+expects a response to), and otherwise on the next tick. The leader responds with a *confirmation*.
 
 A ping is answered only when the leader confirms a report that was sent after the ping arrived. Confirming an earlier
 report would guarantee less time than the client assumes. Messages can be lost, so ids with unanswered pings are

@@ -139,6 +139,7 @@ class SortedKeys:
             del self._lower_bounds[chunk_index + 1]
 
     def count(self, start: bytes, end: bytes | None) -> int:
+        """Return the number of keys in the range."""
         chunks = self._chunks
         first, offset = self._locate(start)
         last, stop = self._locate_end(end)

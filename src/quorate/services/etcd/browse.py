@@ -36,7 +36,7 @@ from quorate.services.common.browse import (
     Watch,
     as_text,
 )
-from quorate.services.etcd.mvcc.key_value import Version
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.lease_table import Lease
 from quorate.services.etcd.pipeline.proposer import Proposal
 from quorate.services.etcd.rpc.revision_times import RevisionTimes
@@ -167,9 +167,9 @@ class EtcdBrowser:
         past_versions = [self._describe_version(version, with_value) for version in history]
         return KeyDetails(as_text(path), len(latest.value), value, metadata, past_versions)
 
-    def _history(self, key: bytes) -> list[Version]:
-        """Return the versions of `key`, newest first, back to its creation or the last compaction."""
-        versions: list[Version] = []
+    def _history(self, key: bytes) -> list[KeyVersion]:
+        """Return up to `MAX_HISTORY` versions of `key`, newest first, back to its creation or the last compaction."""
+        versions: list[KeyVersion] = []
         revision = self._store.revision
         while len(versions) < MAX_HISTORY:
             try:
@@ -182,7 +182,7 @@ class EtcdBrowser:
             revision = version.mod_revision - 1
         return versions
 
-    def _describe_version(self, version: Version, with_value: bool) -> PastVersion:
+    def _describe_version(self, version: KeyVersion, with_value: bool) -> PastVersion:
         value = as_text(version.value[:MAX_PAST_VALUE_BYTES]) if with_value else None
         return PastVersion(
             version.mod_revision, self._revision_times.time_ms_of(version.mod_revision), len(version.value), value
@@ -200,7 +200,7 @@ class EtcdBrowser:
     # --- locks, elections, queues ------------------------------------------------------------
 
     async def wait_queues(self) -> list[WaitQueue]:
-        claims: dict[tuple[str, bytes, bytes], list[Version]] = {}
+        claims: dict[tuple[str, bytes, bytes], list[KeyVersion]] = {}
         scanned = 0
         for lease in [*self._store.leases.values()]:
             for key in islice([*lease.keys], MAX_CLAIMS - scanned):
@@ -221,7 +221,7 @@ class EtcdBrowser:
         if claim is None or claim.create_revision != token or not claim.lease or _recipe_of(claim) is None:
             return HOLDER_CHANGED
         # Quorate's clients watch their key and share one lease among their locks, so only the key is deleted. A holder
-        # that uses etcd's own recipe notices nothing but the end of its lease, so the lease is revoked.
+        # that uses etcd's own recipe watches only its lease, so the lease is revoked.
         holder_watches_key = not path.endswith(b"/%x" % claim.lease)
         # This node may be stale, so the transaction compares the fencing token again when it is applied.
         request = pb.TxnRequest(
@@ -237,7 +237,7 @@ class EtcdBrowser:
                 outcome = await self._replicate(commands.REVOKE + commands.REVOKE_BODY.pack(claim.lease))
         return outcome.message if isinstance(outcome, EtcdError) else None
 
-    def _describe_recipe(self, kind: str, name: bytes, path: bytes, claims: list[Version]) -> WaitQueue:
+    def _describe_recipe(self, kind: str, name: bytes, path: bytes, claims: list[KeyVersion]) -> WaitQueue:
         claims.sort(key=lambda claim: claim.create_revision)
         claim_infos = [
             Claim(
@@ -304,7 +304,7 @@ def _range_end(directory: bytes) -> bytes | None:
     return prefix_end(directory) if directory.rstrip(b"\xff") else None
 
 
-def _recipe_of(claim: Version) -> tuple[str, bytes, bytes] | None:
+def _recipe_of(claim: KeyVersion) -> tuple[str, bytes, bytes] | None:
     """Return the (type, name, key prefix) of the recipe that `claim` belongs to, or None if it is an ordinary key."""
     parts = claim.key.split(b"/", 3)
     if parts[0] == b"quorate" and len(parts) == 4:
@@ -316,7 +316,7 @@ def _recipe_of(claim: Version) -> tuple[str, bytes, bytes] | None:
     return "election" if claim.value else "lock", key_match[1], key_match[1] + b"/"
 
 
-def _count_holders(kind: str, path: bytes, claims: list[Version]) -> int:
+def _count_holders(kind: str, path: bytes, claims: list[KeyVersion]) -> int:
     """Return how many of `claims`, counted from the oldest, currently hold the recipe."""
     match kind:
         case "lock" | "election":

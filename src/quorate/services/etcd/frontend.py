@@ -121,7 +121,7 @@ class EtcdFrontend:
             timeout_ms,
         )
         self._auto_compactor = AutoCompactor(
-            store, group, self._write_queue, options.history_ms, options.max_request_bytes
+            store, group, self._write_queue, options.history_retention_ms, options.max_request_bytes
         )
         self._revision_times = RevisionTimes()
         self._browser = EtcdBrowser(store, self._revision_times, self._watch_manager, self._write_queue.propose)
@@ -263,7 +263,7 @@ class EtcdFrontend:
             "requests": self._write_queue.proposed_count + self._read_queue.completed_count,
             "in_flight": self._write_queue.pending_count() + self._read_queue.pending_count(),
             "watches": self._watch_manager.watcher_count(),
-            "tracked_leases": self._lessor.count(),
+            "tracked_leases": self._lessor.tracked_count(),
             "alarm": int(self._store.is_out_of_space(self._options.max_request_bytes) or bool(self._store.alarms)),
             "raised_alarms": len(self._store.alarms),
         }

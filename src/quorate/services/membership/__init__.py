@@ -1,4 +1,4 @@
-"""The cluster group's service, which replicates the list of members and tracks each group's progress toward it.
+"""The cluster group's service, which replicates the membership and tracks which version of it each group has adopted.
 
 Read `store` first. Together with `commands`, it is the deterministic state machine. The node submits changes through
 `frontend`, and `safety_check` evaluates a change before it is submitted.

@@ -136,7 +136,7 @@ class Recover(Command, frozen=True, tag="Recover"):
     member: Member
     groups: list[int]
     version: int = 0
-    """The minimum new version, for the case that another group's log has a later version than the cluster group."""
+    """The minimum new version, in case another group's log has a later version than the cluster group."""
 
 
 AnyCommand: TypeAlias = (

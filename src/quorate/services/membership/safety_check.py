@@ -38,7 +38,7 @@ class QuorumSummary(msgspec.Struct, frozen=True):
     quorum: int
     """The number of voters that must agree."""
     tolerated: int
-    """The number of voters that may fail if all of them are reachable."""
+    """The number of voter failures that the cluster tolerates, starting with all voters reachable."""
     unreachable: list[int]
     """The voters that are currently unreachable."""
     spare: int

@@ -233,7 +233,7 @@ class ClusterStore:
 
         Raises:
             ValueError: The data is malformed.
-            UnknownFormat: This release cannot read the data's format.
+            UnknownFormatError: This release cannot read the data's format.
         """
         format_version.check_array_item("the list of members", data, 0, _FORMAT)
         try:

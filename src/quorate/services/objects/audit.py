@@ -39,7 +39,7 @@ async def _await_and_record(
         return reply
     finally:
         if outcome != "unauthorized":  # the listener always records denials itself
-            origin, call = f"{request.host}:{request.port}", f"{request.method} {request.path}"
+            origin, call = f"{request.client_host}:{request.client_port}", f"{request.method} {request.path}"
             audit.record("objects", principal, origin, call, None, outcome)
 
 

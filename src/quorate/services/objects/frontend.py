@@ -55,7 +55,9 @@ from quorate.services.objects.workers.client import WorkerClient
 DEFAULT_TIMEOUT_S: Final = 10.0
 CODE_LOAD_GRACE_MS: Final = 200
 EXECUTION_TIME_FRACTION: Final = 0.97
-"""The share of a forwarded request's remaining time that is used for execution. The rest is left for the response."""
+"""The fraction of a forwarded request's remaining time that is used for execution. The rest is left for the
+response.
+"""
 STRONG_READ: Final = ReadOptions()
 MAX_PAGE_SIZE: Final = 1_000
 MAX_PAGE_BYTES: Final = 4 << 20
@@ -214,7 +216,7 @@ class ObjectsFrontend:
         try:
             async with asyncio.timeout(timeout_s):
                 await self._read_until_confirmed(STRONG_READ)
-                # Once the cluster has adopted the format, the leader's first `Sweep` brings it to the store.
+                # Once the cluster has adopted the format, the store learns of it through the leader's first `Sweep`.
                 while self._store.cluster_format < SWEEP_FORMAT:
                     if self._group.format() < SWEEP_FORMAT:
                         return upgrade_incomplete()

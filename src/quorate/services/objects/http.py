@@ -220,7 +220,7 @@ class HttpListener:
             raise _RequestError("method_not_allowed", f"{request.method} is not supported: use GET, POST or DELETE")
         except _RequestError as error:
             if error.problem.code == "unauthorized" and (audit := self._config.audit) is not None:
-                call, origin = f"{request.method} {request.path}", f"{request.host}:{request.port}"
+                call, origin = f"{request.method} {request.path}", f"{request.client_host}:{request.client_port}"
                 audit.record_denial("objects", request.principal, origin, call, "unauthorized")
             return problem_response(error.problem)
 

@@ -187,6 +187,7 @@ class ZooKeeperFrontend:
     # --- results -----------------------------------------------------------------------------
 
     def on_applied(self, results: Sequence[Result], waiters: Sequence[Waiter] | None) -> None:
+        """Publish the events of applied commands and, if this node submitted them, queue their replies."""
         # Without watches, only session events matter. A session event is always the last event of its result.
         has_no_watches = self.watches.is_empty()
         scheduler = self.scheduler

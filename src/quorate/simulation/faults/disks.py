@@ -11,11 +11,11 @@ from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.nemesis_target import World
 from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.simulation.runtime.plan import Injection
-from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME as IDENTITY_FILE
+from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME
 from quorate.storage.wal.format import Block, SegmentHeader, scan_block_headers
 from quorate.storage.wal.segments import iter_blocks, read_file, read_segment_header, segment_path, segment_sequences
 
-LOG_DIRECTORY, SNAPSHOT_DIRECTORY = "log", "snapshots"
+WAL_DIR, SNAPSHOT_DIR = "log", "snapshots"
 
 
 class SlowDisk:
@@ -160,15 +160,13 @@ def corruptible_bits(disk: SimulatedDisk) -> dict[str, int]:
     `WriteAheadLog.open` or a snapshot restore detects it. In the last WAL segment, the prefix covers only the bytes
     that later blocks confirm as durable, because corruption after them looks like a torn write (see docs/storage.md).
     """
-    bits_by_path = {
-        f"{SNAPSHOT_DIRECTORY}/{name}": 0 for name in disk.list(SNAPSHOT_DIRECTORY) if name.endswith(".snapshot")
-    }
-    if disk.exists(IDENTITY_FILE):
-        bits_by_path[IDENTITY_FILE] = 0
+    bits_by_path = {f"{SNAPSHOT_DIR}/{name}": 0 for name in disk.list(SNAPSHOT_DIR) if name.endswith(".snapshot")}
+    if disk.exists(IDENTITY_FILE_NAME):
+        bits_by_path[IDENTITY_FILE_NAME] = 0
     bits_by_path = {path: 8 * len(disk.read(path)) for path in bits_by_path}
     previous_end = 0
-    for sequence in reversed(segment_sequences(disk, LOG_DIRECTORY)):
-        path = segment_path(LOG_DIRECTORY, sequence)
+    for sequence in reversed(segment_sequences(disk, WAL_DIR)):
+        path = segment_path(WAL_DIR, sequence)
         data = read_file(disk, path)
         confirmed_bytes = max([previous_end, *(durable for _, durable in scan_block_headers(data, sequence, 0))])
         if confirmed_bytes:

@@ -79,7 +79,8 @@ class ServiceUnderTest(ObservedService, Protocol):
     clients_can_restart: bool
     """Whether clients can be killed and restarted."""
 
-    def workload(self, simulation: Simulation, servers: list[str], plan: Plan) -> Workload: ...
+    def workload(self, simulation: Simulation, servers: list[str], plan: Plan) -> Workload:
+        """Create the clients for one run. They connect to `servers`, given as "host:port"."""
 
 
 class CampaignService(ServiceUnderTest, Protocol):

@@ -102,7 +102,7 @@ class SimulatedCluster:
             simulation.powered_hosts[node_host(node)] = None
 
     def config(self, node: int) -> NodeConfig:
-        """Return the configuration of `node`. It lists all initial members, which a spare joins."""
+        """Return the configuration of `node`. A spare is configured to join the initial members."""
         host = node_host(node)
         member_ids = sorted({*self.initial_members, node})
         members = {member: Address(node_host(member), PEER_PORT) for member in member_ids}
@@ -153,7 +153,7 @@ class SimulatedCluster:
             attempts.append(node)
             instance = self.nodes[node] = Node(config, environment, [hosted], self._protocols(node))
             instance.failed.add_done_callback(
-                lambda failed: self._on_failure(node, machine, failed.result(), served=True)
+                lambda failed: self._on_failure(node, machine, failed.result(), was_serving=True)
             )
             return instance
 
@@ -164,7 +164,7 @@ class SimulatedCluster:
             del self.starting[node]
         error = None if task.cancelled() else task.exception()
         if error is not None:
-            self._on_failure(node, machine, error, served=False)
+            self._on_failure(node, machine, error, was_serving=False)
 
     def _last_quarantine_reason(self, node: int) -> str:
         disk = self.disks[node]
@@ -191,24 +191,24 @@ class SimulatedCluster:
     ) -> None:
         error = task.exception()
         if error is not None:
-            self._exit_process(node, machine, error, served=True)
+            self._exit_process(node, machine, error, was_serving=True)
         elif machine.alive:
             self.kill(node)
             on_stopped()
 
-    def _on_failure(self, node: int, machine: Machine, error: BaseException, *, served: bool) -> None:
+    def _on_failure(self, node: int, machine: Machine, error: BaseException, *, was_serving: bool) -> None:
         """End the process of a node that hit a fatal error, as `quorate node` does."""
         if not machine.alive:
             return
-        self.simulation.after(0.0, lambda: self._exit_process(node, machine, error, served=served))
+        self.simulation.after(0.0, lambda: self._exit_process(node, machine, error, was_serving=was_serving))
 
-    def _exit_process(self, node: int, machine: Machine, error: BaseException, *, served: bool) -> None:
+    def _exit_process(self, node: int, machine: Machine, error: BaseException, *, was_serving: bool) -> None:
         if not machine.alive:
             return
         self.kill(node)
         if self.on_exit is None:
             raise error
-        self.on_exit(node, error, served)
+        self.on_exit(node, error, was_serving)
 
     def _on_machine_death(self, node: int) -> None:
         """Handle a power loss that occurred in the middle of an operation."""
@@ -264,7 +264,7 @@ class SimulatedCluster:
         return None
 
     def applied_index(self, node: int) -> int:
-        """Return the node's applied index, or 0 if it is down or not in a cluster yet."""
+        """Return the node's applied index in the service group, or 0 if the node is down or not in a cluster yet."""
         group = self.group(node)
         return group.applied_index if group is not None else 0
 

@@ -19,7 +19,7 @@ from quorate.simulation.runtime.message_faults import MessageFaultRates, Message
 from quorate.simulation.runtime.scheduler import Simulation
 
 Undo: TypeAlias = Callable[[], None]
-"""Ends a fault. Calling it again has no effect."""
+"""A function that ends a fault. Those that `FaultState` returns are idempotent."""
 
 
 class CombinedSetting:
@@ -33,6 +33,7 @@ class CombinedSetting:
         self._last_id = 0
 
     def add(self, value: float) -> Undo:
+        """Add one fault's value, and return a function that removes it."""
         self._last_id += 1
         value_id = self._last_id
         self._values[value_id] = value
@@ -129,6 +130,7 @@ class FaultState:
         return self._set_message_fault("dropped", rate)
 
     def duplicate_messages(self, rate: float, max_delay_s: float) -> Undo | None:
+        """Deliver consensus messages a second time with probability `rate`, after a delay of up to `max_delay_s`."""
         return _both(self._set_message_fault("duplicated", rate), self._set_message_fault("max_delay_s", max_delay_s))
 
     def delay_messages(self, rate: float, max_delay_s: float) -> Undo | None:

@@ -70,15 +70,17 @@ class ClientHistory:
         """
         return OpenOperation(self, f, argument, key)
 
-    def take_process(self) -> str:
-        """Return a process name that has no operation in flight."""
+    def acquire_process(self) -> str:
+        """Return a history process name that has no operation in flight. Each process may run only one operation at a
+        time.
+        """
         if self._free_processes:
             return self._free_processes.pop()
         self._process_count += 1
         name = self.machine.name
         return name if self._process_count == 1 else f"{name}/{self._process_count}"
 
-    def give_back_process(self, process: str) -> None:
+    def release_process(self, process: str) -> None:
         self._free_processes.append(process)
 
 
@@ -108,7 +110,7 @@ class OpenOperation:
         client, run = self._client, self._client.run
         run.last_number += 1
         self._number = run.last_number
-        self._process = client.take_process()
+        self._process = client.acquire_process()
         self._invoked_at_s = client.machine.true_s()
         run.in_flight[self._number] = self
         run.record_trace(client.machine, "invoke", self._describe())
@@ -135,6 +137,7 @@ class OpenOperation:
             self._finish(_Outcome.FAIL if issubclass(exc_type, Refused) else _Outcome.UNKNOWN)
 
     def as_operation(self, returned_at_s: float | None) -> Operation:
+        """Return the record for the checker. A `returned_at_s` of None means that the outcome is unknown."""
         return Operation(
             self._process,
             self._f,
@@ -163,7 +166,7 @@ class OpenOperation:
             run.operations.append(self.as_operation(None))
             run.coverage["unknown outcomes"] += 1
             return
-        client.give_back_process(self._process)
+        client.release_process(self._process)
         if outcome is _Outcome.FAIL:
             run.coverage["failed operations"] += 1
             return

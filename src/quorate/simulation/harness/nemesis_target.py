@@ -1,4 +1,4 @@
-"""The object through which faults act on the cluster and its clients, and which restarts nodes.
+"""Injects faults into a simulated cluster and its clients, and supervises the nodes.
 
 `World` tracks which nodes are down and for how many reasons, so that the end of one fault does not undo another. It is
 also the supervisor, like `quorate up` in production. A node that exits for a reason that a fault explains is restarted,
@@ -75,7 +75,7 @@ class World:
         self.operator = Operator(cluster, observer, self.coverage, on_violation)
         self._on_violation = on_violation
         self._holds: dict[int, dict[int, None]] = {node: {} for node in cluster.all_node_ids}
-        """For each node, the IDs of the holds that keep it down."""
+        """For each node, the IDs of the `hold_down` calls that currently prevent it from starting."""
         self._last_id = 0
         self._active_faults: dict[int, Undo] = {}
         """Undo functions of the active faults, in the order in which they started."""
@@ -356,7 +356,7 @@ class World:
 
     # --- the supervisor ----------------------------------------------------------------------
 
-    def _on_node_exit(self, node: int, error: BaseException, served: bool) -> None:
+    def _on_node_exit(self, node: int, error: BaseException, was_serving: bool) -> None:
         """Handle a node that exited on its own: restart it, retire it or report a violation."""
         reason = f"{type(error).__name__}: {error}"
         self.record_trace("crash", f"process exited: {reason}", f"node-{node}")
@@ -371,7 +371,7 @@ class World:
         if node in self.operator.corrupted and isinstance(error, CORRUPTION_ERRORS):
             self._wipe_and_restart(node)
             return
-        if not self._is_explained_by_fault(node, error, served):
+        if not self._is_explained_by_fault(node, error, was_serving):
             self._on_violation(Violation("node failed", f"node {node}: {reason}").caused_by(error))
             return
         if node in self.fault_state.had_failing_syncs and self.random.random() < 0.5:
@@ -384,7 +384,7 @@ class World:
         self.wipe(node)
         self.simulation.after(self.random.uniform(*RESTART_DELAY_S), self.hold_down(node))
 
-    def _is_explained_by_fault(self, node: int, error: BaseException, served: bool) -> bool:
+    def _is_explained_by_fault(self, node: int, error: BaseException, was_serving: bool) -> bool:
         """Return whether a disk fault explains the node's exit.
 
         A failed sync may end a node at any time. A full disk may only prevent it from starting.
@@ -392,7 +392,9 @@ class World:
         cause = error.__cause__ if error.__cause__ is not None else error
         if not isinstance(cause, OSError):
             return False
-        return node in self.fault_state.had_failing_syncs or (node in self.fault_state.had_full_disk and not served)
+        return node in self.fault_state.had_failing_syncs or (
+            node in self.fault_state.had_full_disk and not was_serving
+        )
 
     def _on_quarantine(self, node: int, reason: str) -> None:
         """Handle a node that quarantined its corrupt data directory and is restarting with an empty one."""

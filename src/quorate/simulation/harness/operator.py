@@ -33,7 +33,7 @@ from quorate.simulation.runtime.violation import Violation
 from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, read_identity
 
 MIN_VOTERS = 2
-"""The operator never removes voters below this number, even with a forced change."""
+"""The operator never reduces the number of voters below this, even with a forced change."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,7 +259,9 @@ class Operator:
             self._coverage["transfers aborted"] += 1
 
     def voters(self, group_id: int) -> list[int]:
-        """Return the voters of a group's latest committed configuration, sorted by applied index."""
+        """Return the voters of a group's latest committed configuration, sorted by their applied index in the service
+        group.
+        """
         voters = self._observer.groups[group_id].history.latest.voters
         return sorted(voters, key=lambda node: self._cluster.applied_index(node))
 
@@ -306,4 +308,5 @@ def _group_unsettled_reason(group: ReplicatedGroup, latest: ClusterStore) -> str
 
 
 def members_of(store: ClusterStore | None) -> Mapping[int, object]:
+    """Return the members in `store` by node ID, or an empty mapping if there is no store."""
     return store.members if store is not None else {}

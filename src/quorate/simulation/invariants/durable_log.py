@@ -23,6 +23,7 @@ class LogModel:
         """
 
     def write(self, record: Record) -> None:
+        """Apply one WAL record."""
         if isinstance(record, SaveEntry):
             index = record.entry.index
             if index > self.compacted.index:
@@ -41,10 +42,12 @@ class LogModel:
             self.end_index = max(self.end_index, record.index)
 
     def recover(self) -> RecoveredState:
+        """Return the state that a node would recover from the records applied so far."""
         entries = tuple(self.entries[index] for index in sorted(self.entries))
         return RecoveredState(self.state, self.compacted, entries)
 
     def term_at(self, index: int) -> int | None:
+        """Return the term at `index`, or None if there is no such entry and the snapshot does not end there."""
         if index == self.compacted.index:
             return self.compacted.term
         entry = self.entries.get(index)

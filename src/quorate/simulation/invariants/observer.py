@@ -61,7 +61,7 @@ class Observer:
         self,
         voters: Sequence[NodeId],
         on_violation: Callable[[Violation], None],
-        mailbox: MessageFaults | None = None,
+        message_faults: MessageFaults | None = None,
         trace: TraceCallback | None = None,
         protocols: Mapping[str, ConsensusProtocol] = PROTOCOLS,
     ) -> None:
@@ -70,7 +70,7 @@ class Observer:
         self.groups: dict[int, GroupInvariants] = {}
         """The checker of each group that some node has hosted so far."""
         self._protocol_checkers: dict[int, ProtocolInvariants] = {}
-        self.mailbox = mailbox
+        self.message_faults = message_faults
         self.trace = trace
         self.violation: Violation | None = None
         """The first violation, if there was one."""
@@ -132,10 +132,10 @@ class Observer:
         for checker in self._protocol_checkers.values():
             for name, count in checker.counts.items():
                 totals[name] = totals.get(name, 0) + count
-        if self.mailbox is not None:
-            totals["messages_dropped"] = self.mailbox.dropped
-            totals["messages_delayed"] = self.mailbox.delayed
-            totals["messages_duplicated"] = self.mailbox.duplicated
+        if self.message_faults is not None:
+            totals["messages_dropped"] = self.message_faults.dropped
+            totals["messages_delayed"] = self.message_faults.delayed
+            totals["messages_duplicated"] = self.message_faults.duplicated
         return totals
 
 
@@ -192,18 +192,18 @@ class ObservedReplica:
         self._node = start.node
         self._true_s = start.true_s
         self._receive = start.receive
-        self._mailbox = start.observer.mailbox
+        self._message_faults = start.observer.message_faults
         self._delayed_event: Receive | None = None
         """The delayed message that is being delivered right now, in its original form. It is exempt from further
         faults.
         """
 
     def step(self, event: Event, now_ms: int) -> Effects:
-        mailbox = self._mailbox
+        message_faults = self._message_faults
         if self._delayed_event is not None:
             event = self._delayed_event  # the sender's incarnation may have changed since
-        elif mailbox is not None and mailbox.rates is not None and isinstance(event, Receive):
-            delivery = mailbox.decide()
+        elif message_faults is not None and message_faults.rates is not None and isinstance(event, Receive):
+            delivery = message_faults.decide()
             if self._observer.trace is not None:
                 self._trace_delivery(self._observer.trace, delivery, event.message)
             if delivery.delay_s is not None:

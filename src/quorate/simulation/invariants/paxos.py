@@ -59,8 +59,8 @@ COVERAGE_KEYS = (
 """The names of the coverage counters specific to Multi-Paxos."""
 
 MAX_ACCEPTED_SLOTS_CHECKED = 20
-"""Only about this many slots at the end of an `Accepted` are checked. It may cover the whole log, as earlier ones
-did.
+"""Only about this many slots at the end of an `Accepted` message are checked, because its range can span the whole log
+and mostly repeats that of earlier messages.
 """
 
 

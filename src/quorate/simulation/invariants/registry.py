@@ -11,11 +11,11 @@ from quorate.consensus.api.replica import Effects, Event, NodeId, Status
 from quorate.consensus.paxos import quorums_of_size
 from quorate.node.config.protocols import quorum_sizes
 from quorate.simulation.invariants.common import GroupInvariants
-from quorate.simulation.invariants.paxos import COVERAGE_KEYS as PAXOS_COUNTS
+from quorate.simulation.invariants.paxos import COVERAGE_KEYS as PAXOS_COVERAGE_KEYS
 from quorate.simulation.invariants.paxos import PaxosInvariants
 from quorate.simulation.invariants.paxos_common import PaxosGroupInvariants
 from quorate.simulation.invariants.raft import RaftInvariants
-from quorate.simulation.invariants.zab import COVERAGE_KEYS as ZAB_COUNTS
+from quorate.simulation.invariants.zab import COVERAGE_KEYS as ZAB_COVERAGE_KEYS
 from quorate.simulation.invariants.zab import ZabInvariants
 
 CLOCK_SLACK_S: Final = 0.002
@@ -26,8 +26,8 @@ CONTIGUOUS_LOG_COVERAGE_KEYS: Final = ("truncations", "truncations by snapshot")
 PROTOCOL_COVERAGE_KEYS: Mapping[str, tuple[str, ...]] = MappingProxyType(
     {
         "raft": (*CONTIGUOUS_LOG_COVERAGE_KEYS, "leadership transfers"),
-        "paxos": PAXOS_COUNTS,
-        "zab": (*CONTIGUOUS_LOG_COVERAGE_KEYS, *ZAB_COUNTS),
+        "paxos": PAXOS_COVERAGE_KEYS,
+        "zab": (*CONTIGUOUS_LOG_COVERAGE_KEYS, *ZAB_COVERAGE_KEYS),
     }
 )
 """For each protocol, the coverage counters that a campaign must hit if any group uses that protocol."""

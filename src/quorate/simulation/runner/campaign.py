@@ -1,7 +1,7 @@
 """Runs a campaign, which is many simulated runs in parallel processes, and aggregates the results.
 
 ```python
-for summary in run_campaign((draw_plan(seed, options) for seed in range(100)), run, jobs=2):
+for summary in run_campaign((generate_plan(seed, options) for seed in range(100)), run, jobs=2):
     print(summary.plan.seed, summary.check or "passed")
 ```
 """
@@ -70,6 +70,7 @@ def run_and_summarize(run: Runner, plan: Plan) -> Summary:
 
 
 def summarize_result(result: RunResult, real_s: float) -> Summary:
+    """Return the summary of a run that took `real_s` seconds of real time."""
     violation = result.violation
     return Summary(
         plan=result.plan,

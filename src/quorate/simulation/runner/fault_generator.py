@@ -38,8 +38,8 @@ SINGLE_FAULT_PROBABILITY, ALL_FAULTS_PROBABILITY = 0.15, 0.15
 """The fractions of seeds that use only one fault and that use all faults."""
 SEQUENCE_PROBABILITY = 0.35
 """The fraction of bursts that are a predefined fault sequence."""
-MILD_FAULT_PROBABILITY = 0.3
-"""The probability that a fault with a mild variant is active at low intensity for the whole run."""
+BACKGROUND_FAULT_PROBABILITY = 0.3
+"""The probability that a fault with a `background_range` is active at low intensity for the whole run."""
 SLOW_DISKS_PROBABILITY = 0.15
 """The fraction of seeds in which disks are permanently slow."""
 RARE_SCENARIO_PROBABILITY = 0.5
@@ -50,23 +50,28 @@ RARE_SCENARIO_MIN_NODES = 3
 """The scenarios need a leader, a follower, and a third node that is absent or gets elected."""
 
 
-def generate_injections(seed: int | str, setting: FaultContext, names: Sequence[str]) -> tuple[Injection, ...]:
-    """Return the fault injections of a run, sorted by start time. `setting` spans the safety phase."""
-    if setting.end_s <= setting.begin_s:
+def generate_injections(seed: int | str, context: FaultContext, names: Sequence[str]) -> tuple[Injection, ...]:
+    """Return the fault injections of a run, sorted by start time, using the faults in `names` within the time window of
+    `context`.
+    """
+    if context.end_s <= context.begin_s:
         return ()
-    injections = _generate_slow_disks(Random(f"{seed}/lasting"), setting, names) + _generate_transient(
-        seed, setting, names
+    injections = _generate_slow_disks(Random(f"{seed}/lasting"), context, names) + _generate_transient(
+        seed, context, names
     )
     return tuple(sorted(injections, key=lambda injection: injection.at_s))
 
 
-def _generate_slow_disks(random: Random, setting: FaultContext, names: Sequence[str]) -> list[Injection]:
+def _generate_slow_disks(random: Random, context: FaultContext, names: Sequence[str]) -> list[Injection]:
     if PersistentSlowDisk.name not in names or (len(names) > 1 and random.random() >= SLOW_DISKS_PROBABILITY):
         return []
-    return FAULTS[PersistentSlowDisk.name].generate(random, setting)
+    return FAULTS[PersistentSlowDisk.name].generate(random, context)
 
 
-def _generate_transient(seed: int | str, setting: FaultContext, names: Sequence[str]) -> list[Injection]:
+def _generate_transient(seed: int | str, context: FaultContext, names: Sequence[str]) -> list[Injection]:
+    """Return the injections that end before the healing phase: background faults, bursts and possibly a rare-path
+    scenario.
+    """
     random = Random(f"{seed}/faults")
     excluded = {*RARE_PATH_ONLY_FAULTS, PersistentSlowDisk.name}
     enabled = [name for name in FAULTS if name in names and name not in excluded]
@@ -75,51 +80,52 @@ def _generate_transient(seed: int | str, setting: FaultContext, names: Sequence[
     chosen = _choose_faults(random, enabled)
     weights = {name: 0.05 + random.random() ** 2 for name in chosen}
     max_per_burst, quiet_factor = random.choice(MAX_FAULTS_PER_BURST_CHOICES), random.choice(QUIET_PERIOD_FACTORS)
-    injections = _generate_mild(random, setting, chosen)
+    injections = _generate_background(random, context, chosen)
     sequences = [
         sequence
         for sequence in SEQUENCES
-        if len(chosen) > 1 and sequence.faults <= set(enabled) and sequence.applies_to(setting)
+        if len(chosen) > 1 and sequence.faults <= set(enabled) and sequence.applies_to(context)
     ]
-    at_s = setting.begin_s + random.uniform(*FIRST_BURST_DELAY_RANGE_S)
-    while at_s < setting.end_s - BURST_LENGTH_RANGE_S[0]:
+    at_s = context.begin_s + random.uniform(*FIRST_BURST_DELAY_RANGE_S)
+    while at_s < context.end_s - BURST_LENGTH_RANGE_S[0]:
         sequence = random.choice(sequences) if sequences and random.random() < SEQUENCE_PROBABILITY else None
         length_s = random.uniform(*(sequence.duration_range_s if sequence is not None else BURST_LENGTH_RANGE_S))
-        burst = replace(setting, begin_s=at_s, end_s=min(at_s + length_s, setting.end_s))
+        burst = replace(context, begin_s=at_s, end_s=min(at_s + length_s, context.end_s))
         if sequence is None:
             injections += _generate_burst(random, burst, chosen, weights, random.randint(1, max_per_burst))
         elif burst.end_s - burst.begin_s >= sequence.duration_range_s[0]:
             injections += sequence.generate(random, burst)
         at_s = burst.end_s + quiet_factor * random.uniform(*QUIET_PERIOD_RANGE_S)
-    return _add_rare_scenario(Random(f"{seed}/accident"), setting, names, injections)
+    return _add_rare_scenario(Random(f"{seed}/accident"), context, names, injections)
 
 
 def _add_rare_scenario(
-    random: Random, setting: FaultContext, names: Sequence[str], injections: list[Injection]
+    random: Random, context: FaultContext, names: Sequence[str], injections: list[Injection]
 ) -> list[Injection]:
     scenarios = [
-        scenario for scenario in RARE_PATH_SEQUENCES if scenario.faults <= set(names) and scenario.applies_to(setting)
+        scenario for scenario in RARE_PATH_SEQUENCES if scenario.faults <= set(names) and scenario.applies_to(context)
     ]
     is_large_enough = (
-        setting.end_s - setting.begin_s >= RARE_SCENARIO_MIN_RUN_S and setting.nodes >= RARE_SCENARIO_MIN_NODES
+        context.end_s - context.begin_s >= RARE_SCENARIO_MIN_RUN_S and context.nodes >= RARE_SCENARIO_MIN_NODES
     )
     if not scenarios or not is_large_enough or random.random() >= RARE_SCENARIO_PROBABILITY:
         return injections
     # Protocol-specific scenarios get double weight, because campaigns for other protocols never run them.
     scenario = random.choice([*scenarios, *(item for item in scenarios if item.protocol is not None)])
     length_s = random.uniform(*scenario.duration_range_s)
-    begin_s = random.uniform(setting.begin_s + FIRST_BURST_DELAY_RANGE_S[1], setting.end_s - length_s)
-    burst = replace(setting, begin_s=begin_s, end_s=begin_s + length_s)
-    # Remove the injections that overlap the scenario, but keep the mild faults, which last for the whole run.
+    begin_s = random.uniform(context.begin_s + FIRST_BURST_DELAY_RANGE_S[1], context.end_s - length_s)
+    burst = replace(context, begin_s=begin_s, end_s=begin_s + length_s)
+    # Remove the injections that overlap the scenario, but keep the background faults, which last for the whole run.
     non_overlapping = [
         item
         for item in injections
-        if item.at_s == setting.begin_s or item.at_s > burst.end_s or item.at_s + item.for_s < burst.begin_s
+        if item.at_s == context.begin_s or item.at_s > burst.end_s or item.at_s + item.for_s < burst.begin_s
     ]
     return non_overlapping + scenario.generate(random, burst)
 
 
 def _choose_faults(random: Random, enabled: list[str]) -> list[str]:
+    """Return the subset of the enabled faults that this run uses: one, all, or a random selection."""
     roll = random.random()
     if roll < SINGLE_FAULT_PROBABILITY:
         return [random.choice(enabled)]
@@ -129,13 +135,13 @@ def _choose_faults(random: Random, enabled: list[str]) -> list[str]:
     return [name for name in enabled if random.random() < probability] or [random.choice(enabled)]
 
 
-def _generate_mild(random: Random, setting: FaultContext, chosen: list[str]) -> list[Injection]:
+def _generate_background(random: Random, context: FaultContext, chosen: list[str]) -> list[Injection]:
     injections = []
     for name in chosen:
         amount_range = FAULTS[name].background_range
-        if amount_range is not None and random.random() < MILD_FAULT_PROBABILITY:
-            at_s = setting.begin_s
-            injections.append(Injection(name, at_s, setting.end_s - at_s, "all", random.uniform(*amount_range)))
+        if amount_range is not None and random.random() < BACKGROUND_FAULT_PROBABILITY:
+            at_s = context.begin_s
+            injections.append(Injection(name, at_s, context.end_s - at_s, "all", random.uniform(*amount_range)))
     return injections
 
 

@@ -71,12 +71,12 @@ def record_run(run: Runner, options: RecordingOptions) -> RecordedRun:
         return RecordedRun(summary, "")
     events = relevant(result.trace, focus_event, MAX_TEXT_DIAGRAM_EVENTS)
     # A violation found by the final checks has no event of its own at this point in the trace.
-    verdict = (
+    late_violation = (
         LateViolation(focus_event, str(result.violation))
         if result.violation and focus_event.kind != "violation"
         else None
     )
-    diagram = render_text(events, options.width, verdict, ascii_only=options.ascii_only)
+    diagram = render_text(events, options.width, late_violation, ascii_only=options.ascii_only)
     write_errors = []
     for file, write in ((options.trace_path, _write_trace), (options.html_path, _write_html)):
         if file is None:
@@ -169,6 +169,7 @@ def _pluralize(number: int, noun: str) -> str:
 
 
 def render_violation(summary: Summary, command: str) -> str:
+    """Format a failed run for the terminal, with the `command` that reproduces it."""
     when = f" after {summary.violated_at_s:.3f} simulated s" if summary.violated_at_s else ""
     return (
         f"VIOLATION in seed {summary.plan.seed}{when}\n"
@@ -221,6 +222,7 @@ def coverage_rows(totals: CampaignTotals, names: Iterable[str]) -> list[list[str
 
 
 def render_totals(totals: CampaignTotals, real_s: float) -> str:
+    """Return the one-line summary of a campaign that took `real_s` seconds of real time."""
     speed = totals.simulated_s / real_s if real_s else 0.0
     verdict = _pluralize(len(totals.failures), "violation") if totals.failures else "no violation"
     return (
@@ -251,6 +253,7 @@ def totals_to_json(totals: CampaignTotals, real_s: float) -> dict[str, object]:
 
 
 def failure_to_json(summary: Summary, command: str) -> dict[str, object]:
+    """Return a failed run for the `--json` output, with the `command` that reproduces it."""
     return {
         "seed": summary.plan.seed,
         "check": summary.check,

@@ -184,6 +184,7 @@ def _protocols_of(protocol: str | None, service: str) -> frozenset[str]:
 
 
 def run_seed(seed: int, options: PlanOptions, *, record: bool = False) -> RunResult:
+    """Generate the plan for `seed` and execute it."""
     return run(generate_plan(seed, options), record=record)
 
 

@@ -174,6 +174,7 @@ def _drop_injections(shrinker: _Shrinker) -> None:
 
 
 def active_clients(plan: Plan) -> tuple[int, ...]:
+    """Return the numbers of the clients that take part in the plan."""
     return tuple(range(plan.clients)) if plan.client_numbers is None else plan.client_numbers
 
 
@@ -207,6 +208,7 @@ def _minimize(
 
 
 def _drop_operations(shrinker: _Shrinker) -> None:
+    """Try to limit the number of operations per client, starting with the lowest power of two."""
     plan, clients = shrinker.plan, len(active_clients(shrinker.plan))
     if not clients:
         return

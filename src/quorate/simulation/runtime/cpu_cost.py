@@ -3,8 +3,8 @@
 Virtual time does not pass while code runs, so a store could change a million keys in one call at no cost. The observed
 stores therefore report how many changes each call made. A command that is applied incrementally is charged far more
 time than on a real machine, so that heartbeats, other requests and faults interleave with it even though it changes
-only hundreds of keys. A command that makes all its changes in one event loop iteration is a violation, because it would
-stall a real node with hundreds of thousands of keys.
+only hundreds of keys. Making more than `MAX_CHANGES_PER_ITERATION` changes without yielding to the event loop is a
+violation, because the same code would stall a real node with hundreds of thousands of keys.
 """
 
 from __future__ import annotations

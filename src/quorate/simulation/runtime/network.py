@@ -73,6 +73,7 @@ class Network:
         self.link(source, target).cuts += 1
 
     def heal(self, source: str, target: str) -> None:
+        """Undo one `cut`. If no cut remains, deliver the data that the link held back."""
         link = self.link(source, target)
         assert link.cuts > 0, f"the link from {source} to {target} is not cut"
         link.cuts -= 1

@@ -55,8 +55,8 @@ class Injection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     for_s: float = msgspec.field(name="for_s")
     """Duration of the fault, or 0 if it is instantaneous."""
     target: str = ""
-    """Affected machines: node numbers ("0" or "0,2"), "leader", "follower", "client-3" or "all". Each fault defines
-    which targets it accepts.
+    """Affected machines, as a comma-separated list of node numbers, "leader", "follower", "majority", "all" and clients
+    such as "client-3". Each fault defines which targets it accepts.
     """
     amount: float = 0.0
     """Intensity of the fault. Each fault defines its meaning."""
@@ -165,6 +165,7 @@ def _injection_errors(injection: Injection, plan: Plan) -> Iterator[str]:
 
 
 def write_plan(plan: Plan, path: Path) -> None:
+    """Save the plan as a JSON file that `read_plan` can load."""
     path.write_bytes(msgspec.json.format(msgspec.json.encode(plan), indent=1) + b"\n")
 
 

@@ -111,6 +111,7 @@ class Simulation:
         heapq.heappush(self._event_queue, (when_s, self._sequence, callback, args))
 
     def after(self, delay_s: float, callback: Callable[..., None], *args: Any) -> None:
+        """Schedule `callback` like `at`, `delay_s` seconds from now."""
         self.at(self.now_s + delay_s, callback, *args)
 
     def step(self) -> None:

@@ -138,7 +138,7 @@ class SimulatedTransport(asyncio.Transport):
             self._read_soon()
 
     def open_soon(self, protocol_factory: Callable[[], StreamProtocol]) -> None:
-        """Create the protocol for an accepted connection in the machine's next loop iteration."""
+        """Create the protocol and call its `connection_made` in the machine's next loop iteration."""
         self._call_soon(self.open, protocol_factory)
 
     # --- receiving --------------------------------------------------------------------------

@@ -48,6 +48,7 @@ class Layout:
 
 
 def lay_out(events: Iterable[TraceEvent]) -> Layout:
+    """Return the layout of a diagram that shows `events`."""
     rows = tuple(sorted(events, key=lambda event: event.number))
     places = sorted({event.place for event in rows} - {FAULTS_PLACE}, key=_column_key)
     return Layout(rows, tuple(places), tuple(_arrows(rows)), tuple(_downtimes(rows, places)))

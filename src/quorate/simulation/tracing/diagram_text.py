@@ -78,7 +78,7 @@ class LateViolation:
 
 
 def render_text(
-    events: Iterable[TraceEvent], width: int, verdict: LateViolation | None = None, *, ascii_only: bool = False
+    events: Iterable[TraceEvent], width: int, late_violation: LateViolation | None = None, *, ascii_only: bool = False
 ) -> str:
     """Return the diagram as lines of at most `width` cells, without a trailing newline.
 
@@ -86,7 +86,7 @@ def render_text(
     per place and a few characters of text.
     """
     layout = lay_out(events)
-    return "\n".join(_TextRenderer(layout, width, ASCII if ascii_only else BOX, ascii_only).lines(verdict))
+    return "\n".join(_TextRenderer(layout, width, ASCII if ascii_only else BOX, ascii_only).lines(late_violation))
 
 
 class _TextRenderer:

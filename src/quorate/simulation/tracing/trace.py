@@ -35,7 +35,7 @@ FAULTS_PLACE: Final = "faults"
 LANDMARK_KINDS: Final = frozenset({"fault", "crash", "start", "role", "violation"})
 """Kinds of events that help to explain a run even if they are outside the causal past of the event of interest."""
 
-NOISE: Final = ("heartbeat", "ping")
+NOISE_PREFIXES: Final = ("heartbeat", "ping")
 """Label prefixes of the messages that `relevant` omits."""
 
 
@@ -52,7 +52,7 @@ class TraceEvent:
     """Simulated true time, in seconds from the start of the run."""
     place: str
     kind: str
-    """One of send, receive, note, fault, crash, start, role, commit, sync, invoke, return or violation."""
+    """The type of event, such as send, receive, fault, crash, start, role, commit, invoke, return or violation."""
     text: str
     lamport: int
     vector: VectorClock
@@ -274,7 +274,7 @@ class _TraceLine(msgspec.Struct, forbid_unknown_fields=True):
 
 def is_noise(event: TraceEvent) -> bool:
     """Return whether the event is a heartbeat or ping, or a frame whose comma-separated parts all are."""
-    return event.text != "" and all(part.startswith(NOISE) for part in event.text.lower().split(", "))
+    return event.text != "" and all(part.startswith(NOISE_PREFIXES) for part in event.text.lower().split(", "))
 
 
 def repeated_messages(events: Iterable[TraceEvent]) -> set[int]:

@@ -23,8 +23,10 @@ SHUTDOWN_GRACE_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
-    """The waiter of a submitted command, which identifies the connection and request that its result belongs to."""
+class PendingRequest:
+    """Identifies the connection and request to which a submitted command's result belongs. It is the command's
+    waiter.
+    """
 
     connection: Connection
     request_id: int
@@ -43,7 +45,7 @@ class StateMachineFrontend:
         """Whether the group is applying backpressure, during which no connection is read."""
         self._connections: dict[Connection, None] = {}
         self._commands: list[bytes] = []
-        self._waiters: list[Request] = []
+        self._waiters: list[PendingRequest] = []
         """The waiter of each command in `_commands`."""
         self._to_flush: dict[Connection, None] = {}
         self._is_flush_scheduled = False
@@ -79,16 +81,16 @@ class StateMachineFrontend:
         for connection in list(self._connections):
             connection.transport.abort()
 
-    def on_applied(self, results: Sequence[bytes], waiters: Sequence[Request] | None) -> None:
+    def on_applied(self, results: Sequence[bytes], waiters: Sequence[PendingRequest] | None) -> None:
         if waiters is not None:
             for result, waiter in zip(results, waiters, strict=True):
                 waiter.connection.reply(waiter.request_id, Status.DONE, result)
 
-    def on_rejected(self, waiters: Sequence[Request], reason: RejectReason) -> None:
+    def on_rejected(self, waiters: Sequence[PendingRequest], reason: RejectReason) -> None:
         for waiter in waiters:
             waiter.connection.reply(waiter.request_id, Status.REFUSED, reason.value.encode())
 
-    def on_outcome_unknown(self, waiters: Sequence[Request]) -> None:
+    def on_outcome_unknown(self, waiters: Sequence[PendingRequest]) -> None:
         for waiter in waiters:
             waiter.connection.reply(waiter.request_id, Status.UNKNOWN, b"")
 
@@ -128,7 +130,7 @@ class StateMachineFrontend:
         if self._all_closed is not None and not self._connections and not self._all_closed.done():
             self._all_closed.set_result(None)
 
-    def enqueue(self, command: bytes, request: Request) -> None:
+    def enqueue(self, command: bytes, request: PendingRequest) -> None:
         self._request_count += 1
         self._commands.append(command)
         self._waiters.append(request)
@@ -220,7 +222,7 @@ class Connection(asyncio.Protocol):
             while self._can_accept_command() and (body := self._frames.next_frame()) is not None:
                 (request_id,) = REQUEST_HEADER.unpack_from(body)
                 self.in_flight += 1
-                self.frontend.enqueue(body[REQUEST_HEADER.size :], Request(self, request_id))
+                self.frontend.enqueue(body[REQUEST_HEADER.size :], PendingRequest(self, request_id))
         except FrameError as error:
             self.abort(f"sent {error}")
         self.update_reading()

@@ -160,6 +160,8 @@ def _make_service_factory(
 
 
 def make_runner(scenario: Scenario, service_factory: Callable[[], ObservedService]) -> Runner:
+    """Return a `Runner` that executes plans with `scenario` as the workload, and a new service for each run."""
+
     def run_scenario(plan: Plan, *, record: bool = False) -> RunResult:
         return run(plan, record=record, service=ScenarioUnderTest(scenario, service_factory()))
 

@@ -44,7 +44,7 @@ class RenamePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     purpose: RenamePurpose
     archive_dir: str = msgspec.field(name="folder")
-    """The directory that receives the old files, and a `REASON.txt` that contains the reason."""
+    """The directory that receives the old files, and a `WHY.txt` that contains the reason."""
     reason: str = msgspec.field(name="why")
     to_archive: tuple[tuple[str, str], ...] = msgspec.field(name="away")
     to_install: tuple[tuple[str, str], ...] = msgspec.field(default=(), name="into")

@@ -46,10 +46,12 @@ _HEX_128_PATTERN: Final = re.compile(r"[0-9a-f]{32}")
 
 
 def is_incarnation(text: str) -> bool:
+    """Return whether `text` has the form of an incarnation: 32 lowercase hexadecimal digits."""
     return _HEX_128_PATTERN.fullmatch(text) is not None
 
 
 def is_cluster_id(text: str) -> bool:
+    """Return whether `text` has the form of a cluster ID: 32 lowercase hexadecimal digits."""
     return _HEX_128_PATTERN.fullmatch(text) is not None
 
 

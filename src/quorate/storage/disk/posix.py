@@ -1,6 +1,6 @@
 """Implements `Disk` on a real file system, with a lock that reserves the data directory for one process.
 
-Reads and writes go through the page cache. Only the sync methods wait for the device.
+Reads and writes go through the page cache. Only the sync methods and `make_directory` flush data to the device.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Single-decree Paxos: consensus on one value (Lamport, Paxos Made Simple, ACM SIGACT News 32(4), 2001).
 
-Protocol --------
+## Protocol
 
 A collection of processes chooses *one* of the proposed values. The processes are asynchronous and may crash and
 restart. Messages may be lost, duplicated, delayed and reordered, but not forged. There are three kinds of agents, and
@@ -23,7 +23,7 @@ proposal also has value v. The promises extend this argument to acceptances that
 Safety does not depend on timing, but liveness does. Two proposers that keep preempting each other never get a value
 chosen (section 2.4), so a preempted proposer uses randomized exponential backoff.
 
-Modules, in reading order -------------------------
+## Modules, in reading order
 
 - `messages`: ballots, proposals, messages, and the rule to **persist before sending**.
 - `hard_state`: the encoding of the state that acceptors and proposers keep in stable storage.
@@ -35,13 +35,13 @@ them, they make a single decision and have no log to apply. A driver routes each
 `Proposer.stop` once the local learner has learned the value. `docs/protocols/single_decree_paxos.md` shows example
 executions.
 
-Durability ----------
+## Durability
 
 An acceptor persists its promise and its accepted proposal, and a proposer persists the round of its latest ballot
 (section 2.5). `Effects.state` must be durable before `Effects.messages` are sent. A learner persists nothing, because
 it can learn the value again by having a proposer issue a new proposal.
 
-Differences from the paper --------------------------
+## Differences from the paper
 
 1. *Proposal numbers are (round, node) pairs*, compared lexicographically, so proposers use disjoint numbers without
    coordination.

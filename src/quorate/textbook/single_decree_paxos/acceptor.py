@@ -27,7 +27,7 @@ class Acceptor:
         """Create an acceptor. `recovered` is the last durable `Effects.state`, or None on the first start.
 
         Raises:
-            InvalidHardState: `recovered` is not a valid acceptor state.
+            InvalidHardStateError: `recovered` is not a valid acceptor state.
         """
         self._learners = learners
         self.promised, self.accepted = decode_acceptor(recovered)

@@ -8,7 +8,7 @@ The implementation follows these sources:
   Recovery in Database Systems, 1987, chapters 3 and 7.
 - Replicating the roles: Gray and Lamport, Consensus on Transaction Commit, TODS 31(1), 2006.
 
-Protocol --------
+## Protocol
 
 A transaction consists of one operation at each of several *participants*, and takes effect at all of them or at none.
 In phase one, the *coordinator* asks each participant to prepare. The participant either locks the keys that its
@@ -33,26 +33,27 @@ peers. A peer that knows the decision returns it. A peer that has not voted yes 
 "aborted". A peer that is also in doubt does not respond. If all participants are in doubt and the coordinator is down,
 they *block* and keep their locks until it recovers. This is inherent in two-phase commit, and no timeout can fix it.
 
-Single process or replicated group ----------------------------------
+## Single process or replicated group
 
 The coordinator and participants are deterministic state machines whose durable state is built from log records
-(`states`). The records can be stored in two ways:
+(`states`). Each run of a coordinator or participant, from startup or election until it stops, is a numbered
+*incarnation*. The records can be stored in two ways:
 
 - **Single process**: records are written to the local disk and are *durable* once synced. After a crash the process
   replays its log. No other process can take over in the meantime, so participants may block.
 - **Replicated group** (Raft, Multi-Paxos or ZAB): each record is a command in the group's log and is *durable* once it
-  has been applied and accepted by the fence. Every replica applies the records. A new leader starts a new incarnation
-  under the same address, with `Coordinator(config, copy_of_state, now_ms)`, so participants block only for the duration
-  of an election.
+  has been applied and `IncarnationFence` has accepted it. Every replica applies the records. A new leader starts a new
+  incarnation under the same address, with `Coordinator(config, copy_of_state, now_ms)`, so participants block only for
+  the duration of an election.
 
 A deposed leader may not know that it has been replaced. Each incarnation therefore begins with a record that
 invalidates any later records from earlier incarnations, and no message is sent until the records that it depends on
 have been accepted (`IncarnationFence`, `EffectsBuilder.send`). The driver must discard an incarnation whose record was
 rejected. The only decision that a coordinator sends without a record is an abort, and it never sends one for a number
-that a later incarnation assigned. A participant sends only no votes and inquiries without a record, and both are
-harmless.
+that a later incarnation assigned. The only messages that a participant sends without a record are "no" votes and
+inquiries, and both are harmless.
 
-Modules, in reading order -------------------------
+## Modules, in reading order
 
 - `messages`: the protocol messages.
 - `records`: the log records.
@@ -62,7 +63,7 @@ Modules, in reading order -------------------------
 - `coordinator`, `participant`: the two roles.
 - `resource`: the interface to a participant's data. `table` is an in-memory example.
 
-Differences from the literature -------------------------------
+## Differences from the literature
 
 1. *Transactions never wait for locks.* A conflict causes a no vote, and the client retries. Waiting would require
    deadlock detection across participants, and an order of waiters that is the same on all replicas.
@@ -72,8 +73,8 @@ Differences from the literature -------------------------------
    transaction.
 3. *The coordinator numbers transactions* as `incarnation << 32 | counter`. IDs are never reused, and duplicates and
    stale messages can be recognized without remembering every transaction. Each `Prepare` carries the number below which
-   all transactions are finished. Until that number passes a transaction, participants remember its decision, so that a
-   delayed duplicate `Prepare` is not executed again.
+   all transactions are finished. Participants remember the decision of every transaction at or above that number, so
+   that a delayed duplicate `Prepare` is not executed again.
 4. *A peer that has not voted yes always aborts when it receives an inquiry*, which is optional in the literature. A
    `Prepare` that is lost together with the coordinator therefore blocks no participant.
 5. *Locks are recovered from the prepare record*, which lists the keys that were read and written.

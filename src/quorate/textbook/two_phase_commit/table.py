@@ -24,7 +24,10 @@ class Create(msgspec.Struct, frozen=True, array_like=True, tag="Create"):
 
 
 class Add(msgspec.Struct, frozen=True, array_like=True, tag="Add"):
-    """A step that adds `amount` to `key`. It is rejected if the key is missing or would fall below `at_least`."""
+    """A step that adds `amount` to `key`.
+
+    It is rejected if the key is missing, or if the result would fall below `at_least` or not fit in 64 bits.
+    """
 
     key: str
     amount: int

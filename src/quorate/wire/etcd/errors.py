@@ -1,6 +1,6 @@
 """Errors of the etcd v3 API, each with its gRPC status code and the exact message that etcd clients match.
 
-Source: etcd's `api/v3rpc/rpctypes/error.go`. `ANSWER_TOO_LARGE` and `TOO_MUCH_TO_COMPARE` are specific to Quorate.
+Source: etcd's `api/v3rpc/rpctypes/error.go`. `RESPONSE_TOO_LARGE` and `TOO_MUCH_TO_COMPARE` are specific to Quorate.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class EtcdError(enum.Enum):
     REQUEST_TOO_LARGE = (Code.INVALID_ARGUMENT, "etcdserver: request is too large")
     TOO_MANY_REQUESTS = (Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
     TOO_MUCH_TO_COMPARE = (Code.RESOURCE_EXHAUSTED, "etcdserver: the compares of the transaction cover too many keys")
-    ANSWER_TOO_LARGE = (
+    RESPONSE_TOO_LARGE = (
         Code.RESOURCE_EXHAUSTED,
         "etcdserver: the request was done, but its answer is too large to be given",
     )
@@ -48,7 +48,7 @@ class EtcdError(enum.Enum):
     )
     NOT_LEADER = (Code.FAILED_PRECONDITION, "etcdserver: not leader")
     BAD_TRANSFEREE = (Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
-    WRONG_VERSION = (Code.INVALID_ARGUMENT, "etcdserver: wrong downgrade target version format")
+    WRONG_DOWNGRADE_VERSION = (Code.INVALID_ARGUMENT, "etcdserver: wrong downgrade target version format")
     INVALID_DOWNGRADE = (Code.INVALID_ARGUMENT, "etcdserver: invalid downgrade target version")
     NO_DOWNGRADE = (Code.FAILED_PRECONDITION, "etcdserver: no inflight downgrade job")
     UNHEALTHY = (Code.UNAVAILABLE, "etcdserver: unhealthy cluster")
@@ -62,11 +62,11 @@ class EtcdError(enum.Enum):
     NO_USER = (Code.INVALID_ARGUMENT, "etcdserver: user name is empty")
     USER_EXISTS = (Code.FAILED_PRECONDITION, "etcdserver: user name already exists")
     USER_NOT_FOUND = (Code.FAILED_PRECONDITION, "etcdserver: user name not found")
-    NO_ROLE = (Code.INVALID_ARGUMENT, "etcdserver: role name is empty")
+    EMPTY_ROLE_NAME = (Code.INVALID_ARGUMENT, "etcdserver: role name is empty")
     ROLE_EXISTS = (Code.FAILED_PRECONDITION, "etcdserver: role name already exists")
     ROLE_NOT_FOUND = (Code.FAILED_PRECONDITION, "etcdserver: role name not found")
     ROLE_NOT_GRANTED = (Code.FAILED_PRECONDITION, "etcdserver: role is not granted to the user")
-    NO_PERMISSION = (Code.INVALID_ARGUMENT, "etcdserver: permission not given")
+    PERMISSION_NOT_GIVEN = (Code.INVALID_ARGUMENT, "etcdserver: permission not given")
     PERMISSION_NOT_GRANTED = (Code.FAILED_PRECONDITION, "etcdserver: permission is not granted to the role")
     NO_ROOT_USER = (Code.FAILED_PRECONDITION, "etcdserver: root user does not exist")
     NO_ROOT_ROLE = (Code.FAILED_PRECONDITION, "etcdserver: root user does not have root role")

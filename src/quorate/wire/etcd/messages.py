@@ -11,14 +11,14 @@ from quorate.wire.etcd.protobuf import (
     MalformedMessage,
     Message,
     boolean,
+    bytes_,
     int64,
-    list_of_enums,
-    list_of_octets,
-    list_of_text,
     message,
-    messages,
-    octets,
-    text,
+    repeated_bytes,
+    repeated_enum,
+    repeated_message,
+    repeated_string,
+    string,
     uint64,
 )
 
@@ -35,11 +35,11 @@ class ResponseHeader(Message):
 class KeyValue(Message):
     """A key with its value, revisions, version number and lease."""
 
-    key: bytes = octets(1)
+    key: bytes = bytes_(1)
     create_revision: int = int64(2)
     mod_revision: int = int64(3)
     version: int = int64(4)
-    value: bytes = octets(5)
+    value: bytes = bytes_(5)
     lease: int = int64(6)
 
 
@@ -70,8 +70,8 @@ class RangeRequest(Message):
     MOD = 3
     VALUE = 4
 
-    key: bytes = octets(1)
-    range_end: bytes = octets(2)
+    key: bytes = bytes_(1)
+    range_end: bytes = bytes_(2)
     limit: int = int64(3)
     revision: int = int64(4)
     sort_order: int = int64(5)
@@ -91,7 +91,7 @@ class RangeResponse(Message):
     """The key-value pairs that a `RangeRequest` matched, and the total number of keys in the range."""
 
     header: ResponseHeader = message(1, ResponseHeader)
-    kvs: list[KeyValue] = messages(2, KeyValue)
+    kvs: list[KeyValue] = repeated_message(2, KeyValue)
     more: bool = boolean(3)
     count: int = int64(4)
 
@@ -99,8 +99,8 @@ class RangeResponse(Message):
 class PutRequest(Message):
     """Request to set the value of a key."""
 
-    key: bytes = octets(1)
-    value: bytes = octets(2)
+    key: bytes = bytes_(1)
+    value: bytes = bytes_(2)
     lease: int = int64(3)
     prev_kv: bool = boolean(4)
     ignore_value: bool = boolean(5)
@@ -117,8 +117,8 @@ class PutResponse(Message):
 class DeleteRangeRequest(Message):
     """Request to delete a key or a range of keys."""
 
-    key: bytes = octets(1)
-    range_end: bytes = octets(2)
+    key: bytes = bytes_(1)
+    range_end: bytes = bytes_(2)
     prev_kv: bool = boolean(3)
 
 
@@ -127,7 +127,7 @@ class DeleteRangeResponse(Message):
 
     header: ResponseHeader = message(1, ResponseHeader)
     deleted: int = int64(2)
-    prev_kvs: list[KeyValue] = messages(3, KeyValue)
+    prev_kvs: list[KeyValue] = repeated_message(3, KeyValue)
 
 
 class RequestOp(Message):
@@ -169,21 +169,21 @@ class Compare(Message):
     """One of EQUAL, GREATER, LESS and NOT_EQUAL."""
     target: int = int64(2)
     """One of VERSION, CREATE, MOD, VALUE and LEASE."""
-    key: bytes = octets(3)
+    key: bytes = bytes_(3)
     version: int = int64(4, in_oneof=True)
     create_revision: int = int64(5, in_oneof=True)
     mod_revision: int = int64(6, in_oneof=True)
-    value: bytes = octets(7, in_oneof=True)
+    value: bytes = bytes_(7, in_oneof=True)
     lease: int = int64(8, in_oneof=True)
-    range_end: bytes = octets(64)
+    range_end: bytes = bytes_(64)
 
 
 class TxnRequest(Message):
     """Request to atomically run the `success` operations if all compares hold, and the `failure` ones otherwise."""
 
-    compare: list[Compare] = messages(1, Compare)
-    success: list[RequestOp] = messages(2, RequestOp)
-    failure: list[RequestOp] = messages(3, RequestOp)
+    compare: list[Compare] = repeated_message(1, Compare)
+    success: list[RequestOp] = repeated_message(2, RequestOp)
+    failure: list[RequestOp] = repeated_message(3, RequestOp)
 
 
 class TxnResponse(Message):
@@ -191,7 +191,7 @@ class TxnResponse(Message):
 
     header: ResponseHeader = message(1, ResponseHeader)
     succeeded: bool = boolean(2)
-    responses: list[ResponseOp] = messages(3, ResponseOp)
+    responses: list[ResponseOp] = repeated_message(3, ResponseOp)
 
 
 class CompactionRequest(Message):
@@ -216,11 +216,11 @@ class WatchCreateRequest(Message):
     NOPUT = 0
     NODELETE = 1
 
-    key: bytes = octets(1)
-    range_end: bytes = octets(2)
+    key: bytes = bytes_(1)
+    range_end: bytes = bytes_(2)
     start_revision: int = int64(3)
     progress_notify: bool = boolean(4)
-    filters: list[int] = list_of_enums(5)
+    filters: list[int] = repeated_enum(5)
     """The event types to omit: NOPUT, NODELETE or both."""
     prev_kv: bool = boolean(6)
     watch_id: int = int64(7)
@@ -253,9 +253,9 @@ class WatchResponse(Message):
     created: bool = boolean(3)
     canceled: bool = boolean(4)
     compact_revision: int = int64(5)
-    cancel_reason: str = text(6)
+    cancel_reason: str = string(6)
     fragment: bool = boolean(7)
-    events: list[Event] = messages(11, Event)
+    events: list[Event] = repeated_message(11, Event)
 
 
 # --- Lease -------------------------------------------------------------------------------------------
@@ -274,7 +274,7 @@ class LeaseGrantResponse(Message):
     header: ResponseHeader = message(1, ResponseHeader)
     ID: int = int64(2)
     TTL: int = int64(3)
-    error: str = text(4)
+    error: str = string(4)
 
 
 class LeaseRevokeRequest(Message):
@@ -317,7 +317,7 @@ class LeaseTimeToLiveResponse(Message):
     ID: int = int64(2)
     TTL: int = int64(3)
     grantedTTL: int = int64(4)
-    keys: list[bytes] = list_of_octets(5)
+    keys: list[bytes] = repeated_bytes(5)
 
 
 class LeaseLeasesRequest(Message):
@@ -334,7 +334,7 @@ class LeaseLeasesResponse(Message):
     """The list of all leases."""
 
     header: ResponseHeader = message(1, ResponseHeader)
-    leases: list[LeaseStatus] = messages(2, LeaseStatus)
+    leases: list[LeaseStatus] = repeated_message(2, LeaseStatus)
 
 
 # --- Cluster, Maintenance, Auth ----------------------------------------------------------------------
@@ -344,9 +344,9 @@ class Member(Message):
     """A cluster member with its name and URLs."""
 
     ID: int = uint64(1)
-    name: str = text(2)
-    peerURLs: list[str] = list_of_text(3)
-    clientURLs: list[str] = list_of_text(4)
+    name: str = string(2)
+    peerURLs: list[str] = repeated_string(3)
+    clientURLs: list[str] = repeated_string(4)
     isLearner: bool = boolean(5)
 
 
@@ -360,7 +360,7 @@ class MemberListResponse(Message):
     """The list of cluster members."""
 
     header: ResponseHeader = message(1, ResponseHeader)
-    members: list[Member] = messages(2, Member)
+    members: list[Member] = repeated_message(2, Member)
 
 
 class StatusRequest(Message):
@@ -371,23 +371,23 @@ class DowngradeInfo(Message):
     """Reports whether a cluster downgrade is in progress, and its target version."""
 
     enabled: bool = boolean(1)
-    targetVersion: str = text(2)
+    targetVersion: str = string(2)
 
 
 class StatusResponse(Message):
     """The status of one member: its version, database size, leader and Raft progress."""
 
     header: ResponseHeader = message(1, ResponseHeader)
-    version: str = text(2)
+    version: str = string(2)
     dbSize: int = int64(3)
     leader: int = uint64(4)
     raftIndex: int = uint64(5)
     raftTerm: int = uint64(6)
     raftAppliedIndex: int = uint64(7)
-    errors: list[str] = list_of_text(8)
+    errors: list[str] = repeated_string(8)
     dbSizeInUse: int = int64(9)
     isLearner: bool = boolean(10)
-    storageVersion: str = text(11)
+    storageVersion: str = string(11)
     dbSizeQuota: int = int64(12)
     downgradeInfo: DowngradeInfo = message(13, DowngradeInfo)
 
@@ -395,15 +395,15 @@ class StatusResponse(Message):
 class AuthenticateRequest(Message):
     """Request to exchange a user name and password for an auth token."""
 
-    name: str = text(1)
-    password: str = text(2)
+    name: str = string(1)
+    password: str = string(2)
 
 
 class AuthenticateResponse(Message):
     """The auth token issued for an `AuthenticateRequest`."""
 
     header: ResponseHeader = message(1, ResponseHeader)
-    token: str = text(2)
+    token: str = string(2)
 
 
 __all__ = [

@@ -5,12 +5,11 @@ whose fields declare their type and number, as in a .proto file:
 
 ```python
 class KeyValue(Message):
-    key: bytes = octets(1)
+    key: bytes = bytes_(1)
     mod_revision: int = int64(3)
 ```
 
 An instance stores only the fields that were set. Reading any other field returns the proto3 default from the class.
-
 Groups, maps, fixed-width numbers and `sint` numbers are not supported, because etcd's API does not use them. Unknown
 fields are skipped.
 
@@ -32,10 +31,10 @@ _BOOLEAN: Final = 2
 """Field kinds up to and including this one are encoded as a single varint."""
 _BYTES: Final = 3
 _MESSAGE: Final = 4
-_TEXT: Final = 5
-_MESSAGES: Final = 6
-_LIST_OF_BYTES: Final = 7
-_LIST_OF_TEXT: Final = 8
+_STRING: Final = 5
+_REPEATED_MESSAGE: Final = 6
+_REPEATED_BYTES: Final = 7
+_REPEATED_STRING: Final = 8
 _PACKED_VARINTS: Final = 9
 
 _WIRE_VARINT: Final = 0
@@ -74,14 +73,14 @@ class _Field:
 # --- field declarations ----------------------------------------------------------------------------------------
 
 
-def octets(number: int, *, in_oneof: bool = False) -> Any:
+def bytes_(number: int, *, in_oneof: bool = False) -> Any:
     """Declare a `bytes` field. A member of a `oneof` is encoded even if it is empty."""
     return _Field(number, _BYTES, b"", None, in_oneof)
 
 
-def text(number: int) -> Any:
+def string(number: int) -> Any:
     """Declare a `string` field."""
-    return _Field(number, _TEXT, "")
+    return _Field(number, _STRING, "")
 
 
 def int64(number: int, *, in_oneof: bool = False) -> Any:
@@ -102,20 +101,20 @@ def message(number: int, message_type: type[Message] | Callable[[], type[Message
     return _Field(number, _MESSAGE, None, message_type)
 
 
-def messages(number: int, message_type: type[Message]) -> Any:
+def repeated_message(number: int, message_type: type[Message]) -> Any:
     """Declare a `repeated` message field."""
-    return _Field(number, _MESSAGES, None, message_type)
+    return _Field(number, _REPEATED_MESSAGE, None, message_type)
 
 
-def list_of_octets(number: int) -> Any:
-    return _Field(number, _LIST_OF_BYTES, None)
+def repeated_bytes(number: int) -> Any:
+    return _Field(number, _REPEATED_BYTES, None)
 
 
-def list_of_text(number: int) -> Any:
-    return _Field(number, _LIST_OF_TEXT, None)
+def repeated_string(number: int) -> Any:
+    return _Field(number, _REPEATED_STRING, None)
 
 
-def list_of_enums(number: int) -> Any:
+def repeated_enum(number: int) -> Any:
     return _Field(number, _PACKED_VARINTS, None)
 
 
@@ -197,7 +196,7 @@ class Message:
                 if kind == _MESSAGE:
                     value = value.SerializeToString()
                 elif kind != _BYTES:
-                    _write_text_or_repeated(parts, field, value)
+                    _write_string_or_repeated(parts, field, value)
                     continue
                 size = len(value)
                 parts += (field.tag, _ONE_BYTE_VARINTS[size] if size < 0x80 else _varint(size), value)
@@ -259,13 +258,13 @@ def _varint(value: int) -> bytes:
 _ONE_BYTE_VARINTS: Final = tuple(bytes([value]) for value in range(0x80))
 
 
-def _write_text_or_repeated(parts: list[bytes], field: _Field, value: Any) -> None:
+def _write_string_or_repeated(parts: list[bytes], field: _Field, value: Any) -> None:
     kind = field.kind
-    if kind == _MESSAGES:
+    if kind == _REPEATED_MESSAGE:
         items = [item.SerializeToString() for item in value]
-    elif kind == _TEXT:
+    elif kind == _STRING:
         items = [value.encode()]
-    elif kind == _LIST_OF_TEXT:
+    elif kind == _REPEATED_STRING:
         items = [item.encode() for item in value]
     elif kind == _PACKED_VARINTS:
         items = [b"".join(map(_varint, value))]
@@ -331,15 +330,15 @@ def _read_message(cls: type[M], data: bytes, offset: int, end: int) -> M:
             values[name] = data[offset:field_end]
         elif kind == _MESSAGE:
             values[name] = _read_message(message_type, data, offset, field_end)
-        elif kind == _TEXT:
+        elif kind == _STRING:
             values[name] = data[offset:field_end].decode()
         else:
             items = values.setdefault(name, [])
-            if kind == _MESSAGES:
+            if kind == _REPEATED_MESSAGE:
                 items.append(_read_message(message_type, data, offset, field_end))
-            elif kind == _LIST_OF_BYTES:
+            elif kind == _REPEATED_BYTES:
                 items.append(data[offset:field_end])
-            elif kind == _LIST_OF_TEXT:
+            elif kind == _REPEATED_STRING:
                 items.append(data[offset:field_end].decode())
             else:
                 while offset < field_end:

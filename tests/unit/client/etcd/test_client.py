@@ -173,7 +173,7 @@ def test_unsent_call_is_not_executed_and_interrupted_call_is_unknown(etcd: Etcd)
         (GrpcError(*EtcdError.LEASE_NOT_FOUND.value), True),
         (GrpcError(*EtcdError.TIMEOUT_LEADER_FAILED.value), False),
         (GrpcError(*EtcdError.STOPPED.value), False),
-        (GrpcError(*EtcdError.ANSWER_TOO_LARGE.value), False),
+        (GrpcError(*EtcdError.RESPONSE_TOO_LARGE.value), False),
         (GrpcError(Code.UNAVAILABLE, "the connection was lost"), False),
         (GrpcError(Code.UNKNOWN, "etcdserver: no leader"), False),
         (NotSentError(Code.UNAVAILABLE, "no connection"), True),

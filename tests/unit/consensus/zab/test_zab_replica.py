@@ -218,7 +218,7 @@ def test_majority_elects_a_leader_despite_a_partly_reachable_better_history(
 def test_discovery_ignores_a_better_history_that_is_not_needed_for_a_quorum() -> None:
     configuration = Configuration.make(1, dict.fromkeys((1, 2, 3, 4, 5), ""))
     core = PROTOCOL.build(ReplicaConfig(3, configuration), RecoveredState(), Random(1), 0)._state  # type: ignore[attr-defined]
-    discovery = Discovery(core, core.vote_for_self())
+    discovery = Discovery(core, core.make_self_vote())
     for follower in (1, 2, 4):
         discovery.receive_follower_info(follower, FollowerInfo(0, 0))
     ticket = core.finish_step().ticket

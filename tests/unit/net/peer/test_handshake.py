@@ -54,7 +54,7 @@ def expect_rejection(handshake: Handshake, body: bytes) -> HandshakeError:
 
 def test_members_of_same_cluster_admit_each_other() -> None:
     formation = {0: incarnation(0), 1: incarnation(1)}
-    node0 = FakePeerAdmission(identity(0, cluster_id=CLUSTER_ID, formation=formation, first_members=[0, 1]))
+    node0 = FakePeerAdmission(identity(0, cluster_id=CLUSTER_ID, founders=formation, configured_founders=[0, 1]))
     node1 = FakePeerAdmission(identity(1, release="0.9", joining=True))
     message, ack = node1.handshake.accept(encode(node0.handshake.hello(1, ConnectionPurpose.MESSAGES)))
     assert (message.node, message.purpose) == (0, ConnectionPurpose.MESSAGES)
@@ -65,12 +65,12 @@ def test_members_of_same_cluster_admit_each_other() -> None:
             node=0,
             incarnation=incarnation(0),
             cluster_id=CLUSTER_ID,
-            formation=formation,
+            founders=formation,
             admin="10.0.0.1:80",
             address="10.0.0.1:7400",
             release=__version__,
             joining=False,
-            first_members=[0, 1],
+            configured_founders=[0, 1],
             formats=(OLDEST, NEWEST),
             is_outgoing=False,
         )
@@ -80,12 +80,12 @@ def test_members_of_same_cluster_admit_each_other() -> None:
             node=1,
             incarnation=incarnation(1),
             cluster_id="",
-            formation={},
+            founders={},
             admin="10.0.0.2:80",
             address="10.0.0.2:7400",
             release="0.9",
             joining=True,
-            first_members=[],
+            configured_founders=[],
             formats=(OLDEST, NEWEST),
             is_outgoing=True,
         )
@@ -135,7 +135,7 @@ def test_handshake_reflects_identity_changed_during_admission() -> None:
             for bad in ("x", "FF" * 16, "0" * 33)
         ),
         ({"cluster_id": "ab"}, 1, "cluster id 'ab': it must be 32 hexadecimal digits", RejectionCode.OTHER),
-        ({"formation": {2: "me"}}, 1, "an invalid incarnation for a founding member", RejectionCode.OTHER),
+        ({"founders": {2: "me"}}, 1, "an invalid incarnation for a founding member", RejectionCode.OTHER),
         *(
             ({"address": bad}, 1, 'it must be "host:port"', RejectionCode.OTHER)
             for bad in ("", "here", "here:0", "here:65536", "a b:1", ":1")
@@ -307,7 +307,7 @@ def test_probe_does_not_require_membership() -> None:
 
 def test_largest_hello_fits_handshake_frame() -> None:
     formation = {node: incarnation(node) for node in range(50)}
-    local = identity(0, formation=formation, cluster_id=CLUSTER_ID, address="a" * 255 + ":65535", admin="b" * 261)
+    local = identity(0, founders=formation, cluster_id=CLUSTER_ID, address="a" * 255 + ":65535", admin="b" * 261)
     assert len(encode(make_hello(local, 1, ConnectionPurpose.MESSAGES))) < MAX_HANDSHAKE_FRAME_BYTES
 
 

@@ -16,7 +16,7 @@ from quorate.net.peer.connection import Direction
 from quorate.net.peer.handshake_messages import RejectionCode
 from quorate.net.peer.listener import MAX_PENDING_HANDSHAKES, PeerListener
 from quorate.net.peer.transport import PeerTransport
-from quorate.net.server.rejection_log import LOG_INTERVAL_S, MAX_ENTRIES, LogThrottle
+from quorate.net.server.rejection_log import LOG_INTERVAL_S, MAX_ENTRIES, RejectionLogThrottle
 from quorate.simulation.runtime.scheduler import Simulation, UnhandledError
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity, incarnation
 
@@ -211,7 +211,7 @@ def test_silent_connections_do_not_block_peers() -> None:
 
 def test_rejection_logging_is_throttled() -> None:
     async def flood() -> None:
-        throttle, address = LogThrottle(), ("10.0.0.9", 1)
+        throttle, address = RejectionLogThrottle(), ("10.0.0.9", 1)
         logged = [throttle.should_log(address, str(number)) for number in range(2 * MAX_ENTRIES)]
         assert sum(logged) == MAX_ENTRIES
         await asyncio.sleep(LOG_INTERVAL_S)

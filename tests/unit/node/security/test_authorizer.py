@@ -304,7 +304,7 @@ def run_with_audit_log(settings: NodeConfig, work: Callable[[AuditLog], Any]) ->
 def test_audit_log_records_denials_and_changes(token_config: NodeConfig) -> None:
     def request(method: str, path: str, token: str, body: bytes = b"{}") -> Request:
         headers = {**HEADERS, "authorization": f"Bearer {token}"}
-        return Request(method, path, headers=headers, body=body, host="10.0.0.9")
+        return Request(method, path, headers=headers, body=body, client_host="10.0.0.9")
 
     async def work(log: AuditLog) -> None:
         router = make_router(Authorizer(token_config), log)

@@ -106,7 +106,7 @@ def test_response_too_large_for_grpc_frame_is_rejected() -> None:
     stage.reads.add_serializable(client, pb.TxnRequest(success=[READ_ALL] * 128), stage.store.txn, 1)
     while stage.scheduled_flushes:
         stage.run_iteration()
-    assert client.responses == [EtcdError.ANSWER_TOO_LARGE.message]
+    assert client.responses == [EtcdError.RESPONSE_TOO_LARGE.message]
 
 
 @pytest.fixture

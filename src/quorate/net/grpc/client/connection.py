@@ -274,6 +274,7 @@ class ClientConnection(asyncio.Protocol):
         self.closed.set_result(None)
 
     def _fail_all(self, reason: str) -> None:
+        """Fail all calls with UNAVAILABLE. Calls that were never written get a `NotSentError`."""
         for stream_id in sorted({*self._streams, *self._unary_calls}):
             was_sent = stream_id <= self._last_written_stream_id
             self.fail(
@@ -470,6 +471,7 @@ class ClientConnection(asyncio.Protocol):
             transport.close()
 
     def close(self) -> None:
+        """Fail all calls with CANCELLED, send GOAWAY and close the connection."""
         for stream_id in [*self._streams, *self._unary_calls]:
             self.fail(
                 stream_id, GrpcError(Code.CANCELLED, "the client closed the connection before a response arrived")

@@ -254,6 +254,7 @@ class ServerConnection(asyncio.Protocol):
             self.process_input(data)
 
     def process_input(self, data: bytes) -> None:
+        """Pass received bytes to HTTP/2, handle the resulting events, and schedule a flush."""
         self._last_received_s = now_s = self._loop.time()
         self._server.counters.received_bytes += len(data)
         calls = self._calls
@@ -276,6 +277,7 @@ class ServerConnection(asyncio.Protocol):
     # --- Requests ----------------------------------------------------------------------------
 
     def _on_request(self, event: RequestReceived) -> None:
+        """Start a call for new request headers, reject it, or forward it to the HTTP server if it is not gRPC."""
         server = self._server
         request_info = event.headers.derived
         if type(request_info) is not RequestInfo:
@@ -313,6 +315,7 @@ class ServerConnection(asyncio.Protocol):
             self._server.counters.streams_opened[call.request_info.path] += 1
 
     def _on_request_data(self, call: ServerCall, data: bytes, end_stream: bool) -> None:
+        """Decode request data or defer its decompression. Withhold its window update while memory is short."""
         call.half_closed = end_stream
         size = len(data)
         if end_stream and call.request_info.is_uncompressed_unary and call.decoder is None and size >= PREFIX_BYTES:
@@ -348,6 +351,7 @@ class ServerConnection(asyncio.Protocol):
             self._decode(call, data, end_stream)
 
     def _decompress_backlog(self) -> None:
+        """Decode deferred compressed data, as far as the memory limits and this iteration's budget allow."""
         while (
             self._compressed_backlog
             and self._pending_request_bytes <= MAX_PENDING_REQUEST_BYTES
@@ -510,6 +514,7 @@ class ServerConnection(asyncio.Protocol):
         self._schedule_flush()
 
     def unsent_bytes(self, call: ServerCall) -> int:
+        """Implement `Call.unsent_bytes`. A result above the low-water mark also marks the call as paused."""
         unsent_bytes = call.unsent_streamed_bytes
         if self._is_write_paused and self._transport is not None:
             unsent_bytes += self._transport.get_write_buffer_size()
@@ -627,6 +632,7 @@ class ServerConnection(asyncio.Protocol):
             self._dirty_calls[call] = None
 
     def _replenish_windows(self) -> None:
+        """Send the pending window updates, including the withheld ones if memory use is within the limits again."""
         if self._window_update_bytes:
             # These requests are complete, so only the connection's window (stream 0) needs an update.
             self._http2.acknowledge_data(0, self._window_update_bytes)
@@ -688,6 +694,7 @@ class ServerConnection(asyncio.Protocol):
             self._schedule_flush()
 
     def _update_call_backlog(self, call: ServerCall) -> None:
+        """Recompute a streaming call's unsent bytes. If none remain and the call is paused, queue it to be resumed."""
         if call.is_done:
             return
         queued_bytes = self._http2.queued_bytes(call.stream_id)

@@ -29,6 +29,7 @@ class HalfClosedStreams:
         return len(self._streams)
 
     def add(self, stream_id: int) -> None:
+        """Track a stream whose response is complete, and reset the oldest one if there are too many."""
         self._streams[stream_id] = None
         if self._is_draining:
             self._reset(stream_id)

@@ -36,6 +36,7 @@ class NonCallStreams:
         self._is_closed = False
 
     def reject(self, event: RequestReceived, rejection: bytes) -> None:
+        """Send the encoded `rejection` when the request ends, or after `REJECTION_DELAY_S` at the latest."""
         self._pending_rejections[event.stream_id] = rejection
         self.on_data(event.stream_id, event.data, event.end_stream)
         if event.stream_id in self._pending_rejections:

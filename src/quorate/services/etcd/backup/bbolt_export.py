@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from quorate.runtime.steps import Steps, sort_keys
 from quorate.services.etcd.backup.bbolt.writer import Bucket
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
-from quorate.services.etcd.mvcc.key_value import Version, encode_key_value
+from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value
 from quorate.services.etcd.store.auth_records import Role, User, permission_message
 from quorate.services.etcd.store.export import StoreExport
 from quorate.wire.etcd import etcd_pb2 as pb
@@ -77,7 +77,7 @@ def _key_entries(export: StoreExport) -> Iterator[Entry]:
     return (_key_entry(sub_revision, version) for sub_revision, version in export.changes())
 
 
-def _key_entry(sub_revision: int, version: Version) -> Entry:
+def _key_entry(sub_revision: int, version: KeyVersion) -> Entry:
     key = REVISION_KEY.pack(version.mod_revision, b"_", sub_revision)
     if not version.version:
         return key + TOMBSTONE_MARK, bytes_field(1, version.key)

@@ -25,7 +25,7 @@ from quorate.services.etcd.backup.bbolt_export import (
     USERS_BUCKET,
 )
 from quorate.services.etcd.mvcc.compaction import Compactor
-from quorate.services.etcd.mvcc.key_value import Version, tombstone
+from quorate.services.etcd.mvcc.key_value import KeyVersion, tombstone
 from quorate.services.etcd.mvcc.keyspace import Keyspace
 from quorate.services.etcd.mvcc.lease_table import Lease
 from quorate.services.etcd.mvcc.restore import KeyspaceLoader
@@ -90,14 +90,14 @@ def _load_auth(database: Database) -> tuple[AuthState, list[User], list[Role]]:
     )
 
 
-def _decode_version(key: bytes, value: bytes) -> Version:
+def _decode_version(key: bytes, value: bytes) -> KeyVersion:
     revision = _decode_revision(key)
     key_value = _decode(pb.KeyValue, value)
     if key[REVISION_KEY.size :] == TOMBSTONE_MARK:
         return tombstone(key_value.key, revision)
     if key_value.mod_revision != revision:
         raise ValueError(f"the change stored at revision {revision} has mod_revision {key_value.mod_revision}")
-    return Version(
+    return KeyVersion(
         key_value.key, key_value.value, key_value.create_revision, revision, key_value.version, key_value.lease
     )
 

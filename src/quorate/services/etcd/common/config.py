@@ -32,24 +32,24 @@ class EtcdOptions:
     token_ttl_ms: int = 300_000
     """A simple token expires after this long without use."""
     watch_step: int = 2_000
-    """The work in one step of watch catch-up, counted in changes visited and events delivered. It takes about a
-    millisecond.
+    """The work budget of one step of watch catch-up, counted in changes visited and events delivered. A step takes
+    about a millisecond.
     """
     watch_step_delay_ms: int = 0
     """The delay before each step. The simulator sets it because code takes no virtual time, so without a delay no
     request could arrive between two steps.
     """
-    watch_turn_bytes: int = 256 << 10
-    """The bytes of events sent to one stream per event loop iteration. This is enough for one event to each of a
-    thousand watches.
+    watch_round_bytes: int = 256 << 10
+    """The bytes of events that one stream may be sent per round (see `watch.sender`). This is enough for one event to
+    each of a thousand watches.
     """
     watch_response_bytes: int = 1 << 20
     """Limits the events in a response that spans several revisions. gRPC clients accept 4 MiB by default."""
     watch_rounds: int = 50
-    """The number of steps for which a large fan-out waits for its clients to read. The remaining watches catch up
-    later.
+    """The number of rounds for which a bulk fan-out waits for its clients to read. Watchers that are still waiting then
+    catch up separately.
     """
-    history_ms: int = 0
+    history_retention_ms: int = 0
     """How long old versions of keys are retained (see `rpc.auto_compaction`). With 0, they stay until a client compacts
     them.
     """

@@ -24,7 +24,7 @@ class HttpCall:
     def __init__(self, request: Request) -> None:
         """Start a call for `request`. Raises `GrpcError` if its `grpc-timeout` header is invalid."""
         self.metadata: Final[Mapping[str, str]] = _extract_metadata(request)
-        self.peer: Final = f"{request.host}:{request.port}"
+        self.peer: Final = f"{request.client_host}:{request.client_port}"
         self.principal: Final = request.principal
         self.is_done = False
         """True once the call has ended. Later responses are discarded."""

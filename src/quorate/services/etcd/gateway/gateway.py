@@ -40,7 +40,9 @@ BROWSER_REJECTED_MESSAGE: Final = (
 MAX_UNCHUNKED_BYTES: Final = 32 << 10
 """Larger responses are encoded and sent in chunks."""
 ELEMENTS_PER_OPERATION: Final = 24
-"""JSON elements that one compare and one operation in each branch need. Scales the limit with `etcd.max_txn_ops`."""
+"""JSON elements needed for one compare plus one operation in each branch. The limit on elements per request grows by
+this much for each of `etcd.max_txn_ops`.
+"""
 REQUEST_COST_US: Final = 200
 """Estimated CPU time of a small request, which is charged to the `CpuBudget`."""
 REQUEST_BATCH_SIZE: Final = 50

@@ -52,6 +52,7 @@ class HttpEndpoints:
         }
 
     def handlers(self) -> Mapping[str, EndpointHandler]:
+        """Return the handler of each endpoint by URL path."""
         endpoints: dict[str, EndpointHandler] = {
             "/version": self._get_version,
             "/health": self._get_health,

@@ -2,7 +2,7 @@
 
 Leases and their keys are replicated state (`quorate.services.etcd.mvcc.lease_table`). Their deadlines are not
 replicated: only the leader tracks them, in this package. `keepalive` and `time_to_live` serve the two RPCs that have to
-consult the leader.
+consult the leader, and `ttl_messages` encodes a follower's query for the remaining time.
 """
 
 from quorate.services.etcd.lease.lessor import Lessor

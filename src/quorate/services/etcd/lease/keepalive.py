@@ -197,7 +197,7 @@ class KeepAliveManager:
         self._read_index_in_flight = False
 
     def is_full(self, pending: int) -> bool:
-        """Return whether a stream with `pending` unanswered requests has reached its limit, or the node has."""
+        """Return whether a stream with `pending` pending requests has reached its limit, or the node has."""
         if pending < MAX_PENDING_PER_STREAM and self.pending_count < MAX_PENDING_PER_NODE:
             return False
         lease_count = len(self._store.leases)
@@ -336,6 +336,7 @@ class KeepAliveManager:
     # --- timeouts -------------
 
     def tick(self, now_ms: int) -> None:
+        """Retry a failed read index, and fail each stream whose oldest request has timed out."""
         if self._awaiting_read_index:
             self._request_read_index()
         for stream in list(self.pending_streams):

@@ -3,16 +3,16 @@
 The guarantees are those of docs/internals/design.md section 7, and the mechanism is shared with ZooKeeper sessions.
 
 A lease ends only through the log, when a client revokes it or the leader proposes its expiry. The leader keeps the
-deadlines in an `ExpiryQueue`, which this module calls the clock. Followers report the keep-alives that they receive to
-the leader in batches, and respond to a client only after the leader has confirmed the renewal. The leader confirms only
-if a quorum has acknowledged it within the safety margin, and never after it has proposed the lease's expiry.
+deadlines in an `ExpiryQueue`. Followers report the keep-alives that they receive to the leader in batches, and respond
+to a client only after the leader has confirmed the renewal. The leader confirms only if a quorum has acknowledged its
+leadership within the safety margin, and never after it has proposed the lease's expiry.
 
-A new leader starts its clock after a read index, when its store is sure to contain every lease. It gives each lease its
-full TTL plus the margin, so that no renewal confirmed by its predecessor is cut short. If the process stalls, it cannot
-receive keep-alives, so all deadlines are extended by the length of the stall.
+A new leader builds its expiry queue after a read index, when its store is sure to contain every lease. It gives each
+lease its full TTL plus the margin, so that no renewal confirmed by its predecessor is cut short. If the process stalls,
+it cannot receive keep-alives, so all deadlines are extended by the length of the stall.
 
 An expiry command carries the lease's epoch, so it cannot end a newer lease that reuses the ID. It is also valid only in
-the term whose clock found the lease expired, because a later leader may have renewed the lease.
+the term in which the leader found the lease expired, because a later leader may have renewed the lease.
 
 The store's `MIN_TTL_S` equals etcd's minimum TTL. Quorate's shorter elections would allow one second, but an
 application that works here should also work with etcd.
@@ -63,8 +63,8 @@ STALL_THRESHOLD_MS: Final = 2 * TICK_MS
 EXPIRY_RETRY_MS: Final = 1_000
 MAX_EXPIRIES_PER_TICK: Final = 500
 """Lets other writes interleave when many leases expire at the same time."""
-CLOCK_INIT_BATCH_SIZE: Final = 2_000
-"""Leases that a new leader adds to its clock per event loop iteration."""
+REBUILD_BATCH_SIZE: Final = 2_000
+"""Leases that a new leader adds to its expiry queue per event loop iteration."""
 
 
 class ExpiryProposal(Proposal):
@@ -77,7 +77,9 @@ class ExpiryProposal(Proposal):
         self._lease_id = lease_id
 
     def on_applied(self, result: Result) -> None:
-        """Retry if the store is halted. A successful expiry is handled through the store's `lease_changes`."""
+        """Retry if the store rejected the expiry, as it does during a CORRUPT alarm. A successful expiry is handled
+        through the store's `lease_changes`.
+        """
         if result.error is not None:
             self._lessor.retry_expiry(self._lease_id)
 
@@ -113,16 +115,16 @@ class Lessor:
         self._ttl_handler = TimeToLiveHandler(
             store, group, read_queue, authenticator, timeout_ms, self._local_remaining_ms
         )
-        self._clock: ExpiryQueue | None = None
+        self._expiry_queue: ExpiryQueue | None = None
         """The lease deadlines. Set only while this node is the ready leader and has applied all earlier commits."""
-        self._pending_clock: ExpiryQueue | None = None
-        """A clock that is still being filled with the existing leases."""
+        self._pending_expiry_queue: ExpiryQueue | None = None
+        """An expiry queue that is still being filled with the existing leases."""
         self._leader_term: int | None = None
-        """The term in which this node is the ready leader, or None. It is set before the clock exists."""
+        """The term in which this node is the ready leader, or None. It is set before the expiry queue is built."""
         self._lease_list: LeaseListEncoder | None = None
         """Cached response to LeaseLeases. It is created on demand, and dropped when the set of leases changes."""
         self._expired: deque[int] = deque()
-        """IDs of the leases that the clock has reported as expired, but whose expiry has not been proposed yet."""
+        """IDs of the leases whose deadline has passed, but whose expiry has not been proposed yet."""
         self._report_scheduled = False
         self._report_in_flight = False
         """While a report is in flight, new keep-alives wait for the next one. This limits reports to one per round
@@ -130,13 +132,14 @@ class Lessor:
         """
         self._last_tick_ms = group.now_ms()
 
-    def count(self) -> int:
+    def tracked_count(self) -> int:
         """Return the number of leases whose deadline this node tracks, which is 0 on a follower."""
-        return 0 if self._clock is None else len(self._clock)
+        return 0 if self._expiry_queue is None else len(self._expiry_queue)
 
     # --- RPC handlers -------------
 
     def grant(self, call: Call, message: bytes) -> None:
+        """Handle LeaseGrant. If the request has no lease ID, choose a random one before proposing it."""
         request = decode(pb.LeaseGrantRequest, call, message)
         if request is None:
             return
@@ -179,24 +182,24 @@ class Lessor:
     # --- events from the frontend -------------
 
     def on_applied(self) -> None:
-        """Update the clock and the pending keep-alives for the leases that the last batch granted or ended."""
+        """Update the deadlines and the pending keep-alives for the leases that the last batch granted or ended."""
         if self._store.lease_changes:
             self._lease_list = None
         now_ms = self._group.now_ms()
-        clock = self._pending_clock if self._clock is None else self._clock
+        expiry_queue = self._pending_expiry_queue if self._expiry_queue is None else self._expiry_queue
         for lease, granted in self._store.lease_changes:
             if granted:
-                if clock is not None:
-                    clock.add(lease.lease_id, lease.ttl_s * 1_000, now_ms)
+                if expiry_queue is not None:
+                    expiry_queue.add(lease.lease_id, lease.ttl_s * 1_000, now_ms)
             else:
-                if clock is not None:
-                    clock.remove(lease.lease_id)
+                if expiry_queue is not None:
+                    expiry_queue.remove(lease.lease_id)
                 self._keepalives.on_lease_ended(lease.lease_id)
 
     def on_restored(self) -> None:
         self._lease_list = None
-        if self._clock is not None or self._pending_clock is not None:
-            self._start_clock()
+        if self._expiry_queue is not None or self._pending_expiry_queue is not None:
+            self._rebuild_expiry_queue()
         self._keepalives.on_restored()
 
     def on_leadership_change(self, leadership: Leadership) -> None:
@@ -204,7 +207,7 @@ class Lessor:
         term = leadership.term if is_leader else None
         if term != self._leader_term:
             self._leader_term = term
-            self._clock = self._pending_clock = None
+            self._expiry_queue = self._pending_expiry_queue = None
             self._report_in_flight = False
             if term is not None:
                 self._group.read_index(partial(self._on_read_index, term))
@@ -212,53 +215,54 @@ class Lessor:
     def _on_read_index(self, term: int, succeeded: bool) -> None:
         # The read index fails if leadership was lost. This node requests a new one when it is next elected.
         if succeeded and term == self._leader_term:
-            self._start_clock()
+            self._rebuild_expiry_queue()
 
-    def _start_clock(self) -> None:
-        self._clock = None
-        self._pending_clock = clock = ExpiryQueue()
+    def _rebuild_expiry_queue(self) -> None:
+        self._expiry_queue = None
+        self._pending_expiry_queue = expiry_queue = ExpiryQueue()
         self._expired.clear()
-        self._init_clock_batch(clock, iter([*self._store.leases]))
+        self._fill_expiry_queue(expiry_queue, iter([*self._store.leases]))
 
-    def _init_clock_batch(self, clock: ExpiryQueue, lease_ids: Iterator[int]) -> None:
-        """Add the next batch of leases to `clock`. No lease is renewed or expired until all have been added."""
-        if clock is not self._pending_clock:
+    def _fill_expiry_queue(self, expiry_queue: ExpiryQueue, lease_ids: Iterator[int]) -> None:
+        """Add the next batch of leases to `expiry_queue`. No lease is renewed or expired until all have been added."""
+        if expiry_queue is not self._pending_expiry_queue:
             return
         now_ms = self._group.now_ms()
-        batch = list(islice(lease_ids, CLOCK_INIT_BATCH_SIZE))
+        batch = list(islice(lease_ids, REBUILD_BATCH_SIZE))
         for lease_id in batch:
             lease = self._store.leases.get(lease_id)
             if lease is not None:
-                clock.add(lease_id, lease.ttl_s * 1_000, now_ms + self._margin_ms)
-        if len(batch) == CLOCK_INIT_BATCH_SIZE:
-            asyncio.get_running_loop().call_soon(self._init_clock_batch, clock, lease_ids)
+                expiry_queue.add(lease_id, lease.ttl_s * 1_000, now_ms + self._margin_ms)
+        if len(batch) == REBUILD_BATCH_SIZE:
+            asyncio.get_running_loop().call_soon(self._fill_expiry_queue, expiry_queue, lease_ids)
         else:
-            self._clock, self._pending_clock = clock, None
+            self._expiry_queue, self._pending_expiry_queue = expiry_queue, None
 
     def tick(self, now_ms: int) -> None:
+        """Report keep-alives, propose the expiries that are due, and time out pending requests."""
         elapsed_ms = now_ms - self._last_tick_ms
         self._last_tick_ms = now_ms
         self._report_keepalives(now_ms)
-        if self._clock is not None:
+        if self._expiry_queue is not None:
             if elapsed_ms > STALL_THRESHOLD_MS:
                 # Subtract the normal interval, so that leases still expire in a process that is always late.
-                self._clock.extend_all(elapsed_ms - TICK_MS)
-            self._propose_expiries(self._clock, now_ms)
+                self._expiry_queue.extend_all(elapsed_ms - TICK_MS)
+            self._propose_expiries(self._expiry_queue, now_ms)
         self._keepalives.tick(now_ms)
         self._ttl_handler.tick(now_ms)
 
     # --- expiry ---
 
-    def _propose_expiries(self, clock: ExpiryQueue, now_ms: int) -> None:
+    def _propose_expiries(self, expiry_queue: ExpiryQueue, now_ms: int) -> None:
         if len(self._expired) < MAX_EXPIRIES_PER_TICK:
-            self._expired += clock.pop_expired(now_ms)
+            self._expired += expiry_queue.pop_expired(now_ms)
         expiries: list[bytes] = []
         waiters: list[Proposal] = []
         for _ in range(min(len(self._expired), MAX_EXPIRIES_PER_TICK)):
             lease_id = self._expired.popleft()
             lease = self._store.leases.get(lease_id)
             # The lease may have been revoked in the meantime, and even granted again.
-            if lease is not None and clock.is_expiring(lease_id):
+            if lease is not None and expiry_queue.is_expiring(lease_id):
                 expiries.append(commands.expire(lease_id, lease.epoch))
                 waiters.append(ExpiryProposal(self, lease_id))
         if expiries:
@@ -267,14 +271,15 @@ class Lessor:
             self._proposer.propose_as_leader(expiries, waiters, self._leader_term)
 
     def expire(self, lease_ids: Iterable[int]) -> None:
-        """Expire the leases as if their TTL had elapsed. Has no effect unless this node has the clock."""
-        if self._clock is not None:
-            self._clock.expire_now(lease_ids)
-            self._propose_expiries(self._clock, self._group.now_ms())
+        """Expire the leases as if their TTL had elapsed. Has no effect unless this node tracks the deadlines."""
+        if self._expiry_queue is not None:
+            self._expiry_queue.expire_now(lease_ids)
+            self._propose_expiries(self._expiry_queue, self._group.now_ms())
 
     def retry_expiry(self, lease_id: int) -> None:
-        if self._clock is not None:
-            self._clock.retry_expiry(lease_id, self._group.now_ms() + EXPIRY_RETRY_MS)
+        """Propose the expiry of a lease again after `EXPIRY_RETRY_MS`."""
+        if self._expiry_queue is not None:
+            self._expiry_queue.retry_expiry(lease_id, self._group.now_ms() + EXPIRY_RETRY_MS)
 
     # --- keep-alives -------------
 
@@ -294,11 +299,13 @@ class Lessor:
             self._report_keepalives(self._group.now_ms())
 
     def _report_keepalives(self, now_ms: int) -> None:
-        """Apply the batched keep-alives to the local clock, or send them to the leader. With no leader, they wait."""
+        """Renew the leases of the batched keep-alives locally, or send them to the leader. With no leader, they
+        wait.
+        """
         leader = self._group.leadership.leader
-        if self._clock is not None:
-            clock = self._clock
-            renewed = [lease_id for lease_id in self._batcher.take_ids() if clock.renew(lease_id, now_ms)]
+        if self._expiry_queue is not None:
+            expiry_queue = self._expiry_queue
+            renewed = [lease_id for lease_id in self._batcher.take_ids() if expiry_queue.renew(lease_id, now_ms)]
             if self._can_confirm(now_ms):
                 self._keepalives.on_renewed(self._batcher.confirm_locally(renewed))
         elif leader is not None and leader != self._group.node_id:
@@ -318,22 +325,25 @@ class Lessor:
             self._keepalives.on_renewed(self._batcher.confirm(decoded))
             if self._batcher.is_urgent:
                 self._schedule_report()
-        elif self._clock is not None:
+        elif self._expiry_queue is not None:
             sequence, lease_ids = decoded
             now_ms = self._group.now_ms()
-            clock = self._clock
-            rejected = [lease_id for lease_id in lease_ids if not clock.renew(lease_id, now_ms)]
+            expiry_queue = self._expiry_queue
+            rejected = [lease_id for lease_id in lease_ids if not expiry_queue.renew(lease_id, now_ms)]
             if self._can_confirm(now_ms):
                 self._group.send_message(sender, keepalive_batches.encode_confirmation(sequence, rejected))
 
     # --- remaining TTL -------------
 
     def _local_remaining_ms(self, lease_id: int) -> int | None:
-        """Return the lease's remaining time, or None if this node has no clock or may have been deposed."""
+        """Return the lease's remaining time, or None if this node does not track deadlines or may have been deposed.
+
+        The result is `ttl_messages.UNKNOWN` if this node tracks deadlines, but has none for this lease.
+        """
         now_ms = self._group.now_ms()
-        if self._clock is None or not self._can_confirm(now_ms):
+        if self._expiry_queue is None or not self._can_confirm(now_ms):
             return None
-        remaining_ms = self._clock.remaining_ms(lease_id, now_ms)
+        remaining_ms = self._expiry_queue.remaining_ms(lease_id, now_ms)
         return ttl_messages.UNKNOWN if remaining_ms is None else remaining_ms
 
     def _on_ttl_message(self, sender: NodeId, decoded: ttl_messages.TtlRequest | ttl_messages.TtlResponse) -> None:

@@ -1,8 +1,8 @@
 """The LeaseTimeToLive RPC, which gets a lease's remaining time from the leader and its keys from the store.
 
-Only the leader's clock knows the remaining time, so a follower first queries the leader, and retries until it gets a
-response. A linearizable read of the local store then finds out whether the lease exists and which keys it has. If the
-leader did not know the lease but the read finds it, the lease was granted in between and has its full TTL.
+Only the leader knows the remaining time, so a follower first queries the leader, and retries until it gets a response
+or times out. A linearizable read of the local store then finds out whether the lease exists and which keys it has. If
+the leader did not know the lease but the read finds it, the lease was granted in between and has its full TTL.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ class TtlQuery(NamedTuple):
 class TimeToLiveHandler:
     """Serves LeaseTimeToLive calls, querying the leader if this node does not track lease deadlines.
 
-    `local_remaining_ms` returns a lease's remaining time according to this node's clock, or None if the leader has to
-    be queried.
+    `local_remaining_ms` returns a lease's remaining time if this node tracks the deadlines, or None if the leader has
+    to be queried.
     """
 
     def __init__(
@@ -91,6 +91,7 @@ class TimeToLiveHandler:
             self._enqueue_read(query, response.remaining_ms)
 
     def tick(self, now_ms: int) -> None:
+        """Resend the pending queries every `RETRY_INTERVAL_MS`, and fail those that have timed out."""
         if not self._pending or now_ms < self._retry_at_ms:
             return
         self._retry_at_ms = now_ms + RETRY_INTERVAL_MS

@@ -1,8 +1,8 @@
 """The messages with which a follower asks the leader for the remaining time of a lease.
 
 Both messages are big-endian and consist of a type (1 byte), a request ID (8 bytes) and a value (8 bytes). In a request,
-the value is the lease ID. In a response, it is the remaining time in milliseconds, or `UNKNOWN` if the leader's clock
-does not have the lease.
+the value is the lease ID. In a response, it is the remaining time in milliseconds, or `UNKNOWN` if the leader has no
+deadline for the lease.
 
 The keep-alive messages on the same channel are defined in `quorate.services.common.keepalive_batches`.
 """

@@ -2,8 +2,8 @@
 
 Applying a compaction command only records the compacted revision. The compactor then makes one pass over the history
 between the previous compacted revision and the new one. For each change, it discards the earlier versions of that key.
-It also discards the change itself if it is a tombstone or was superseded by the compacted revision. The cost is
-therefore proportional to the number of changes since the last compaction, regardless of the number of keys.
+It also discards the change itself if it is a tombstone, or was superseded at or before the compacted revision. The cost
+is therefore proportional to the number of changes since the last compaction, regardless of the number of keys.
 
 All changes of the compacted revision itself are kept, including tombstones, because a watch may start there. The next
 pass visits them again.
@@ -19,7 +19,7 @@ from bisect import bisect_left
 from operator import attrgetter
 from typing import Final
 
-from quorate.services.etcd.mvcc.key_value import Version
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.keyspace import Keyspace
 
 _mod_revision: Final = attrgetter("mod_revision")
@@ -83,13 +83,15 @@ class Compactor:
             history.remove(version)
         return len(batch)
 
-    def _trim_index(self, batch: list[Version], compacted_revision: int) -> tuple[list[Version], list[Version]]:
+    def _trim_index(
+        self, batch: list[KeyVersion], compacted_revision: int
+    ) -> tuple[list[KeyVersion], list[KeyVersion]]:
         """Trim the index entries of the keys in `batch`.
 
         Return the versions of `batch` to retain, and the previously retained versions that are now obsolete.
         """
-        retained: list[Version] = []
-        obsolete: list[Version] = []
+        retained: list[KeyVersion] = []
+        obsolete: list[KeyVersion] = []
         for version in batch:
             oldest_retained, discarded = self._keyspace.compact_key(version.key, compacted_revision)
             if oldest_retained is version or version.mod_revision == compacted_revision:

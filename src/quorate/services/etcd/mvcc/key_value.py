@@ -14,7 +14,7 @@ memory overhead.
 """
 
 
-class Version(msgspec.Struct, frozen=True, gc=False, array_like=True):
+class KeyVersion(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The immutable state of a key after one put or deletion. A `version` of 0 marks a tombstone (a deletion).
 
     Versions are compared and hashed by value. Two versions in one store differ unless a transaction wrote the same key
@@ -33,16 +33,17 @@ class Version(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The ID of the attached lease, or 0 if there is none."""
 
 
-def tombstone(key: bytes, revision: int) -> Version:
-    return Version(key, b"", 0, revision, 0, 0)
+def tombstone(key: bytes, revision: int) -> KeyVersion:
+    """Return the version that records the deletion of `key` at `revision`."""
+    return KeyVersion(key, b"", 0, revision, 0, 0)
 
 
-def size_bytes(version: Version) -> int:
+def size_bytes(version: KeyVersion) -> int:
     """Return the number of bytes that `version` counts against the storage quota."""
     return VERSION_OVERHEAD_BYTES + len(version.key) + len(version.value)
 
 
-def encode_key_value(version: Version) -> bytes:
+def encode_key_value(version: KeyVersion) -> bytes:
     """Encode a `KeyValue` message. As in watch events, a tombstone has only `key` and `mod_revision`."""
     value = version.value
     if not value:
@@ -57,7 +58,7 @@ def encode_key_value(version: Version) -> bytes:
     return b"\x0a%b%b\x10%b\x18%b\x20%b\x2a%b%b" % parts
 
 
-def encode_without_value(version: Version) -> bytes:
+def encode_without_value(version: KeyVersion) -> bytes:
     """Encode a `KeyValue` message without its value, as for a `keys_only` request."""
     key, create_revision, mod_revision = version.key, version.create_revision, version.mod_revision
     mod_varint = varint(mod_revision)
@@ -69,7 +70,7 @@ def encode_without_value(version: Version) -> bytes:
     return encoded + b"\x30" + varint(version.lease) if version.lease else encoded
 
 
-def encoded_size(version: Version, keys_only: bool) -> int:
+def encoded_size(version: KeyVersion, keys_only: bool) -> int:
     """Return the length of the `KeyValue` message of a version that is not a tombstone, without encoding it."""
     key_bytes = len(version.key)
     size = 4 + varint_size(key_bytes) + key_bytes

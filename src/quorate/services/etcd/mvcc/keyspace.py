@@ -21,7 +21,7 @@ from typing import Final, TypeVar
 from zlib import crc32
 
 from quorate.services.common.sorted_keys import SortedKeys
-from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, Version, tombstone
+from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, KeyVersion, tombstone
 from quorate.services.etcd.mvcc.lazy_delete import LazyDelete
 from quorate.services.etcd.mvcc.lease_table import LEASE_OVERHEAD_BYTES, Lease, WritePermission
 from quorate.services.etcd.mvcc.revision_log import RevisionLog
@@ -58,9 +58,9 @@ class Keyspace:
     )
 
     def __init__(self, revision: int = 1) -> None:
-        self.shards: Final[list[dict[bytes, Version]]] = [{} for _ in range(SHARD_COUNT)]
+        self.shards: Final[list[dict[bytes, KeyVersion]]] = [{} for _ in range(SHARD_COUNT)]
         """The latest version of each key, which may be a tombstone. Keys are sharded by `crc32(key)`."""
-        self._older_shards: Final[list[dict[bytes, list[Version]]]] = [{} for _ in range(SHARD_COUNT)]
+        self._older_shards: Final[list[dict[bytes, list[KeyVersion]]]] = [{} for _ in range(SHARD_COUNT)]
         """The earlier versions of each key that has any, oldest first."""
         self._removal_counts = [0] * SHARD_COUNT
         """For each of `shards`, the number of keys removed since the dict was created."""
@@ -76,7 +76,7 @@ class Keyspace:
 
     # --- reads ---
 
-    def latest(self, key: bytes) -> Version | None:
+    def latest(self, key: bytes) -> KeyVersion | None:
         """Return the current version of `key`, or None if the key does not exist."""
         version = self.shards[crc32(key) & _SHARD_MASK].get(key)
         if (
@@ -93,7 +93,7 @@ class Keyspace:
             lazy_delete.revision <= revision and lazy_delete.is_pending(key) for lazy_delete in self._lazy_deletes
         )
 
-    def get_at(self, key: bytes, revision: int) -> Version | None:
+    def get_at(self, key: bytes, revision: int) -> KeyVersion | None:
         """Return the version of `key` at `revision`, or None if it did not exist. `revision` must not be compacted."""
         shard_index = crc32(key) & _SHARD_MASK
         version = self.shards[shard_index].get(key)
@@ -109,12 +109,12 @@ class Keyspace:
             return None
         return version if version.version else None
 
-    def get_many(self, keys: list[bytes], revision: int) -> list[Version]:
+    def get_many(self, keys: list[bytes], revision: int) -> list[KeyVersion]:
         """Return the versions of `keys` at `revision`, skipping absent keys. `revision` must not be compacted."""
         if self._lazy_deletes and self._lazy_deletes[0].revision <= revision:
             return [version for key in keys if (version := self.get_at(key, revision)) is not None]
         shards = self.shards
-        versions: list[Version] = []
+        versions: list[KeyVersion] = []
         for key in keys:
             version = shards[crc32(key) & _SHARD_MASK].get(key)
             if version is not None and version.mod_revision > revision:
@@ -123,7 +123,7 @@ class Keyspace:
                 versions.append(version)
         return versions
 
-    def retained_versions(self, from_revision: int, compacted_revision: int) -> Iterator[Version]:
+    def retained_versions(self, from_revision: int, compacted_revision: int) -> Iterator[KeyVersion]:
         """Iterate over the history from `from_revision`, skipping compacted versions even if they are not yet freed."""
         versions = self.history.since(from_revision)
         if from_revision >= compacted_revision:
@@ -137,6 +137,7 @@ class Keyspace:
     # --- writes -------------
 
     def put(self, key: bytes, value: bytes, lease: int, revision: int) -> None:
+        """Put one key in `revision`, attached to `lease` unless that is 0. The caller ends the revision."""
         new_keys: list[bytes] = []
         recreated_keys: list[bytes] = []
         self.history.append(self._index_put(key, value, lease, revision, new_keys, recreated_keys))
@@ -147,7 +148,7 @@ class Keyspace:
         shards, older_shards = self.shards, self._older_shards
         sizes = self.sizes
         has_lazy_deletes = bool(self._lazy_deletes)
-        versions: list[Version] = []
+        versions: list[KeyVersion] = []
         reclaimable_totals: list[int] = []
         new_keys: list[bytes] = []
         recreated_keys: list[bytes] = []
@@ -163,7 +164,7 @@ class Keyspace:
             else:
                 # Most puts overwrite an existing key, so this case of `_index_put` is inlined.
                 key = latest.key
-                shard[key] = version = Version(key, value, latest.create_revision, revision, latest.version + 1, 0)
+                shard[key] = version = KeyVersion(key, value, latest.create_revision, revision, latest.version + 1, 0)
                 older = older_shards[shard_index].get(key)
                 if older is None:
                     older_shards[shard_index][key] = [latest]
@@ -199,7 +200,7 @@ class Keyspace:
 
     def _index_put(
         self, key: bytes, value: bytes, lease: int, revision: int, new_keys: list[bytes], recreated_keys: list[bytes]
-    ) -> Version:
+    ) -> KeyVersion:
         """Apply a put to the index, the leases and the size accounting, and return the new version.
 
         The caller must append the version to the history, and pass `new_keys` and `recreated_keys` to `_mark_live`.
@@ -210,7 +211,7 @@ class Keyspace:
         if self._lazy_deletes and latest is not None and latest.version:
             latest = self._flush_key(latest)
         if latest is None:
-            version = Version(key, value, revision, revision, 1, lease)
+            version = KeyVersion(key, value, revision, revision, 1, lease)
             new_keys.append(key)
             reclaimable_bytes = 0
         else:
@@ -218,12 +219,12 @@ class Keyspace:
             key = latest.key
             version_number = latest.version
             if version_number:
-                version = Version(key, value, latest.create_revision, revision, version_number + 1, lease)
+                version = KeyVersion(key, value, latest.create_revision, revision, version_number + 1, lease)
                 reclaimable_bytes = VERSION_OVERHEAD_BYTES + len(key) + len(latest.value)
                 if latest.lease:
                     self.leases[latest.lease].keys.discard(key)
             else:
-                version = Version(key, value, revision, revision, 1, lease)
+                version = KeyVersion(key, value, revision, revision, 1, lease)
                 reclaimable_bytes = 0
                 recreated_keys.append(key)
             self._push_older(shard_index, latest)
@@ -233,7 +234,7 @@ class Keyspace:
             self.leases[lease].attach(key)
         return version
 
-    def _push_older(self, shard_index: int, latest: Version) -> None:
+    def _push_older(self, shard_index: int, latest: KeyVersion) -> None:
         """Append `latest` to the older versions of its key, before a new version replaces it."""
         older = self._older_shards[shard_index].get(latest.key)
         if older is None:
@@ -241,15 +242,15 @@ class Keyspace:
         else:
             older.append(latest)
 
-    def delete(self, keys: list[bytes], revision: int) -> list[Version]:
+    def delete(self, keys: list[bytes], revision: int) -> list[KeyVersion]:
         """Delete `keys`, which must be sorted and exist, and return their previous versions.
 
         One call for many keys is cheaper than one call per key.
         """
         self.live_keys.remove_all(keys)
         shards, older_shards = self.shards, self._older_shards
-        deleted: list[Version] = []
-        tombstones: list[Version] = []
+        deleted: list[KeyVersion] = []
+        tombstones: list[KeyVersion] = []
         added_bytes = reclaimable_bytes = 0
         for key in keys:
             shard_index = crc32(key) & _SHARD_MASK
@@ -291,7 +292,7 @@ class Keyspace:
         self.live_keys.remove_all(keys)
         revision = lazy_delete.revision
         # `tombstone` is inlined because the call would double the time.
-        tombstones = [Version(key, b"", 0, revision, 0, 0) for key in keys]
+        tombstones = [KeyVersion(key, b"", 0, revision, 0, 0) for key in keys]
         self.deleted_keys.add_all(keys)
         added_bytes = VERSION_OVERHEAD_BYTES * len(keys) + sum([len(key) for key in keys])
         self.sizes.add(added_bytes, 2 * added_bytes)
@@ -316,7 +317,7 @@ class Keyspace:
             del self._lazy_deletes[0]
         return True
 
-    def _flush_key(self, latest: Version) -> Version:
+    def _flush_key(self, latest: KeyVersion) -> KeyVersion:
         """Apply any pending deletion of a key that is about to be put, and return its actual latest version."""
         for lazy_delete in self._lazy_deletes:
             if lazy_delete.is_pending(latest.key):
@@ -325,7 +326,7 @@ class Keyspace:
                 return marker
         return latest
 
-    def _index_tombstone(self, lazy_delete: LazyDelete, marker: Version) -> None:
+    def _index_tombstone(self, lazy_delete: LazyDelete, marker: KeyVersion) -> None:
         key = marker.key
         shard_index = crc32(key) & _SHARD_MASK
         latest = self.shards[shard_index][key]
@@ -369,7 +370,7 @@ class Keyspace:
             lease.unwritable_keys[writer] = unwritable_key
         return unwritable_key is not None
 
-    def load(self, version: Version) -> None:
+    def load(self, version: KeyVersion) -> None:
         """Append the next version while restoring a keyspace. The caller updates the sizes and leases."""
         key, create_revision, mod_revision = version.key, version.create_revision, version.mod_revision
         shard_index = crc32(key) & _SHARD_MASK
@@ -379,7 +380,7 @@ class Keyspace:
             self._push_older(shard_index, latest)
         if create_revision == mod_revision:
             create_revision = mod_revision  # share one int object to save memory
-        version = Version(key, version.value, create_revision, mod_revision, version.version, version.lease)
+        version = KeyVersion(key, version.value, create_revision, mod_revision, version.version, version.lease)
         self.shards[shard_index][key] = version
         old_set = None if latest is None else self._key_set_for(latest)
         new_set = self._key_set_for(version)
@@ -389,7 +390,7 @@ class Keyspace:
             new_set.add(key)
         self.history.append(version)
 
-    def _key_set_for(self, latest: Version) -> SortedKeys:
+    def _key_set_for(self, latest: KeyVersion) -> SortedKeys:
         return self.live_keys if latest.version else self.deleted_keys
 
     def add_lease(self, lease: Lease) -> None:
@@ -403,7 +404,7 @@ class Keyspace:
 
     # --- compaction -------------
 
-    def compact_key(self, key: bytes, compacted_revision: int) -> tuple[Version | None, list[Version]]:
+    def compact_key(self, key: bytes, compacted_revision: int) -> tuple[KeyVersion | None, list[KeyVersion]]:
         """Remove the compacted versions of `key` from the index. The caller removes them from the history.
 
         Returns:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 
-from quorate.services.etcd.mvcc.key_value import Version
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 
 
 class LazyDelete:
@@ -25,13 +25,13 @@ class LazyDelete:
         self.deleted_value_bytes = 0
         """Total size of the deleted values, for the keys that have been applied to the index so far."""
         self._keys: list[bytes] = []
-        self._tombstones: list[Version] = []
+        self._tombstones: list[KeyVersion] = []
         self._cursor = 0
         """Keys before this offset have been applied to the index."""
         self._flushed_early: set[bytes] = set()
         """Keys that were applied ahead of the cursor because they were put again."""
 
-    def add(self, keys: list[bytes], tombstones: list[Version]) -> None:
+    def add(self, keys: list[bytes], tombstones: list[KeyVersion]) -> None:
         self._keys += keys
         self._tombstones += tombstones
 
@@ -42,12 +42,12 @@ class LazyDelete:
             return False
         return keys[bisect_left(keys, key, start)] == key and key not in self._flushed_early
 
-    def take(self, key: bytes) -> Version:
+    def take(self, key: bytes) -> KeyVersion:
         """Return the tombstone of the pending key `key`, and mark it as applied."""
         self._flushed_early.add(key)
         return self._tombstones[bisect_left(self._keys, key, self._cursor)]
 
-    def take_batch(self, max_keys: int) -> list[Version]:
+    def take_batch(self, max_keys: int) -> list[KeyVersion]:
         """Advance by up to `max_keys` keys, and return the tombstones of those that were still pending."""
         start = self._cursor
         self._cursor = min(start + max_keys, len(self._keys))

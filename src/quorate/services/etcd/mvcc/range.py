@@ -20,7 +20,7 @@ from typing import Any, Final
 from quorate.net.grpc.chunked_message import CHUNK_BYTES, DeferredPart
 from quorate.runtime.steps import Steps, batches
 from quorate.services.etcd.mvcc.costs import STEP_COST
-from quorate.services.etcd.mvcc.key_value import Version, encode_key_value, encode_without_value, encoded_size
+from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value, encode_without_value, encoded_size
 from quorate.services.etcd.mvcc.keyspace import MAX_REVISION, Keyspace
 from quorate.services.etcd.mvcc.read_view import ReadView
 from quorate.services.etcd.mvcc.response_parts import ResponseParts
@@ -38,7 +38,7 @@ LISTED_KEYS_PER_COST_UNIT: Final = 10_000
 """Capturing this many keys of a range, before any is looked up, costs one unit."""
 MAX_SORT_BATCH_BYTES: Final = 1 << 20
 """When sorting by value, a batch whose values exceed this total size is not sorted in one call."""
-_SORT_KEYS: Final[Mapping[int, Callable[[Version], Any]]] = MappingProxyType(
+_SORT_KEYS: Final[Mapping[int, Callable[[KeyVersion], Any]]] = MappingProxyType(
     {
         pb.RangeRequest.VERSION: attrgetter("version"),
         pb.RangeRequest.CREATE: attrgetter("create_revision"),
@@ -105,7 +105,7 @@ def read_small_range(keyspace: Keyspace, request: pb.RangeRequest) -> bytes | No
     return encoded + integer_field(3, len(keys) < count) + integer_field(4, count)
 
 
-def write_key_response(request: pb.RangeRequest, versions: list[Version], parts: ResponseParts) -> Steps[int]:
+def write_key_response(request: pb.RangeRequest, versions: list[KeyVersion], parts: ResponseParts) -> Steps[int]:
     """Like `read_range`, but for a single key that was already looked up. `versions` is empty if it is absent."""
     matching = list(filter(_revision_filter(request), versions)) if versions and _has_filter(request) else versions
     return _write_response(request, matching, len(versions), False, parts)
@@ -134,7 +134,7 @@ def _read_all(view: ReadView, request: pb.RangeRequest, parts: ResponseParts) ->
 
 
 def _write_response(
-    request: pb.RangeRequest, versions: list[Version], count: int, more: bool, parts: ResponseParts
+    request: pb.RangeRequest, versions: list[KeyVersion], count: int, more: bool, parts: ResponseParts
 ) -> Steps[int]:
     size_bytes = 0
     if not request.count_only:
@@ -144,7 +144,7 @@ def _write_response(
 
 
 def write_key_values(
-    field_number: int, versions: Sequence[Version], keys_only: bool, parts: ResponseParts
+    field_number: int, versions: Sequence[KeyVersion], keys_only: bool, parts: ResponseParts
 ) -> Steps[int]:
     """Append `versions` as a repeated `KeyValue` field, and return the encoded size in bytes."""
     encode_version = encode_without_value if keys_only else encode_key_value
@@ -168,7 +168,7 @@ def write_key_values(
 
 
 def _write_deferred(
-    field_number: int, versions: Iterable[Version], keys_only: bool, parts: ResponseParts
+    field_number: int, versions: Iterable[KeyVersion], keys_only: bool, parts: ResponseParts
 ) -> Steps[int]:
     """Like `write_key_values`, but append parts that refer to the versions instead of copying them.
 
@@ -201,14 +201,14 @@ def _write_deferred(
     return total_bytes
 
 
-def _encode_up_to_value(tag: bytes, versions: Sequence[Version]) -> bytes:
+def _encode_up_to_value(tag: bytes, versions: Sequence[KeyVersion]) -> bytes:
     """Encode key-values, and stop before the content of the last value."""
     last = versions[-1]
     prefix = encode_without_value(last) + bytes_field_prefix(5, len(last.value))
     return _encode_fields(tag, versions[:-1], encode_key_value) + tag + varint(len(prefix) + len(last.value)) + prefix
 
 
-def _encode_fields(tag: bytes, versions: Sequence[Version], encode_version: Callable[[Version], bytes]) -> bytes:
+def _encode_fields(tag: bytes, versions: Sequence[KeyVersion], encode_version: Callable[[KeyVersion], bytes]) -> bytes:
     return b"".join([b"%b%b%b" % (tag, varint(len(encoded)), encoded) for encoded in map(encode_version, versions)])
 
 
@@ -221,12 +221,12 @@ def _has_filter(request: pb.RangeRequest) -> bool:
     )
 
 
-def _revision_filter(request: pb.RangeRequest) -> Callable[[Version], bool]:
+def _revision_filter(request: pb.RangeRequest) -> Callable[[KeyVersion], bool]:
     """Return a predicate that checks a version against the request's revision bounds. A bound of 0 is ignored."""
     min_mod, max_mod = request.min_mod_revision, request.max_mod_revision
     min_create, max_create = request.min_create_revision, request.max_create_revision
 
-    def matches(version: Version) -> bool:
+    def matches(version: KeyVersion) -> bool:
         mod_revision, create_revision = version.mod_revision, version.create_revision
         return (
             (not min_mod or mod_revision >= min_mod)
@@ -238,7 +238,7 @@ def _revision_filter(request: pb.RangeRequest) -> Callable[[Version], bool]:
     return matches
 
 
-def _select_versions(view: ReadView, request: pb.RangeRequest) -> Steps[tuple[list[Version], int, bool]]:
+def _select_versions(view: ReadView, request: pb.RangeRequest) -> Steps[tuple[list[KeyVersion], int, bool]]:
     """Return the versions for the response, the number of keys in the range, and whether the limit truncated it."""
     limit, order = request.limit, request.sort_order
     is_by_key, has_filter = request.sort_target not in _SORT_KEYS, _has_filter(request)
@@ -284,14 +284,14 @@ class _Collector:
         """The number of versions that passed the revision filter."""
         self.batch_size = STEP_COST
         """The number of keys to look up per batch."""
-        self._versions: list[Version] = []
+        self._versions: list[KeyVersion] = []
 
-    def add(self, versions: list[Version]) -> int:
+    def add(self, versions: list[KeyVersion]) -> int:
         """Add the next versions in key order. Return the cost beyond that of looking them up."""
         self._versions += versions
         return 0
 
-    def finish(self) -> Steps[list[Version]]:
+    def finish(self) -> Steps[list[KeyVersion]]:
         """Return the collected versions in response order. Versions beyond the limit may be omitted."""
         yield from ()
         return self._versions
@@ -307,13 +307,13 @@ class _SortingCollector(_Collector):
         self._is_by_value = request.sort_target == pb.RangeRequest.VALUE
         self._is_descending = request.sort_order == pb.RangeRequest.DESCEND
         self._limit = request.limit if request.limit > 0 else None
-        self._runs: list[list[Version]] = []
+        self._runs: list[list[KeyVersion]] = []
         """Sorted runs. Among versions with equal sort keys, those in a later run come later in the result."""
         if self._is_by_value:
             # Long values with a common prefix are slow to compare.
             self.batch_size = max(STEP_COST // 5, 1)
 
-    def add(self, versions: list[Version]) -> int:
+    def add(self, versions: list[KeyVersion]) -> int:
         if self._matches is not None:
             versions = list(filter(self._matches, versions))
         self.count += len(versions)
@@ -326,7 +326,7 @@ class _SortingCollector(_Collector):
         self._add_run(versions, self._sort_key)
         return len(versions) // 2
 
-    def _add_run(self, run: list[Version], sort_key: Callable[[Version], Any]) -> None:
+    def _add_run(self, run: list[KeyVersion], sort_key: Callable[[KeyVersion], Any]) -> None:
         if self._runs and self._limit is not None and self._limit <= STEP_COST:
             run = self._runs.pop() + run
         if self._limit == 1 and run:
@@ -335,13 +335,13 @@ class _SortingCollector(_Collector):
         run.sort(key=sort_key, reverse=self._is_descending)
         self._runs.append(run[: self._limit])
 
-    def finish(self) -> Steps[list[Version]]:
+    def finish(self) -> Steps[list[KeyVersion]]:
         if self._sort_key is None:
             return self._versions
         if len(self._runs) <= 1:
             return self._runs[0] if self._runs else []
         merged = merge(*self._runs, key=self._sort_key, reverse=self._is_descending)
-        ordered: list[Version] = []
+        ordered: list[KeyVersion] = []
         for batch in batches(islice(merged, self._limit), STEP_COST):
             ordered += batch
             yield len(batch)

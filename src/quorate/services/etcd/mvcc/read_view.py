@@ -17,7 +17,7 @@ from heapq import merge
 
 from quorate.runtime.steps import Steps, batches, sort_keys
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST, STEP_COST
-from quorate.services.etcd.mvcc.key_value import Version
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.keyspace import Keyspace
 
 
@@ -29,7 +29,7 @@ class ReadView:
         self._revision = revision
         self._visible_changes = 0
         """The number of changes of the next revision that this view sees."""
-        self._overlay: dict[bytes, Version] = {}
+        self._overlay: dict[bytes, KeyVersion] = {}
         """The latest of those changes for each key."""
 
     def advance(self, change_count: int) -> Steps[None]:
@@ -41,14 +41,14 @@ class ReadView:
             self._overlay.update((version.key, version) for version in batch)
             yield len(batch) // 4
 
-    def get(self, key: bytes) -> Version | None:
+    def get(self, key: bytes) -> KeyVersion | None:
         """Return the version of `key` in this view, or None if the key does not exist."""
         version = self._overlay.get(key)
         if version is None:
             return self._keyspace.get_at(key, self._revision)
         return version if version.version else None
 
-    def get_many(self, keys: list[bytes]) -> list[Version]:
+    def get_many(self, keys: list[bytes]) -> list[KeyVersion]:
         """Return the versions of `keys` in this view, skipping keys that do not exist."""
         if not self._overlay:
             return self._keyspace.get_many(keys, self._revision)

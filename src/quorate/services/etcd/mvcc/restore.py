@@ -6,7 +6,7 @@ version of its key. Compacted revisions legitimately have gaps, so only their or
 
 from __future__ import annotations
 
-from quorate.services.etcd.mvcc.key_value import Version, size_bytes
+from quorate.services.etcd.mvcc.key_value import KeyVersion, size_bytes
 from quorate.services.etcd.mvcc.keyspace import Keyspace
 from quorate.services.etcd.mvcc.lease_table import MAX_TTL_S, Lease
 
@@ -28,7 +28,7 @@ class KeyspaceLoader:
             raise ValueError(f"snapshot: invalid or duplicate lease {lease.lease_id:x} with a TTL of {lease.ttl_s} s")
         self._keyspace.add_lease(lease)
 
-    def add(self, version: Version) -> None:
+    def add(self, version: KeyVersion) -> None:
         """Validate and add the next version of the history."""
         keyspace = self._keyspace
         previous = keyspace.latest(version.key)
@@ -55,7 +55,7 @@ class KeyspaceLoader:
         keyspace.load(version)
         self._last_revision = revision
 
-    def _begin_revision(self, version: Version) -> None:
+    def _begin_revision(self, version: KeyVersion) -> None:
         if self._last_revision > self._compacted_revision:
             self._keyspace.sizes.end_revision()
         if version.mod_revision != self.loaded_revision() + 1:
@@ -65,7 +65,7 @@ class KeyspaceLoader:
         """Return the revision up to which the history has been loaded."""
         return max(self._last_revision, self._compacted_revision)
 
-    def _update_lease_keys(self, version: Version, previous: Version | None) -> None:
+    def _update_lease_keys(self, version: KeyVersion, previous: KeyVersion | None) -> None:
         leases = self._keyspace.leases
         key = version.key
         if previous is not None and previous.lease:
@@ -80,6 +80,7 @@ class KeyspaceLoader:
                 self._missing_leases[key] = version.lease
 
     def finish(self) -> Keyspace:
+        """Return the loaded keyspace. Raise ValueError if a key is attached to a lease that does not exist."""
         for key, lease in self._missing_leases.items():
             raise ValueError(f"snapshot: key {key!r} is attached to lease {lease:x}, which does not exist")
         if self._last_revision > self._compacted_revision:
@@ -87,7 +88,7 @@ class KeyspaceLoader:
         return self._keyspace
 
 
-def _check_fields(version: Version) -> None:
+def _check_fields(version: KeyVersion) -> None:
     if version.version:
         if not (version.version > 0 and 2 <= version.create_revision <= version.mod_revision):
             raise _invalid_version_error(version, "invalid version number or create revision")
@@ -95,7 +96,7 @@ def _check_fields(version: Version) -> None:
         raise _invalid_version_error(version, "a tombstone must have only a key and a revision of at least 2")
 
 
-def _check_follows(version: Version, previous: Version | None) -> None:
+def _check_follows(version: KeyVersion, previous: KeyVersion | None) -> None:
     if previous is None:
         if version.version != 1 or version.create_revision != version.mod_revision:
             raise _invalid_version_error(version, "the key did not exist, so this change must create it")
@@ -108,5 +109,5 @@ def _check_follows(version: Version, previous: Version | None) -> None:
         )
 
 
-def _invalid_version_error(version: Version, reason: str) -> ValueError:
+def _invalid_version_error(version: KeyVersion, reason: str) -> ValueError:
     return ValueError(f"snapshot: version {version.version} of {version.key!r} at {version.mod_revision}: {reason}")

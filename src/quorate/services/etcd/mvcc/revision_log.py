@@ -8,13 +8,13 @@ from itertools import islice
 from operator import attrgetter
 from typing import Final
 
-from quorate.services.etcd.mvcc.key_value import Version
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 
 _MAX_CHUNK_SIZE: Final = 1024
 _mod_revision: Final = attrgetter("mod_revision")
 
 
-def _last_revision(chunk: list[Version]) -> int:
+def _last_revision(chunk: list[KeyVersion]) -> int:
     return chunk[-1].mod_revision
 
 
@@ -27,12 +27,12 @@ class RevisionLog:
     __slots__ = ("_last_chunk", "chunks", "count")
 
     def __init__(self) -> None:
-        self._last_chunk: list[Version] = []
+        self._last_chunk: list[KeyVersion] = []
         self.chunks = [self._last_chunk]
         """Only the last chunk may be empty."""
         self.count = 0
 
-    def append(self, version: Version) -> None:
+    def append(self, version: KeyVersion) -> None:
         last_chunk = self._last_chunk
         if len(last_chunk) >= _MAX_CHUNK_SIZE:
             last_chunk = self._last_chunk = []
@@ -40,7 +40,7 @@ class RevisionLog:
         last_chunk.append(version)
         self.count += 1
 
-    def extend(self, versions: list[Version]) -> None:
+    def extend(self, versions: list[KeyVersion]) -> None:
         start = 0
         while start < len(versions):
             capacity = _MAX_CHUNK_SIZE - len(self._last_chunk)
@@ -65,19 +65,19 @@ class RevisionLog:
         chunk_index, offset = self.locate(revision)
         return sum(map(len, islice(self.chunks, chunk_index, None))) - offset
 
-    def since(self, revision: int) -> Iterator[Version]:
+    def since(self, revision: int) -> Iterator[KeyVersion]:
         """Iterate over the versions at or after `revision`. The caller must not remove versions while iterating."""
         chunk_index, offset = self.locate(revision)
         yield from islice(self.chunks[chunk_index], offset, None)
         for chunk in islice(self.chunks, chunk_index + 1, None):
             yield from chunk
 
-    def read_slice(self, revision: int, start: int, stop: int) -> list[Version]:
+    def read_slice(self, revision: int, start: int, stop: int) -> list[KeyVersion]:
         """Return the slice `[start:stop]` of the versions at or after `revision`."""
         chunk_index, offset = self.locate(revision)
         offset += start
         remaining = stop - start
-        versions: list[Version] = []
+        versions: list[KeyVersion] = []
         while remaining > 0 and chunk_index < len(self.chunks):
             chunk = self.chunks[chunk_index]
             if offset < len(chunk):
@@ -88,7 +88,7 @@ class RevisionLog:
             chunk_index += 1
         return versions
 
-    def remove(self, version: Version) -> None:
+    def remove(self, version: KeyVersion) -> None:
         """Remove `version`, which must be in the log."""
         chunk_index, offset = self.locate(version.mod_revision)
         while True:
@@ -99,7 +99,7 @@ class RevisionLog:
                     return
             chunk_index, offset = chunk_index + 1, 0
 
-    def replace(self, chunk_index: int, start: int, stop: int, retained: list[Version]) -> None:
+    def replace(self, chunk_index: int, start: int, stop: int, retained: list[KeyVersion]) -> None:
         """Replace `[start:stop]` of a chunk with `retained`, and merge the chunk into the previous one if both are
         small.
         """

@@ -309,7 +309,7 @@ class ReadQueue:
     def _respond_chunked(self, call: Call, revision: int, pinned_read: PinnedRead) -> None:
         self.completed_count += 1
         if pinned_read.size_bytes > MAX_BODY_BYTES:
-            call.fail(*EtcdError.ANSWER_TOO_LARGE.value)
+            call.fail(*EtcdError.RESPONSE_TOO_LARGE.value)
             return
         message = ChunkedMessage([self._header.write(revision), *pinned_read.parts])
         self._unsent.add(message)
@@ -325,6 +325,7 @@ class ReadQueue:
                 self._request_read_index(batch)
 
     def tick(self, now_ms: int) -> None:
+        """Fail the reads that have timed out, and retry the read indexes that have failed."""
         for batch in [*self._awaiting_index, *self._awaiting_retry]:
             if batch.deadline_ms <= now_ms:
                 self._fail_batch(batch, EtcdError.TIMEOUT)

@@ -201,7 +201,7 @@ class ReadScheduler:
             cost = pinned_read.step(max_cost)
         read.cost += cost
         if pinned_read.held_bytes > MAX_BUFFERED_PER_READ_BYTES or pinned_read.size_bytes > MAX_BODY_BYTES:
-            read.call.fail(*EtcdError.ANSWER_TOO_LARGE.value)
+            read.call.fail(*EtcdError.RESPONSE_TOO_LARGE.value)
         if pinned_read.result is not None or read.call.is_done:
             self._buffered_bytes -= buffered_before_bytes
             self._on_done(read)

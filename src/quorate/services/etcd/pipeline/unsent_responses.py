@@ -18,11 +18,12 @@ class UnsentResponses:
         """Maps each response to the value of `Store.released_bytes` when it was built, oldest first."""
 
     def add(self, message: ChunkedMessage) -> None:
+        """Track `message` if it refers to stored versions instead of holding all of its bytes."""
         if message.size_bytes > message.held_bytes:
             self._messages[message] = self._store.released_bytes
 
     def abort_outdated(self) -> None:
-        """Abort each response that has been waiting while more than the quota was compacted."""
+        """Abort each response if, since it was built, the store has discarded more bytes than its quota."""
         min_released_bytes = self._store.released_bytes - self._store.quota_bytes
         for message, released_bytes in list(self._messages.items()):
             if released_bytes >= min_released_bytes:

@@ -83,7 +83,9 @@ class _QueuedBatch:
         self.deadline_ms = deadline_ms
         self.size_bytes = _charged_bytes(commands)
         self.weight_bytes = self.size_bytes
-        """The size that the batch counts as in the queue of large commands."""
+        """The size charged when large batches are submitted together. It exceeds `size_bytes` for a transaction with
+        many operations.
+        """
 
     def drop_abandoned(self) -> int:
         """Drop the commands whose calls have already ended, so that they are never applied. Return the bytes freed."""
@@ -369,8 +371,8 @@ class WriteQueue:
         self._fail_in_flight(waiters, REJECTION_ERRORS[reason])
 
     def on_outcome_unknown(self, waiters: Sequence[Waiter]) -> None:
-        # The group fails the old term's proposals before it notifies the frontend, so `_leadership` is still the old
-        # one.
+        # The group fails the old term's proposals before it notifies the frontend, so `_leadership` still describes the
+        # old term.
         leader_changed = self._group.leadership != self._leadership
         self._fail_in_flight(
             waiters, EtcdError.TIMEOUT_LEADER_FAILED if leader_changed else EtcdError.TIMEOUT_CONNECTION_LOST

@@ -17,7 +17,7 @@ from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.pipeline.decode import UnaryHandler, decode
 from quorate.services.etcd.pipeline.proposer import Proposer
 from quorate.services.etcd.pipeline.read_queue import ReadQueue
-from quorate.services.etcd.store import auth_store as change
+from quorate.services.etcd.store import auth_store
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.auth_records import permission_message
 from quorate.services.etcd.store.permissions import UserPermissions
@@ -64,15 +64,15 @@ class AuthServer:
 
     def methods(self) -> Mapping[str, UnaryHandler]:
         changes: Mapping[str, tuple[bytes, type[Message]]] = {
-            "AuthEnable": (change.ENABLE, pb.AuthEnableRequest),
-            "AuthDisable": (change.DISABLE, pb.AuthDisableRequest),
-            "UserDelete": (change.DELETE_USER, pb.AuthUserDeleteRequest),
-            "UserGrantRole": (change.GRANT_ROLE, pb.AuthUserGrantRoleRequest),
-            "UserRevokeRole": (change.REVOKE_ROLE, pb.AuthUserRevokeRoleRequest),
-            "RoleAdd": (change.ADD_ROLE, pb.AuthRoleAddRequest),
-            "RoleDelete": (change.DELETE_ROLE, pb.AuthRoleDeleteRequest),
-            "RoleGrantPermission": (change.GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest),
-            "RoleRevokePermission": (change.REVOKE_PERMISSION, pb.AuthRoleRevokePermissionRequest),
+            "AuthEnable": (auth_store.ENABLE, pb.AuthEnableRequest),
+            "AuthDisable": (auth_store.DISABLE, pb.AuthDisableRequest),
+            "UserDelete": (auth_store.DELETE_USER, pb.AuthUserDeleteRequest),
+            "UserGrantRole": (auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest),
+            "UserRevokeRole": (auth_store.REVOKE_ROLE, pb.AuthUserRevokeRoleRequest),
+            "RoleAdd": (auth_store.ADD_ROLE, pb.AuthRoleAddRequest),
+            "RoleDelete": (auth_store.DELETE_ROLE, pb.AuthRoleDeleteRequest),
+            "RoleGrantPermission": (auth_store.GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest),
+            "RoleRevokePermission": (auth_store.REVOKE_PERMISSION, pb.AuthRoleRevokePermissionRequest),
         }
         queries: Mapping[str, tuple[type[Message], AuthQuery]] = {
             "AuthStatus": (pb.AuthStatusRequest, self._status),
@@ -112,10 +112,10 @@ class AuthServer:
         request = pending[1]
         # If the password is empty and a hash is supplied, the hash is used. etcd hashes the empty password instead.
         is_hashed = request.options.no_password or (request.hashedPassword and not request.password)
-        self._hash_and_propose(change.ADD_USER, *pending, is_hashed=bool(is_hashed))
+        self._hash_and_propose(auth_store.ADD_USER, *pending, is_hashed=bool(is_hashed))
 
     def _change_password(self, pending: tuple[Call, pb.AuthUserChangePasswordRequest]) -> None:
-        self._hash_and_propose(change.CHANGE_PASSWORD, *pending, is_hashed=not pending[1].password)
+        self._hash_and_propose(auth_store.CHANGE_PASSWORD, *pending, is_hashed=not pending[1].password)
 
     def _hash_and_propose(
         self,

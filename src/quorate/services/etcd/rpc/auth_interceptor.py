@@ -1,4 +1,6 @@
-"""Checks permissions for the RPCs that neither go through the log nor read keys, such as Maintenance.
+"""Authorizes the Cluster and Maintenance RPCs and the lease queries before they reach their handlers.
+
+Other requests are authorized when the store applies them, or when this node serves the read.
 
 Source: `api/v3rpc/maintenance.go`, `member.go` and `lease.go` in etcd 3.5.
 """
@@ -80,7 +82,7 @@ _UNTRANSLATED_METHODS: Final = frozenset(
 
 
 class AuthInterceptor:
-    """Wraps gRPC handlers to reject callers that are not the required user, root or operator."""
+    """Wraps gRPC handlers to require an authenticated user, the root role or an operator, depending on the method."""
 
     def __init__(self, authenticator: Authenticator, group: Group, cluster: ClusterAdmin) -> None:
         self._authenticator = authenticator
@@ -88,6 +90,7 @@ class AuthInterceptor:
         self._cluster = cluster
 
     def unary(self, path: str, handle: UnaryHandler) -> UnaryHandler:
+        """Return `handle` wrapped in the permission check for `path`, or unchanged if there is none."""
         requirement = _REQUIREMENTS.get(path)
         if requirement is None:
             return handle
@@ -99,6 +102,10 @@ class AuthInterceptor:
         return guarded
 
     def streaming(self, path: str, open_stream: Callable[[Call], StreamHandler]) -> Callable[[Call], StreamHandler]:
+        """Wrap `open_stream` in the permission check for `path`, if there is one.
+
+        If the caller's token is newer than this node's auth revision, any stream first waits for a read index.
+        """
         requirement = _REQUIREMENTS.get(path)
 
         def open_if_authorized(call: Call) -> StreamHandler:

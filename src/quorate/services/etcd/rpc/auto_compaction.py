@@ -50,6 +50,7 @@ class AutoCompactor(Proposal):
         self._is_in_flight = False
 
     def tick(self, now_ms: int) -> None:
+        """Sample the store's revision, and compact up to the oldest sample once it has outlived the retention."""
         if not self._retention_ms:
             return
         samples, interval_ms = self._samples, self._retention_ms // SAMPLES_PER_RETENTION

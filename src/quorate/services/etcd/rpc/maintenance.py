@@ -174,7 +174,7 @@ class MaintenanceServer:
         if request.action == pb.DowngradeRequest.CANCEL:
             call.fail(*EtcdError.NO_DOWNGRADE.value)
         elif re.fullmatch(r"\d+\.\d+(\.\d+)?", request.version) is None:
-            call.fail(*EtcdError.WRONG_VERSION.value)
+            call.fail(*EtcdError.WRONG_DOWNGRADE_VERSION.value)
         else:
             call.fail(*EtcdError.INVALID_DOWNGRADE.value)
 

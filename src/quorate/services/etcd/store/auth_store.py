@@ -105,18 +105,18 @@ class AuthStore:
 
     # --- permissions -------------
 
-    def unwrap_command(self, entry: bytes) -> tuple[UserPermissions | None, bytes]:
-        """Split a log entry into its user's permissions and the bare command.
+    def unwrap_command(self, raw_command: bytes) -> tuple[UserPermissions | None, bytes]:
+        """Split a command into its user's permissions and the command without the user prefix.
 
-        The permissions are None for a command that the cluster itself proposed, which needs no check.
+        The permissions are None for a lease expiry, which the leader proposes itself and which needs no check.
         """
-        if self._last_prefix is not None and entry.startswith(self._last_prefix[0]):
+        if self._last_prefix is not None and raw_command.startswith(self._last_prefix[0]):
             # A user prefix contains its own length, so it cannot be the start of a different one.
-            return self._last_prefix[1], entry[len(self._last_prefix[0]) :]
-        if entry[:1] != command.AS_USER:
-            return (None if entry[:1] == command.EXPIRE else ANONYMOUS), entry
-        end = int.from_bytes(entry[1:3])
-        prefix = entry[:end]
+            return self._last_prefix[1], raw_command[len(self._last_prefix[0]) :]
+        if raw_command[:1] != command.AS_USER:
+            return (None if raw_command[:1] == command.EXPIRE else ANONYMOUS), raw_command
+        end = int.from_bytes(raw_command[1:3])
+        prefix = raw_command[:end]
         permissions = self._permissions_by_prefix.get(prefix)
         if permissions is None:
             try:
@@ -127,7 +127,7 @@ class AuthStore:
                 self._permissions_by_prefix.clear()
             self._permissions_by_prefix[prefix] = permissions
         self._last_prefix = prefix, permissions
-        return permissions, entry[end:]
+        return permissions, raw_command[end:]
 
     def permissions_for(self, name: str, revision: int) -> UserPermissions:
         """Return the permissions of the user `name` for a request made at auth revision `revision`."""
@@ -229,8 +229,10 @@ class AuthStore:
         return role
 
     def _put_record(self, record: User | Role, added_bytes: int) -> bool:
-        """Store a record that grew by `added_bytes`. The caller computes that, because measuring a large record is
-        slow.
+        """Store a record that grew by `added_bytes`, and return True so that a `ChangeHandler` can return the result.
+
+        The caller computes the growth, because measuring a large record is slow. Raises `EtcdRequestError` if the
+        records would exceed `MAX_AUTH_STORE_BYTES`.
         """
         table: dict[str, Any] = self.users if isinstance(record, User) else self.roles
         if added_bytes > 0 and self.total_bytes + added_bytes > MAX_AUTH_STORE_BYTES:
@@ -282,7 +284,7 @@ class AuthStore:
 
     def _add_role(self, request: pb.AuthRoleAddRequest) -> bool:
         if not request.name:
-            raise EtcdRequestError(EtcdError.NO_ROLE)
+            raise EtcdRequestError(EtcdError.EMPTY_ROLE_NAME)
         if request.name in self.roles:
             raise EtcdRequestError(EtcdError.ROLE_EXISTS)
         role = Role(request.name)
@@ -299,7 +301,7 @@ class AuthStore:
 
     def _grant_permission(self, request: pb.AuthRoleGrantPermissionRequest) -> bool:
         if not request.HasField("perm"):
-            raise EtcdRequestError(EtcdError.NO_PERMISSION)
+            raise EtcdRequestError(EtcdError.PERMISSION_NOT_GIVEN)
         granted = Permission(request.perm.permType, request.perm.key, request.perm.range_end)
         if not granted.key or (granted.range_end not in (b"", NO_END) and granted.key >= granted.range_end):
             raise EtcdRequestError(EtcdError.INVALID_AUTH_MANAGEMENT)

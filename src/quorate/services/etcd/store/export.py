@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from quorate.services.etcd.mvcc.key_value import Version
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.keyspace import Keyspace
 from quorate.services.etcd.store.auth_store import AuthStore
 from quorate.services.etcd.store.pinned_read import RevisionPin
@@ -33,7 +33,7 @@ class StoreExport:
         self.users = [*auth_store.users.values()]
         self.roles = [*auth_store.roles.values()]
 
-    def changes(self) -> Iterator[tuple[int, Version]]:
+    def changes(self) -> Iterator[tuple[int, KeyVersion]]:
         """Yield each retained version in order, with its sub-revision (its index within its revision)."""
         sub_revision = revision = 0
         for version in self._keyspace.retained_versions(0, self.compacted_revision):
@@ -44,6 +44,6 @@ class StoreExport:
             yield sub_revision, version
             sub_revision += 1
 
-    def is_latest_at(self, version: Version, revision: int) -> bool:
+    def is_latest_at(self, version: KeyVersion, revision: int) -> bool:
         """Return whether `version` was its key's live version at `revision`, which must not be compacted."""
         return self._keyspace.get_at(version.key, revision) is version

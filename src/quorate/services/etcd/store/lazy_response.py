@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 
 from quorate.runtime.steps import Steps, batches
 from quorate.services.etcd.mvcc.costs import STEP_COST
-from quorate.services.etcd.mvcc.key_value import Version
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.keyspace import Keyspace
 from quorate.services.etcd.mvcc.range import read_range, write_key_response, write_key_values
 from quorate.services.etcd.mvcc.read_view import ReadView
@@ -34,7 +34,7 @@ class WriteResult:
     revision: int
     """The revision for the header of this response inside a transaction."""
     encoded_fields: bytes
-    prev_versions: Sequence[Version]
+    prev_versions: Sequence[KeyVersion]
     """The previous versions of the keys, if the client requested them."""
     deleted_keys: Sequence[bytes] = ()
     """As an alternative to `prev_versions`, the deleted keys whose previous versions have yet to be looked up."""
@@ -54,7 +54,7 @@ class KeyReadResult:
 
     revision: int
     request: pb.RangeRequest
-    versions: list[Version]
+    versions: list[KeyVersion]
 
 
 @dataclass(frozen=True, slots=True)

@@ -102,20 +102,20 @@ class UserPermissions:
         if request.prev_kv:
             self.check_read(request.key, request.range_end)
 
-    def check_command(self, entry: bytes, has_unwritable_key: LeaseKeyCheck) -> None:
+    def check_command(self, raw_command: bytes, has_unwritable_key: LeaseKeyCheck) -> None:
         """Check an encoded client command (see `commands`). A malformed one raises DecodeError or `struct.error`."""
-        kind = entry[:1]
+        kind = raw_command[:1]
         if kind == command.PUT:
-            self._check_put(pb.PutRequest.FromString(entry[1:]), has_unwritable_key)
+            self._check_put(pb.PutRequest.FromString(raw_command[1:]), has_unwritable_key)
         elif kind == command.DELETE_RANGE:
-            self._check_delete(pb.DeleteRangeRequest.FromString(entry[1:]))
+            self._check_delete(pb.DeleteRangeRequest.FromString(raw_command[1:]))
         elif kind == command.TXN:
-            self.check_txn(pb.TxnRequest.FromString(entry[1:]), has_unwritable_key)
+            self.check_txn(pb.TxnRequest.FromString(raw_command[1:]), has_unwritable_key)
         elif kind == command.GRANT:
             self.check_authenticated()
         elif kind == command.REVOKE:
             self.check_authenticated()
-            self.check_lease(command.REVOKE_BODY.unpack(entry[1:])[0], has_unwritable_key)
+            self.check_lease(command.REVOKE_BODY.unpack(raw_command[1:])[0], has_unwritable_key)
         else:
             self.check_root()
 

@@ -19,7 +19,7 @@ import msgspec
 
 from quorate.runtime import format_version
 from quorate.services.etcd.mvcc.compaction import Compactor
-from quorate.services.etcd.mvcc.key_value import Version
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.keyspace import Keyspace
 from quorate.services.etcd.mvcc.lease_table import Lease
 from quorate.services.etcd.mvcc.restore import KeyspaceLoader
@@ -72,7 +72,7 @@ class LeaseChunk(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unk
 class VersionChunk(msgspec.Struct, frozen=True, array_like=True, tag=3, forbid_unknown_fields=True):
     """A snapshot chunk that holds the next versions of the history, in order."""
 
-    versions: list[Version]
+    versions: list[KeyVersion]
 
 
 class AuthChunk(msgspec.Struct, frozen=True, array_like=True, tag=4, forbid_unknown_fields=True):
@@ -132,7 +132,7 @@ class SnapshotWriter:
             yield encode(AuthChunk(users[start : start + _RECORDS_PER_CHUNK], []))
         for start in range(0, len(roles), _RECORDS_PER_CHUNK):
             yield encode(AuthChunk([], roles[start : start + _RECORDS_PER_CHUNK]))
-        batch: list[Version] = []
+        batch: list[KeyVersion] = []
         data_bytes = 0
         for version in islice(history.since(0), header.version_count):
             batch.append(version)

@@ -27,7 +27,7 @@ from quorate.runtime import format_version
 from quorate.runtime.steps import Steps, run_to_completion, sort_keys
 from quorate.services.etcd.mvcc.compaction import Compactor
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST, STEP_COST
-from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, Version, encode_key_value
+from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, KeyVersion, encode_key_value
 from quorate.services.etcd.mvcc.keyspace import Keyspace
 from quorate.services.etcd.mvcc.lease_table import (
     MAX_TTL_S,
@@ -190,13 +190,13 @@ class Store:
         puts: list[tuple[bytes, bytes]] = []
         """The keys and values of consecutive puts without options, which are applied as one batch."""
         auth_store = self.auth_store
-        for entry in commands:
+        for raw_command in commands:
             permissions = None
             if auth_store.enabled:
-                permissions, entry = auth_store.unwrap_command(entry)
-            kind = entry[:1]
+                permissions, raw_command = auth_store.unwrap_command(raw_command)
+            kind = raw_command[:1]
             if kind == command.PUT:
-                plain_put = read_two_fields(entry, 1)
+                plain_put = read_two_fields(raw_command, 1)
                 if plain_put is not None and (permissions is None or permissions.may_write(plain_put[0])):
                     puts.append(plain_put)
                     continue
@@ -209,8 +209,8 @@ class Store:
                 continue
             try:
                 if permissions is not None:
-                    permissions.check_command(entry, self.has_unwritable_key)
-                outcome = handler(entry)
+                    permissions.check_command(raw_command, self.has_unwritable_key)
+                outcome = handler(raw_command)
             except (DecodeError, struct_error):
                 outcome = self._reject(EtcdError.MALFORMED)
             except EtcdRequestError as rejection:
@@ -227,35 +227,39 @@ class Store:
         return results
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
-        """Raise ValueError if a command has an unknown kind or layout. A protobuf body comes from a client."""
-        for entry in commands:
-            if entry[:1] == command.AS_USER:
-                entry = entry[int.from_bytes(entry[1:3]) :]
-            kind = entry[:1]
+        """Raise ValueError if a command has an unknown kind or the wrong fixed size.
+
+        Protobuf bodies are not checked, because they come from clients. `apply` returns an error result for a malformed
+        one.
+        """
+        for raw_command in commands:
+            if raw_command[:1] == command.AS_USER:
+                raw_command = raw_command[int.from_bytes(raw_command[1:3]) :]
+            kind = raw_command[:1]
             if kind not in self._handlers:
                 raise ValueError(f"unknown etcd command {kind!r}")
-            if kind == command.AUTH and not self.auth_store.is_known_change(entry[1:2]):
-                raise ValueError(f"unknown etcd auth command {entry[1:2]!r}")
-            if (body := command.FIXED_BODIES.get(kind)) is not None and len(entry) != 1 + body.size:
-                raise ValueError(f"etcd command {kind!r} has {len(entry)} bytes, expected {1 + body.size}")
+            if kind == command.AUTH and not self.auth_store.is_known_change(raw_command[1:2]):
+                raise ValueError(f"unknown etcd auth command {raw_command[1:2]!r}")
+            if (body := command.FIXED_BODIES.get(kind)) is not None and len(raw_command) != 1 + body.size:
+                raise ValueError(f"etcd command {kind!r} has {len(raw_command)} bytes, expected {1 + body.size}")
 
     def _apply_while_halted(self, commands: Sequence[bytes]) -> list[Result]:
         """Reject commands with CORRUPT, up to the first alarm command that is applied, which may end the halt."""
         results: list[Result] = []
         auth_store = self.auth_store
-        for entry in commands:
-            permissions, bare_entry = (
-                auth_store.unwrap_command(entry)
-                if auth_store.enabled or entry[:1] == command.AS_USER
-                else (None, entry)
+        for raw_command in commands:
+            permissions, bare_command = (
+                auth_store.unwrap_command(raw_command)
+                if auth_store.enabled or raw_command[:1] == command.AS_USER
+                else (None, raw_command)
             )
-            if bare_entry[:1] != command.ALARM:
+            if bare_command[:1] != command.ALARM:
                 results.append(self._reject(EtcdError.CORRUPT))
                 continue
             try:
                 if permissions is not None and auth_store.enabled:
-                    permissions.check_command(bare_entry, self.has_unwritable_key)
-                return [*results, self._alarm(bare_entry)]
+                    permissions.check_command(bare_command, self.has_unwritable_key)
+                return [*results, self._alarm(bare_command)]
             except DecodeError:
                 results.append(self._reject(EtcdError.MALFORMED))
             except EtcdRequestError as rejection:
@@ -277,7 +281,7 @@ class Store:
         """Start a snapshot of the current state. The compactor pauses until the writer is closed or exhausted."""
         assert not self._snapshot_open, "a snapshot is already open"
         self._snapshot_open = True
-        head = SnapshotHeader(
+        header = SnapshotHeader(
             FORMAT_VERSION,
             self.revision,
             self.compacted_revision,
@@ -292,12 +296,13 @@ class Store:
             len(self.auth_store.users) + len(self.auth_store.roles),
             self.alarms,
         )
-        return SnapshotWriter(head, self._keyspace, self.auth_store, self._on_snapshot_closed)
+        return SnapshotWriter(header, self._keyspace, self.auth_store, self._on_snapshot_closed)
 
     def _on_snapshot_closed(self) -> None:
         self._snapshot_open = False
 
     def restore(self) -> SnapshotLoader:
+        """Return a loader that replaces the store's state once it has read a complete snapshot."""
         return SnapshotLoader(self.install)
 
     def install(self, state: LoadedState) -> None:
@@ -353,7 +358,7 @@ class Store:
             return crc32(self.auth_store.digest() + msgspec.msgpack.encode(counters))
         return crc32(msgspec.msgpack.encode((counters, self._current_versions(part[2:], int.from_bytes(part[:2])))))
 
-    def _current_versions(self, start: bytes, limit: int) -> list[Version]:
+    def _current_versions(self, start: bytes, limit: int) -> list[KeyVersion]:
         """Return the current versions of up to `limit` keys, starting at `start`."""
         versions = map(self._keyspace.latest, self._keyspace.live_keys.take(start, None, limit))
         return [version for version in versions if version is not None]
@@ -465,8 +470,8 @@ class Store:
     def build_response(self, result: Result) -> PinnedRead:
         """Return an incremental read that encodes the body of a result that has a `lazy_response`.
 
-        Call this right after the `apply` that returned the result, before any other use of the store except for the
-        other results of that call. The revisions that the response needs are not pinned until then.
+        Call this right after the `apply` that returned the result, before the store is changed or compacted again. The
+        revisions that the response needs are not pinned until this call.
         """
         assert result.lazy_response is not None
         pin = self._pin_for(result.lazy_response)
@@ -483,7 +488,7 @@ class Store:
         yield from write_response(keyspace, response, parts)
         return Result(revision, b"")
 
-    def changes_since(self, from_revision: int) -> Iterator[Version]:
+    def changes_since(self, from_revision: int) -> Iterator[KeyVersion]:
         """Iterate over all changes from `from_revision` to the current revision, in order.
 
         Starting at any revision is cheap. The iterator is invalid after `apply` or `compact_step`, so call this method
@@ -497,17 +502,17 @@ class Store:
             raise CompactedError(self.compacted_revision)
         return self._keyspace.retained_versions(from_revision, self.compacted_revision)
 
-    def changes_slice(self, from_revision: int, start: int, count: int) -> list[Version]:
+    def changes_slice(self, from_revision: int, start: int, count: int) -> list[KeyVersion]:
         """Return up to `count` items of `changes_since`, from offset `start`. Raise `CompactedError` as it does."""
         if from_revision < self.compacted_revision:
             raise CompactedError(self.compacted_revision)
         return self._keyspace.history.read_slice(from_revision, start, start + count)
 
-    def applied_changes(self, from_revision: int) -> Iterator[Version]:
+    def applied_changes(self, from_revision: int) -> Iterator[KeyVersion]:
         """Iterate over the changes that the last `apply` made, even if the same batch also compacted them."""
         return self._keyspace.history.since(from_revision)
 
-    def get_at(self, key: bytes, revision: int) -> Version | None:
+    def get_at(self, key: bytes, revision: int) -> KeyVersion | None:
         """Return the version of `key` at `revision`, or None if it did not exist. Raise `CompactedError` if
         compacted.
         """
@@ -520,6 +525,7 @@ class Store:
         return self._keyspace.live_keys.take(start, end, limit)
 
     def count(self, start: bytes, end: bytes | None) -> int:
+        """Return the number of live keys from `start` up to `end`, which is exclusive, or None for no bound."""
         return self._keyspace.live_keys.count(start, end)
 
     def lease_keys(self, lease: Lease) -> Steps[list[bytes]]:
@@ -532,7 +538,7 @@ class Store:
         lease = self.leases.get(lease_id)
         return lease is not None and self._keyspace.has_unwritable_key(lease, writer, self.revision)
 
-    def version_before(self, version: Version) -> Version | None:
+    def version_before(self, version: KeyVersion) -> KeyVersion | None:
         """Return the `prev_kv` for an event: the key's version one revision earlier, or None if absent or compacted."""
         revision = version.mod_revision - 1
         return self._keyspace.get_at(version.key, revision) if revision >= self.compacted_revision else None
@@ -589,9 +595,9 @@ class Store:
         self.revision += len(puts)
         return [Result(revision, b"") for revision in range(first_revision, self.revision + 1)]
 
-    def _put(self, entry: bytes) -> Result:
+    def _put(self, raw_command: bytes) -> Result:
         """Apply a put that has options or an encoding that the fast path does not recognize."""
-        request = pb.PutRequest.FromString(entry[1:])
+        request = pb.PutRequest.FromString(raw_command[1:])
         key, value, lease = request.key, request.value, request.lease
         keyspace = self._keyspace
         if not self._accepts_puts:
@@ -618,8 +624,8 @@ class Store:
     def _lazy_result(self, response: LazyResponse) -> Result:
         return Result(response.base_revision + bool(response.change_count), b"", lazy_response=response)
 
-    def _delete_range(self, entry: bytes) -> Result | Steps[Result]:
-        request = pb.DeleteRangeRequest.FromString(entry[1:])
+    def _delete_range(self, raw_command: bytes) -> Result | Steps[Result]:
+        request = pb.DeleteRangeRequest.FromString(raw_command[1:])
         return self._run_or_defer(self._delete(request), count_keys(self._keyspace, request))
 
     def _delete(self, request: pb.DeleteRangeRequest) -> Steps[Result]:
@@ -638,9 +644,9 @@ class Store:
         self._apply_cost += delete_count
         return run_to_completion(steps)
 
-    def _txn(self, entry: bytes) -> Result | Steps[Result]:
-        request = pb.TxnRequest.FromString(entry[1:])
-        self._apply_cost += len(entry) // TXN_BYTES_PER_COST_UNIT
+    def _txn(self, raw_command: bytes) -> Result | Steps[Result]:
+        request = pb.TxnRequest.FromString(raw_command[1:])
+        self._apply_cost += len(raw_command) // TXN_BYTES_PER_COST_UNIT
         if not self._accepts_puts and put_bytes(request):
             return self._reject(EtcdError.NO_SPACE)
         return self._transact(request, may_pause=self.cluster_format >= 4)
@@ -648,8 +654,8 @@ class Store:
     def _transact(self, request: pb.TxnRequest, *, may_pause: bool) -> Result | Steps[Result]:
         """Evaluate and execute a transaction.
 
-        If `may_pause` is set, large compares run in steps. Otherwise they are rejected, as replicas of format 3 reject
-        them.
+        If `may_pause` is set, large compares run in steps. Otherwise they are rejected, to match older replicas in a
+        cluster whose format version is below 4.
         """
         planner = TxnPlanner(self._keyspace)
         try:
@@ -692,8 +698,8 @@ class Store:
             self._end_revision()
         return self._lazy_result(executor.make_response(txn_result))
 
-    def _compact(self, entry: bytes) -> Result | Steps[Result]:
-        revision = pb.CompactionRequest.FromString(entry[1:]).revision
+    def _compact(self, raw_command: bytes) -> Result | Steps[Result]:
+        revision = pb.CompactionRequest.FromString(raw_command[1:]).revision
         if revision <= self.compacted_revision:
             return self._reject(EtcdError.COMPACTED)
         if revision > self.revision:
@@ -713,23 +719,23 @@ class Store:
 
     # --- users and roles ----------------------------------------------------------------------
 
-    def _apply_auth_change(self, entry: bytes) -> Result:
+    def _apply_auth_change(self, raw_command: bytes) -> Result:
         self._apply_cost += 1 + self.auth_store.total_bytes // AUTH_BYTES_PER_COST_UNIT
-        return Result(self.revision, b"", self.auth_store.apply(entry[1:]))
+        return Result(self.revision, b"", self.auth_store.apply(raw_command[1:]))
 
-    def _apply_ignoring_user(self, entry: bytes) -> Result | Steps[Result]:
+    def _apply_ignoring_user(self, raw_command: bytes) -> Result | Steps[Result]:
         """Apply a command that has a user prefix because authentication was still enabled when it was proposed."""
-        _, entry = self.auth_store.unwrap_command(entry)
-        handler = self._handlers.get(entry[:1])
-        return self._reject(EtcdError.MALFORMED) if handler is None else handler(entry)
+        _, raw_command = self.auth_store.unwrap_command(raw_command)
+        handler = self._handlers.get(raw_command[:1])
+        return self._reject(EtcdError.MALFORMED) if handler is None else handler(raw_command)
 
     # --- alarms -------------------------------------------------------------------------------
 
-    def _alarm(self, entry: bytes) -> Result:
+    def _alarm(self, raw_command: bytes) -> Result:
         """Activate or deactivate an alarm. The response contains the alarm if it is now active or was just
         deactivated.
         """
-        request = pb.AlarmRequest.FromString(entry[1:])
+        request = pb.AlarmRequest.FromString(raw_command[1:])
         # End this call of `apply`, so that the next one checks whether the store is halted.
         self._apply_cost = MAX_APPLY_COST + 1
         alarm = (request.memberID, request.alarm)
@@ -750,8 +756,8 @@ class Store:
 
     # --- leases -------------------------------------------------------------------------------
 
-    def _grant(self, entry: bytes) -> Result:
-        lease_id, ttl_s = command.GRANT_BODY.unpack(entry[1:])
+    def _grant(self, raw_command: bytes) -> Result:
+        lease_id, ttl_s = command.GRANT_BODY.unpack(raw_command[1:])
         if not self._accepts_puts:
             return self._reject(EtcdError.NO_SPACE)
         if not lease_id:
@@ -766,15 +772,15 @@ class Store:
         self.lease_changes.append(LeaseChange(lease, True))
         return Result(self.revision, integer_field(2, lease_id) + integer_field(3, lease.ttl_s))
 
-    def _revoke(self, entry: bytes) -> Result | Steps[Result]:
-        (lease_id,) = command.REVOKE_BODY.unpack(entry[1:])
+    def _revoke(self, raw_command: bytes) -> Result | Steps[Result]:
+        (lease_id,) = command.REVOKE_BODY.unpack(raw_command[1:])
         lease = self.leases.get(lease_id)
         if lease is None:
             return self._reject(EtcdError.LEASE_NOT_FOUND)
         return self._end_lease(lease)
 
-    def _expire(self, entry: bytes) -> Result | Steps[Result]:
-        lease_id, epoch = command.EXPIRE_BODY.unpack(entry[1:])
+    def _expire(self, raw_command: bytes) -> Result | Steps[Result]:
+        lease_id, epoch = command.EXPIRE_BODY.unpack(raw_command[1:])
         lease = self.leases.get(lease_id)
         if lease is None or lease.epoch != epoch:
             return Result(self.revision, b"")

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from quorate.runtime.steps import SORT_CHUNK_SIZE, Steps, batches, sort_keys
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
-from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, Version
+from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, KeyVersion
 from quorate.services.etcd.mvcc.keyspace import MAX_REVISION, Keyspace
 from quorate.services.etcd.mvcc.lease_table import Lease
 from quorate.services.etcd.mvcc.range import parse_range_end
@@ -38,7 +38,7 @@ MAX_STEPPED_COMPARE_COST: Final = 500_000
 a second.
 """
 COMPARE_COST_PER_STEP: Final = 1_000
-ABSENT: Final = Version(b"", b"", 0, 0, 0, 0)
+ABSENT: Final = KeyVersion(b"", b"", 0, 0, 0, 0)
 """The version that compares use for a key that does not exist."""
 
 COMPARE_BATCH_SIZE: Final = 32
@@ -62,7 +62,7 @@ _COMPARE_FIELDS: Final[Mapping[int, str]] = MappingProxyType(
         pb.Compare.LEASE: "lease",
     }
 )
-"""The attribute for each compare target. It has the same name in `Version` and in `Compare`."""
+"""The attribute for each compare target. It has the same name in `KeyVersion` and in `Compare`."""
 _COMPARE_OPERATORS: Final[Mapping[int, Callable[[Any, Any], bool]]] = MappingProxyType(
     {
         pb.Compare.EQUAL: operator.eq,
@@ -247,7 +247,7 @@ class TxnPlanner:
             has_keys = True
         return has_keys or _evaluate_absent(compare, predicate)
 
-    def _version_batches(self, key: bytes, range_end: bytes) -> Iterator[list[Version]]:
+    def _version_batches(self, key: bytes, range_end: bytes) -> Iterator[list[KeyVersion]]:
         """Lazily yield batches of the current versions of a range in key order, or of one key if `range_end` is
         empty.
         """
@@ -302,11 +302,11 @@ def _evaluate_in_steps(view: ReadView, compare: pb.Compare, budget: int) -> Step
     return cost > 0 or _evaluate_absent(compare, predicate), cost
 
 
-def _evaluate_absent(compare: pb.Compare, predicate: Callable[[Version], bool]) -> bool:
+def _evaluate_absent(compare: pb.Compare, predicate: Callable[[KeyVersion], bool]) -> bool:
     return compare.target != pb.Compare.VALUE and predicate(ABSENT)
 
 
-def _make_predicate(compare: pb.Compare) -> Callable[[Version], bool]:
+def _make_predicate(compare: pb.Compare) -> Callable[[KeyVersion], bool]:
     """Return a predicate that tests whether a version satisfies `compare`."""
     compare_op = _COMPARE_OPERATORS.get(compare.result)
     field = _COMPARE_FIELDS.get(compare.target)
@@ -442,7 +442,7 @@ def count_keys(keyspace: Keyspace, request: pb.DeleteRangeRequest) -> int:
 
 def delete_keys(
     keyspace: Keyspace, keys: list[bytes], revision: int, batch_size: int, needs_prev_versions: bool
-) -> Steps[list[Version] | None]:
+) -> Steps[list[KeyVersion] | None]:
     """Delete `keys`, which must be sorted and exist, and return their previous versions.
 
     Unless `needs_prev_versions` is set, a large deletion may be done lazily, and then returns None.
@@ -455,7 +455,7 @@ def delete_keys(
             keyspace.delete_lazily(lazy_delete, batch)
             yield batch_size
         return None
-    deleted: list[Version] = []
+    deleted: list[KeyVersion] = []
     for batch in batches(keys, batch_size):
         deleted += keyspace.delete(batch, revision)
         yield batch_size

@@ -1,8 +1,8 @@
-"""Delivers changes that are too much for one step: a huge revision, large values or very many watchers.
+"""Delivers watch events that do not fit in one catch-up step: a huge revision, large values or very many watchers.
 
-Whole revisions are first collected as references, and then matched against one topic after another. Memory use is
-therefore limited to what the store already holds, plus the events of one topic. Those events are encoded once for all
-watchers of the topic, and not at all if no client can accept them.
+Whole revisions are first collected as references, and then matched against one topic (the watchers that share a filter)
+after another. Memory use is therefore limited to what the store already holds, plus the events of one topic. Those
+events are encoded once for all watchers of the topic, and not at all if no client can accept them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Final
 from quorate.net.grpc.chunked_message import CHUNK_BYTES, DeferredPart
 from quorate.services.etcd.common.config import EtcdOptions
 from quorate.services.etcd.common.response_header import HeaderWriter
-from quorate.services.etcd.mvcc.key_value import Version
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.pipeline.read_scheduler import MAX_BODY_BYTES
 from quorate.services.etcd.store.store import CompactedError, Store
 from quorate.services.etcd.watch.event_batch import Event
@@ -44,7 +44,7 @@ class ChangeIndex:
     """Holds the changes of consecutive whole revisions, and finds those that match a watch filter."""
 
     def __init__(self) -> None:
-        self._versions: list[Version] = []
+        self._versions: list[KeyVersion] = []
         self._keys: list[bytes] = []
         """The keys of `_versions`, in the same order until `sort` is called."""
         self._positions: list[int] | None = None
@@ -56,7 +56,7 @@ class ChangeIndex:
     def __len__(self) -> int:
         return len(self._versions)
 
-    def add(self, versions: list[Version]) -> None:
+    def add(self, versions: list[KeyVersion]) -> None:
         """Append the next changes, in revision order."""
         if not versions:
             return
@@ -75,7 +75,7 @@ class ChangeIndex:
             self._positions = sorted(range(len(self._keys)), key=self._keys.__getitem__)
             self._keys = [self._keys[position] for position in self._positions]
 
-    def matching(self, watch_filter: WatchFilter) -> list[Version]:
+    def matching(self, watch_filter: WatchFilter) -> list[KeyVersion]:
         """Return the changes that match `watch_filter`, in revision order."""
         first = bisect_left(self._keys, watch_filter.key)
         if watch_filter.end == SINGLE_KEY:
@@ -173,7 +173,7 @@ class BulkFanout:
             versions = self._store.changes_slice(start, len(changes), max_changes)
 
     def _deliver_topic(
-        self, group: WatcherGroup, topic: Topic, versions: list[Version], revision: int
+        self, group: WatcherGroup, topic: Topic, versions: list[KeyVersion], revision: int
     ) -> Iterator[None]:
         """Send `versions` to the watchers of `topic`. The header of the last response carries `revision`."""
         cursor = group.cursor
@@ -185,7 +185,7 @@ class BulkFanout:
             cursor = versions[0].mod_revision
 
     def _deliver_response(
-        self, group: WatcherGroup, topic: Topic, versions: list[Version], revision: int, cursor: int
+        self, group: WatcherGroup, topic: Topic, versions: list[KeyVersion], revision: int, cursor: int
     ) -> Generator[None, None, int]:
         """Send one response with the leading `versions`, and return how many it holds, or 0 if no client could accept
         it.
@@ -253,7 +253,7 @@ class BulkFanout:
         return True
 
     def _encode_response(
-        self, watch_filter: WatchFilter, versions: list[Version], revision: int
+        self, watch_filter: WatchFilter, versions: list[KeyVersion], revision: int
     ) -> Generator[None, None, EncodedResponse | DeferredResponse]:
         """Encode the leading `versions` that fit into one response."""
         events: list[Event] = []
@@ -279,14 +279,14 @@ class BulkFanout:
         )
 
     def _build_deferred_response(
-        self, watch_filter: WatchFilter, versions: list[Version], revision: int
+        self, watch_filter: WatchFilter, versions: list[KeyVersion], revision: int
     ) -> Generator[None, None, DeferredResponse]:
         """Split the first revision of `versions` into parts that hold only references to the stored versions."""
         first_revision = versions[0].mod_revision
         count = bisect_right(versions, first_revision, key=_mod_revision)
         parts: list[DeferredPart] = []
-        batch: list[Version] = []
-        prev_kvs: list[Version | None] = []
+        batch: list[KeyVersion] = []
+        prev_kvs: list[KeyVersion | None] = []
         part_bytes = step_bytes = 0
         for processed, version in enumerate(islice(versions, count), 1):
             prev_kv = self._prev_kv(watch_filter, version)
@@ -306,15 +306,15 @@ class BulkFanout:
         header = self._header.write(revision if count == len(versions) else first_revision)
         return DeferredResponse(header, first_revision, parts, count)
 
-    def _prev_kv(self, watch_filter: WatchFilter, version: Version) -> Version | None:
+    def _prev_kv(self, watch_filter: WatchFilter, version: KeyVersion) -> KeyVersion | None:
         """Return the `prev_kv` of an event."""
         return self._store.version_before(version) if watch_filter.wants_prev_kv and version.version != 1 else None
 
 
-def _deferred_part(versions: list[Version], prev_kvs: list[Version | None], size_bytes: int) -> DeferredPart:
+def _deferred_part(versions: list[KeyVersion], prev_kvs: list[KeyVersion | None], size_bytes: int) -> DeferredPart:
     encode = partial(_encode_events, tuple(versions), tuple(prev_kvs))
     return DeferredPart(encode, size_bytes, len(versions) + len(prev_kvs))
 
 
-def _encode_events(versions: Sequence[Version], prev_kvs: Sequence[Version | None]) -> bytes:
+def _encode_events(versions: Sequence[KeyVersion], prev_kvs: Sequence[KeyVersion | None]) -> bytes:
     return b"".join(map(encode_event, versions, prev_kvs or repeat(None)))

@@ -1,11 +1,14 @@
-"""Collects the encoded watch events of a few revisions by topic, and tracks the cost of delivering them."""
+"""Collects the encoded watch events of a few revisions, and tracks the cost of delivering them.
+
+Events are grouped by `Topic`, the set of watchers that share a filter.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Final, TypeAlias
 
-from quorate.services.etcd.mvcc.key_value import Version
+from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.store.store import Store
 from quorate.services.etcd.watch.responses import encode_event
 from quorate.services.etcd.watch.watcher_group import Topic
@@ -76,7 +79,7 @@ class EventBatch:
         by_topic, self.by_topic = self.by_topic, {}
         return by_topic
 
-    def add(self, version: Version, topics: Sequence[Topic], store: Store) -> None:
+    def add(self, version: KeyVersion, topics: Sequence[Topic], store: Store) -> None:
         """Add the event for `version` to each of the `topics` that wants it, encoding each variant only once."""
         self.change_count += 1
         self.cost += 1 + len(topics)

@@ -81,7 +81,7 @@ class WatchManager:
         self._response_bytes = options.watch_response_bytes
         self._unsent = UnsentResponses(store)
         fragment_bytes = options.max_request_bytes + FRAGMENT_OVERHEAD_BYTES
-        self._sender = WatchSender(fragment_bytes, options.watch_turn_bytes, self._unsent, self._block)
+        self._sender = WatchSender(fragment_bytes, options.watch_round_bytes, self._unsent, self._block)
         self._bulk_fanout = BulkFanout(store, header, self._sender, options, self._block, self._cancel_oversized)
         self._quota = WatchMemoryQuota()
         self._synced = WatcherGroup(store.revision + 1)
@@ -272,15 +272,18 @@ class WatchManager:
                     self._cancel_with_reason(watcher, permissions.key_error.reason)
 
     def reject(self, stream: StreamState, reason: str) -> None:
+        """Respond to a create request with a rejection for `reason`."""
         stream.call.send(responses.encode_rejected(self._header.write(self._store.revision), reason))
 
     def cancel(self, watcher: Watcher) -> None:
+        """Remove `watcher` at its client's request, and acknowledge the cancellation."""
         self._remove(watcher)
         stream = watcher.stream
         stream.call.send(responses.encode_canceled(self._header.write(self._store.revision), watcher.watch_id))
         self._send_progress_if_synced(stream)
 
     def close(self, stream: StreamState) -> None:
+        """Unregister a closed stream. If it has many watchers, they are removed over several steps."""
         if self._streams.pop(stream, self) is self:
             return  # The stream was rejected when it was opened.
         self._awaiting_progress.pop(stream, None)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence, Sized
 from typing import Final, TypeVar
 
-from quorate.services.etcd.mvcc.key_value import Version, encode_key_value
+from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value
 from quorate.wire.etcd.fast_encode import bytes_field, integer_field, varint
 
 P = TypeVar("P", bound=Sized)
@@ -60,7 +60,7 @@ def encode_progress(header: bytes, watch_id: int) -> bytes:
     return header + watch_id_field(watch_id)
 
 
-def encode_event(version: Version, prev_kv: Version | None) -> bytes:
+def encode_event(version: KeyVersion, prev_kv: KeyVersion | None) -> bytes:
     """Return one event of a response, including its field tag. Pass `prev_kv` only if the watcher requested it."""
     event = b"" if version.version else _DELETE
     event += bytes_field(2, encode_key_value(version))

@@ -1,7 +1,8 @@
 """Sends events to watchers, with flow control per stream.
 
-Sending happens in rounds. A stream with more than `LOW_WATER_BYTES` unsent at the start of a round gets no events in
-it. Any other stream gets at most `EtcdOptions.watch_turn_bytes`, plus one response.
+Sending happens in rounds, and each batch of events starts a new round. A stream with more than `LOW_WATER_BYTES` unsent
+at the start of a round gets no events in it. Any other stream gets at most `EtcdOptions.watch_round_bytes`, plus one
+response.
 """
 
 from __future__ import annotations
@@ -75,10 +76,10 @@ class WatchSender:
     """Sends responses to watchers within a byte budget per stream, and blocks watchers whose client is not reading."""
 
     def __init__(
-        self, max_response_bytes: int, round_bytes: int, unsent: UnsentResponses, block: Callable[[Watcher, int], None]
+        self, max_fragment_bytes: int, round_bytes: int, unsent: UnsentResponses, block: Callable[[Watcher, int], None]
     ) -> None:
         """Create a sender. It calls `block(watcher, revision)` when a watcher has to resume from `revision` later."""
-        self._max_response_bytes = max_response_bytes
+        self._max_fragment_bytes = max_fragment_bytes
         self._round_bytes = round_bytes
         self._unsent = unsent
         self._block = block
@@ -117,8 +118,9 @@ class WatchSender:
             stream.call.send(data)
 
     def _send_from_start_revision(self, watcher: Watcher, response: EncodedResponse, cursor: int) -> None:
-        """Send only the events from the watcher's start revision on, for a watcher that was created with a future
-        one.
+        """Send only the events from the watcher's start revision on.
+
+        A watcher's group is behind its start revision if that is in the future, or if `aligned_start` rounded it down.
         """
         encoded_events = [event for revision, event in response.events if revision >= watcher.start_revision]
         if not encoded_events:
@@ -136,7 +138,7 @@ class WatchSender:
             return
         header_and_id = response.header + watcher.id_field
         if watcher.allows_fragments:
-            for fragment in responses.split_into_fragments(header_and_id, response.parts, self._max_response_bytes):
+            for fragment in responses.split_into_fragments(header_and_id, response.parts, self._max_fragment_bytes):
                 self._send_chunked(watcher, fragment)
         else:
             self._send_chunked(watcher, (header_and_id, *response.parts))
@@ -145,7 +147,7 @@ class WatchSender:
         """Send all fragments together. A client that restarted its watch after only some would see their events
         twice.
         """
-        fragments = responses.split_into_fragments(header + watcher.id_field, events, self._max_response_bytes)
+        fragments = responses.split_into_fragments(header + watcher.id_field, events, self._max_fragment_bytes)
         if len(fragments) == 1:
             self._send_bytes(watcher, b"".join(fragments[0]))
             return

@@ -53,7 +53,7 @@ class StreamState:
         self.budget_bytes = 0
         """Bytes that `WatchSender` may still send in round `send_round`."""
         self.user = ""
-        """The stream's user. Empty if it has no watchers, or if authentication was off when they were created."""
+        """The stream's user. Empty until a watch has been authorized while authentication is enabled."""
 
 
 class Watcher:
@@ -155,6 +155,7 @@ class WatcherGroup:
         return not self.count and not any(subgroup.count for subgroup in self.merging)
 
     def has_all_of(self, stream: StreamState) -> bool:
+        """Return whether every watcher of `stream` is in this group or one of its subgroups."""
         return sum(subgroup.streams.get(stream, 0) for subgroup in self.subgroups()) == len(stream.watchers)
 
     def peek(self, limit: int) -> list[Watcher]:

@@ -158,6 +158,7 @@ class TransactionLock:
         self._held_queues: list[_ObjectQueue] = []
 
     def acquire_next(self) -> None:
+        """Queue for the next object, or complete `ready` if all objects are acquired."""
         if self._remaining:
             self._call_queues.enqueue_lock(self, self._remaining.pop())
         elif not self.ready.done():
@@ -278,6 +279,7 @@ class CallQueues:
         return len(self._by_request_id)
 
     def tick(self) -> None:
+        """Retry the delayed queues, and release expired transaction locks."""
         delayed, self._delayed = self._delayed, []
         for queue in delayed:
             self._schedule(queue)

@@ -145,6 +145,7 @@ class LeaderForwarder:
         self._send(pending)
 
     def _complete(self, pending: _PendingCall, attempt: int, result: RequestResult) -> None:
+        """Deliver the result of a call's latest attempt, or restart the call if its generated id was too old."""
         if attempt == pending.attempts and self._deadlines.remove(pending.call_id):
             del self._pending[pending.call_id]
             self._release_capacity(pending.call_id)
@@ -227,6 +228,7 @@ class LeaderForwarder:
             self._complete(pending, response.attempt, RequestResult(response.value, response.problem, response.token))
 
     def tick(self, now_ms: int) -> None:
+        """Fail the calls whose deadlines have passed, and resend those that have had no response."""
         expired = self._deadlines.expired(now_ms)
         for call_id in expired:
             self._large_queue.pop(call_id, None)  # dequeue all of them first, or completing one would send the next

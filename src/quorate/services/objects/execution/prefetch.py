@@ -25,6 +25,7 @@ class ReadSetPredictor:
         """Maps a transaction name to its patterns: pairs of a class and the argument that holds a key of that class."""
 
     def predict(self, transaction: str, arguments: bytes) -> list[ObjectName]:
+        """Return the objects that the transaction will probably read with these arguments."""
         patterns = self._patterns.get(transaction)
         if not patterns:
             return []

@@ -57,7 +57,7 @@ class Quota:
         )
         freed_bytes = sum([_row_bytes(objects, key) for key, _ in commit.writes])
         removed_tasks = {task.encode() for task in commit.completed_tasks} | {
-            self._store.replaced_by(task) for task in commit.tasks
+            self._store.find_replaced_task(task) for task in commit.tasks
         }
         freed_bytes += sum([_row_bytes(tasks, key) for key in removed_tasks if key is not None])
         return added_bytes > freed_bytes

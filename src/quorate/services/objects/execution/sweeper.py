@@ -29,6 +29,7 @@ class Sweeper:
         self._is_in_flight = False
 
     def tick(self) -> None:
+        """Propose a `Sweep` if the store has cleanup to do or its time needs to be corrected."""
         if self._is_in_flight or not self._is_leader() or self._group.format() < SWEEP_FORMAT:
             return
         store, wall_ms = self._store, self._group.wall_ms()

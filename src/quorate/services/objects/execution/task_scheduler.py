@@ -98,6 +98,7 @@ class TaskScheduler:
         self._running = {}
 
     def tick(self) -> None:
+        """Start the due tasks of each queue, up to its concurrency limit, if this node is the leader."""
         if not self._call_queues.is_leader():
             return
         now_ms, in_flight = self._group.wall_ms(), Counter(self._running.values())
@@ -131,7 +132,7 @@ class TaskScheduler:
         if spec.url.startswith(OUTBOUND_SCHEMES):
             work_id = self._worker.register(partial(self._on_outbound_result, key, task))
             headers = (*spec.headers, ("Idempotency-Key", task_id))
-            self._worker.send_signal(OutboundRequest(work_id, spec.url, spec.body, headers))
+            self._worker.send(OutboundRequest(work_id, spec.url, spec.body, headers))
             return
         on_result = partial(self._on_call_result, key, task)
         match [unquote(part) for part in spec.url.split("/")]:

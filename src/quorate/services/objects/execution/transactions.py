@@ -123,9 +123,7 @@ class _Attempt:
                 break
             prefetched.append(self._read_object(target))
         if not any(self._abort_if_busy(state.target) for state in prefetched):
-            worker.send_signal(
-                RunTransaction(self.work_id, txn.transaction, txn.arguments, txn.request_id, tuple(prefetched))
-            )
+            worker.send(RunTransaction(self.work_id, txn.transaction, txn.arguments, txn.request_id, tuple(prefetched)))
 
     def _abort_if_busy(self, target: ObjectName) -> bool:
         """Abort the attempt and return True if another transaction is using the object."""
@@ -152,7 +150,7 @@ class _Attempt:
             self.prefetch_misses.append(message.target)
             state = self._read_object(message.target)
             if not self._abort_if_busy(message.target):
-                self._worker.send_signal(state)
+                self._worker.send(state)
         else:
             assert message is None or isinstance(message, TransactionResult), message
             self.finished.set_result(message)

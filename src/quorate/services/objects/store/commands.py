@@ -16,9 +16,9 @@ _MAX_TIMESTAMP_MS: Final = (1 << 8 * TIMESTAMP_BYTES) - 1
 OPAQUE_PREFIX: Final = b"\xff" * TIMESTAMP_BYTES
 """Prefix of the result keys of opaque request ids. They sort after all timestamped ones."""
 SWEEP_FORMAT: Final = 4
-"""The format that adds `Sweep`, `EnableOutbound`, `Commit.deleted`, `TaskSpec.is_timer` and opaque request ids.
+"""The cluster format that adds `Sweep`, `EnableOutbound`, `Commit.deleted`, `TaskSpec.is_timer` and opaque request ids.
 
-Before it, the store treats them exactly as a release that does not know them.
+Until the cluster adopts it, the store rejects or ignores these exactly as an older release would.
 """
 
 

@@ -98,7 +98,10 @@ ApplyResult: TypeAlias = int | Aborted
 
 
 class Store:
-    """One replica of the objects service's state. Implements `quorate.services.api.Store`."""
+    """The state machine of the objects service, which applies commits to its objects, cached results and tasks.
+
+    It implements `quorate.services.api.Store`.
+    """
 
     def __init__(self) -> None:
         self.cluster_format = format_version.UNVERSIONED
@@ -118,7 +121,9 @@ class Store:
         self.opaque_bytes = 0
         """Total size of the results with opaque ids."""
         self.evicted: EvictedRanges | None = None
-        """None until the first `Sweep`. Older snapshots lack it, and all replicas must start at the same log index."""
+        """None until the first `Sweep`, because older snapshots lack it and all replicas must start recording evictions
+        at the same log index.
+        """
         self.outbound_paused = False
         """Set by a restore. No outbound HTTP request is sent until an `EnableOutbound`."""
         self._task_index = TaskIndex()
@@ -231,6 +236,7 @@ class Store:
         return min(len(keys), limit)
 
     def _sweep(self, command: Sweep) -> ApplyResult:
+        """Set the time if requested, and remove one batch each of cancelled tasks and expired results."""
         if self.evicted is None:
             self.evicted = EvictedRanges([(0, self.horizon_ms)] if self.revision else [])
         if command.time_ms is not None:
@@ -270,7 +276,7 @@ class Store:
         return self.revision
 
     def _add_task(self, task: Task, key: bytes) -> None:
-        if (replaced := self.replaced_by(task)) is not None:
+        if (replaced := self.find_replaced_task(task)) is not None:
             self._remove_task(replaced)
         if not task.spec.url:
             return
@@ -329,7 +335,7 @@ class Store:
         return result_key >= self._horizon_key
 
     def next_free_ms(self, time_ms: int) -> int:
-        """Return the earliest time at or after `time_ms` for which no result has been deleted."""
+        """Return the earliest time at or after `time_ms` that is outside the timestamp ranges of evicted results."""
         return time_ms if self.evicted is None else self.evicted.next_free_ms(time_ms)
 
     def needs_sweep(self, expire_before_ms: int) -> bool:
@@ -359,7 +365,7 @@ class Store:
         """Return whether a task is pending. `tasks` may also hold cancelled tasks that await a `Sweep`."""
         return (self.get_task(key) if len(self.deletions) else self.tasks.get(key)) is not None
 
-    def replaced_by(self, task: Task) -> bytes | None:
+    def find_replaced_task(self, task: Task) -> bytes | None:
         """Return the key of the existing task that has the same origin and name as `task`, if there is one."""
         return self._task_index.find_by_name(task.origin, task.spec.name) if task.spec.name else None
 
@@ -409,9 +415,10 @@ class Store:
         self._task_index = index
 
     def prepare_restore(self, revision_bump: int) -> None:
-        """Pause outbound requests, and give every object a new revision, because any may have been rolled back.
+        """Pause outbound requests and, unless `revision_bump` is 0, give every object a new revision.
 
-        The original cluster may have sent or cancelled a pending request since, and it may still be running.
+        Any object may have been rolled back. The original cluster may have sent or cancelled a pending request since
+        the backup, and it may still be running.
         """
         self.outbound_paused = True
         if revision_bump:

@@ -67,16 +67,18 @@ class WorkerClient:
         self._handlers[self._last_work_id] = handler
         return self._last_work_id
 
-    def send_signal(self, message: ToWorker) -> None:
+    def send(self, message: ToWorker) -> None:
+        """Send a message to the worker, or drop it if the code is not loaded yet."""
         if self.catalogue is not None:
-            self._worker.send_signal(message)
+            self._worker.send(message)
 
     def cancel(self, work_id: int) -> None:
         """Cancel the work item if it is still in flight."""
         if self._handlers.pop(work_id, None) is not None:
-            self.send_signal(CancelWork(work_id))
+            self.send(CancelWork(work_id))
 
     def on_message(self, message: FromWorker) -> None:
+        """Pass a worker's message to its handler. A `Catalogue` reports all work in flight as lost."""
         if isinstance(message, Catalogue):
             self.catalogue = message
             self.loaded.set()
@@ -114,7 +116,7 @@ class WorkerClient:
         elif revision and entry[1] == revision:
             state, cache_tag = None, entry[2]
         self._cache_entries[target] = (work_id, 0, 0)
-        self.send_signal(CallBatch(work_id, target, revision, state, calls, cache_tag))
+        self.send(CallBatch(work_id, target, revision, state, calls, cache_tag))
 
     def _on_batch_result(
         self,
@@ -147,7 +149,7 @@ class WorkerClient:
 def _to_format_3(
     message: BatchResult | ReadObject | TransactionResult | OutboundResult,
 ) -> BatchResult | ReadObject | TransactionResult | OutboundResult:
-    """Return the message with states that the workers of the previous release can read."""
+    """Return the message with its states in cluster format 3, which the workers of the previous release can read."""
     if isinstance(message, BatchResult) and message.state:
         return replace(message, state=without_shared_positions(message.state))
     if isinstance(message, TransactionResult):

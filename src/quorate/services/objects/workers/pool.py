@@ -78,14 +78,14 @@ class WorkerPair:
 
     # --- messages from the node ------------------------------------------------------------------------
 
-    def send_signal(self, message: ToWorker) -> None:
+    def send(self, message: ToWorker) -> None:
         if isinstance(message, ObjectState) or isinstance(message, CancelWork):  # noqa: SIM101, a union is made each time
             for lane in (self._fast, self._slow):
                 if message.work_id in lane.assigned:
                     if isinstance(message, CancelWork):
                         del lane.assigned[message.work_id]
                         lane.queue.complete(message.work_id)
-                    lane.process.send_signal(message)
+                    lane.process.send(message)
                     self._fill_backlog(lane)
             return
         self._assign(message)
@@ -107,7 +107,7 @@ class WorkerPair:
         if work.work_id not in lane.assigned:
             lane.queue.complete(work.work_id)  # it was cancelled while queued
         else:
-            lane.process.send_signal(work)
+            lane.process.send(work)
 
     def _is_slow(self, work: Work) -> bool:
         now_s = asyncio.get_running_loop().time()
@@ -167,5 +167,5 @@ class WorkerPair:
             ):
                 stuck.assigned[work.work_id] = work
             else:
-                stuck.process.send_signal(CancelWork(work.work_id))
+                stuck.process.send(CancelWork(work.work_id))
                 self._assign(work)

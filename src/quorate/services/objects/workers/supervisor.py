@@ -202,7 +202,7 @@ class WorkerProcess:
         self._on_message = on_message
         self._supervisor_task = asyncio.create_task(self._restart_loop())
 
-    def send_signal(self, message: ToWorker) -> None:
+    def send(self, message: ToWorker) -> None:
         """Send a message, or drop it while the process is starting. Its `Catalogue` makes the node resend all work."""
         if self._pipe is None or not self._has_loaded:
             return

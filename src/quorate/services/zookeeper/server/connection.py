@@ -248,6 +248,7 @@ class Connection(asyncio.Protocol):
             self.process_input(data)
 
     def process_input(self, data: bytes) -> None:
+        """Parse received bytes, or add them to the backlog while parsing is paused or a frame is incomplete."""
         if self.session:
             self.context.keepalives.active[self.session] = None
         backlog = self.backlog
@@ -285,6 +286,7 @@ class Connection(asyncio.Protocol):
         return self.state is not ConnectionState.CLOSING and self.state is not ConnectionState.CLOSED
 
     def _parse_handshake(self, data: bytes) -> int:
+        """Handle a connect request or a four-letter command, and return the number of bytes consumed."""
         self.needed_bytes = 4
         if len(data) < 4:
             return 0

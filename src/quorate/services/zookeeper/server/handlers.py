@@ -46,8 +46,8 @@ WRITE_OPS: Final = frozenset(
 """Operations whose records are submitted unchanged as commands."""
 
 MAX_MULTI_READ_OPERATIONS: Final = 15_000
-"""All operations are looked up in one step. The 1 MiB response that the Java client accepts by default holds about
-13,000.
+"""Limits the operations in a multiRead, which are all looked up in one step. The 1 MiB response that the Java client
+accepts by default holds about 13,000 results.
 """
 MAX_MULTI_READ_BYTES: Final = 32 << 20
 """Limits the size of the response. Large values and long lists of children are shared with other readers, not

@@ -15,7 +15,9 @@ from quorate.services.api import Group, Waiter
 from quorate.services.zookeeper.server.stats import ServerStats
 
 MAX_OPERATIONS: Final = 2_048
-"""Two full log entries, so that one is applied while the next is replicated."""
+"""The pipeline is full at this many operations in flight. That is two full log entries, so that one is applied while
+the next is replicated.
+"""
 IN_FLIGHT_WHEN_FULL: Final = 8
 BYTES_PER_OPERATION: Final = 32
 """The frontend does not decode a multi, so it counts one operation per this many bytes."""

@@ -38,7 +38,7 @@ _SESSION_REPLY: Final = Struct(">iq")
 
 
 def write(session_id: int, epoch: int, op: int, body: bytes) -> bytes:
-    """Encode a client's create, create2, delete, setData, setACL or multi. `body` is the request's Jute record."""
+    """Encode a client's write request, such as create or multi. `body` is the request's Jute record."""
     return COMMAND_HEADER.pack(session_id, epoch, op) + body
 
 

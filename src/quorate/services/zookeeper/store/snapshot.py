@@ -266,7 +266,7 @@ class SnapshotLoader:
 
         Raises:
             ValueError: The bytes are not a valid chunk of this snapshot.
-            UnknownFormat: The snapshot has an unsupported format version.
+            UnknownFormatError: The snapshot has an unsupported format version.
         """
         if self._header is None:
             format_version.check_array_item("the ZooKeeper snapshot", chunk, 1, *READABLE_VERSIONS)

@@ -357,10 +357,10 @@ class Store:
         self.time_ms = state.time_ms
 
     def prepare_restore(self, revision_bump: int) -> None:
-        """Advance the zxid and expire every session.
+        """Advance the zxid by `revision_bump` and expire every session. Do nothing if `revision_bump` is 0.
 
-        Expiry is ZooKeeper's only way to make a client read the state again. A session that resumed would get no
-        events for the changes that were rolled back, and would believe that it still owns lost ephemeral znodes.
+        Expiry is ZooKeeper's only way to make a client read the state again. A session that resumed would get no events
+        for the changes that were rolled back, and would believe that it still owns lost ephemeral znodes.
         """
         if not revision_bump:
             return

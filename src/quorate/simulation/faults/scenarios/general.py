@@ -11,7 +11,7 @@ from quorate.simulation.runtime.plan import Injection
 
 
 def _isolated_leader_then_crash(random: Random, window: FaultContext) -> list[Injection]:
-    """Isolate a leader that keeps accepting writes, and crash its successor when it returns."""
+    """Isolate a leader that keeps accepting writes, and crash its successor just after the partition heals."""
     cut_s = random.uniform(1.0, 2.5)
     crash_at_s = window.begin_s + cut_s + random.uniform(0.0, 0.3)
     return [
@@ -21,7 +21,7 @@ def _isolated_leader_then_crash(random: Random, window: FaultContext) -> list[In
 
 
 def _paused_leader_then_power_loss(random: Random, window: FaultContext) -> list[Injection]:
-    """Pause the leader, and cut its successor's power just as it resumes."""
+    """Pause the leader, and cut the power of its successor or of a majority at about the time when the pause ends."""
     pause_s = random.uniform(0.6, 2.5)
     power_loss_at_s = window.begin_s + pause_s + random.uniform(-0.1, 0.3)
     return [
@@ -38,7 +38,9 @@ def _quorum_power_loss_during_writes(random: Random, window: FaultContext) -> li
 
 
 def _crash_while_catching_up(random: Random, window: FaultContext) -> list[Injection]:
-    """Keep a follower away until the log is compacted past it, and crash it while it receives the snapshot."""
+    """Crash or isolate a follower until the log is compacted past it, and then crash it while it receives the
+    snapshot.
+    """
     follower = window.random_node(random)
     return_at_s = window.end_s - random.uniform(2.0, 3.0)
     absence_fault = random.choice(["crash", "partition-isolation"])

@@ -82,7 +82,9 @@ def _configuration_learned_from_promise(random: Random, window: FaultContext) ->
 
 
 def _stopped_with_a_backlog(random: Random, window: FaultContext) -> list[Injection]:
-    """Each node in turn is paused under heavy load, and receives SIGTERM while it applies the entries it missed."""
+    """Pause up to three nodes one after another under heavy load, and stop each gracefully while it applies the entries
+    it missed.
+    """
     injections = []
     slot_s = (window.end_s - window.begin_s) / STOPPED_NODES
     for slot, node in enumerate(_shuffled_nodes(random, window)[:STOPPED_NODES]):

@@ -36,7 +36,9 @@ def _power_loss_while_syncs_are_slow(random: Random, window: FaultContext) -> li
 
 
 def _leaders_lost_while_syncs_are_slow(random: Random, window: FaultContext) -> list[Injection]:
-    """Remove leaders while new requests queue behind a slow sync and earlier ones are in flight to the leader."""
+    """Crash or isolate leaders while new requests queue behind a slow sync and earlier ones are in flight to the
+    leader.
+    """
     duration_s = window.end_s - window.begin_s
     injections = [Injection("slow-disk", window.begin_s, duration_s, "all", _log_uniform(random, 0.02, 0.15))]
     at_s = window.begin_s + random.uniform(0.6, 1.2)

@@ -16,7 +16,7 @@ from quorate.simulation.workloads.etcd.client import WorkloadClient
 from quorate.simulation.workloads.etcd.recorder import RecordedClient
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.messages import PutRequest, RangeRequest, ResponseHeader, WatchCreateRequest
-from quorate.wire.etcd.protobuf import Message, int64, message, octets, text, uint64
+from quorate.wire.etcd.protobuf import Message, bytes_, int64, message, string, uint64
 
 ROOT: Final = "root"
 """The root user's name, password and role."""
@@ -29,28 +29,28 @@ _IGNORED_ERRORS: Final = (EtcdError.USER_EXISTS, EtcdError.ROLE_EXISTS, EtcdErro
 class AddRequest(Message):
     """An `AuthUserAddRequest` or, if only the name is set, an `AuthRoleAddRequest`."""
 
-    name: str = text(1)
-    password: str = text(2)
+    name: str = string(1)
+    password: str = string(2)
 
 
 class UserRoleRequest(Message):
     """An `AuthUserGrantRoleRequest` or `AuthUserRevokeRoleRequest`."""
 
-    user: str = text(1)
-    role: str = text(2)
+    user: str = string(1)
+    role: str = string(2)
 
 
 class Permission(Message):
     """A role's permission to access one key."""
 
     permType: int = int64(1)
-    key: bytes = octets(2)
+    key: bytes = bytes_(2)
 
 
 class GrantPermissionRequest(Message):
     """An `AuthRoleGrantPermissionRequest`."""
 
-    name: str = text(1)
+    name: str = string(1)
     perm: Permission = message(2, Permission)
 
 

@@ -66,13 +66,13 @@ class FencedResource:
         self._recorder = recorder
         self._highest_tokens: dict[bytes, int] = {}
 
-    def use(self, hold: LockAcquisition) -> bool:
+    def use(self, acquisition: LockAcquisition) -> bool:
         """Record an access by a lock holder, and return whether its token was accepted."""
-        accepted = hold.token >= self._highest_tokens.get(hold.lock, 0)
+        accepted = acquisition.token >= self._highest_tokens.get(acquisition.lock, 0)
         if accepted:
-            self._highest_tokens[hold.lock] = hold.token
+            self._highest_tokens[acquisition.lock] = acquisition.token
         self._recorder.history.accesses.append(
-            ResourceAccess(hold.lock, hold.client, hold.token, self._recorder.now_s(), accepted)
+            ResourceAccess(acquisition.lock, acquisition.client, acquisition.token, self._recorder.now_s(), accepted)
         )
         self._recorder.coverage["fenced uses accepted" if accepted else "fenced uses rejected"] += 1
         return accepted

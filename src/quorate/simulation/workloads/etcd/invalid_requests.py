@@ -12,7 +12,9 @@ from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.messages import CompactionRequest, PutRequest, RangeRequest
 
 RETRY_LIMIT_S: Final = 20.0
-"""A membership change may still be in progress. If it removes the leader, the election takes seconds on slow disks."""
+"""How long to retry until the expected error arrives. A membership change that is still in progress may remove the
+leader, and an election takes seconds on slow disks.
+"""
 RETRY_DELAY_S: Final = 0.2
 FUTURE_REVISION_OFFSET: Final = 1_000
 

@@ -12,7 +12,9 @@ from quorate.wire.etcd.messages import DeleteRangeRequest, PutRequest, RangeRequ
 
 HEAVY_PREFIX: Final = b"heavy/"
 KEY_COUNT_RANGE: Final = (350, 450)
-"""The simulator charges CPU time for each key. Processing this many in one step would cost a leader its leadership."""
+"""Above `MAX_CHANGES_PER_ITERATION`, so a store that deletes this many keys without yielding to the event loop causes a
+violation.
+"""
 PUTS_PER_TXN: Final = 16
 READS_PER_TXN: Final = 5
 

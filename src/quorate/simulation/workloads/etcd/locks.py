@@ -33,6 +33,7 @@ lock.
 
 
 async def use_lock(client: WorkloadClient) -> None:
+    """Claim a random lock under a new lease, run the critical section if the lock is acquired, and release it."""
     lock = client.random.choice(LOCK_PREFIXES)
     lease = await grant_lease(client)
     if lease is None:
@@ -44,11 +45,11 @@ async def use_lock(client: WorkloadClient) -> None:
         TxnRequest(compare=[is_absent], success=[put_op(put)], failure=[range_op(claim_key)])
     )
     if isinstance(claim_call.response, TxnResponse) and claim_call.response.succeeded:
-        hold = await _acquire(client, lease, lock, claim_key, claim_call.revision)
-        if hold is not None:
-            client.shared.recorder.history.acquisitions.append(hold)
+        acquisition = await _acquire(client, lease, lock, claim_key, claim_call.revision)
+        if acquisition is not None:
+            client.shared.recorder.history.acquisitions.append(acquisition)
             client.shared.recorder.coverage["locks acquired"] += 1
-            await run_critical_section(client, lease, hold)
+            await run_critical_section(client, lease, acquisition)
     await release_lock(client, lease, claim_key)
 
 
@@ -98,27 +99,27 @@ async def _wait_for_deletion(
         watch.cancel()
 
 
-async def run_critical_section(client: WorkloadClient, lease: ActiveLease, hold: LockAcquisition) -> None:
+async def run_critical_section(client: WorkloadClient, lease: ActiveLease, acquisition: LockAcquisition) -> None:
     """Use the resources that the lock protects, and sometimes use them again after the lease has expired."""
     for _ in range(client.random.randrange(1, 4)):
-        if not client.shared.resource.use(hold) or not await _fenced_write(client, hold):
+        if not client.shared.resource.use(acquisition) or not await _fenced_write(client, acquisition):
             break
         await client.throttle()
     if client.random.random() < PAUSE_PROBABILITY:
         lease.abandon()
         client.etcd.raw.suspend()
         await asyncio.sleep(lease.ttl_s + client.random.uniform(1.0, 4.0))
-        client.shared.resource.use(hold)
+        client.shared.resource.use(acquisition)
         client.etcd.raw.resume()
-        await _fenced_write(client, hold)
+        await _fenced_write(client, acquisition)
 
 
-async def _fenced_write(client: WorkloadClient, hold: LockAcquisition) -> bool:
+async def _fenced_write(client: WorkloadClient, acquisition: LockAcquisition) -> bool:
     """Write the key that the lock protects if the claim still exists. Return whether the write is known to have
     succeeded.
     """
-    key = GUARDED_PREFIX + hold.lock
-    fence = Compare(key=hold.claim, target=Compare.CREATE, create_revision=hold.token)
+    key = GUARDED_PREFIX + acquisition.lock
+    fence = Compare(key=acquisition.claim, target=Compare.CREATE, create_revision=acquisition.token)
     put = put_op(PutRequest(key=key, value=client.new_value(), prev_kv=True))
     call = await client.etcd.call(TxnRequest(compare=[fence], success=[put], failure=[range_op(key)]))
     if not isinstance(call.response, TxnResponse):

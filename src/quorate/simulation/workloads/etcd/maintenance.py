@@ -161,7 +161,7 @@ async def use_lock_service(client: WorkloadClient) -> None:
         acquired_at = recorder.now_s()
         read = await client.etcd.call(RangeRequest(key=claim_key))
         if isinstance(read.response, RangeResponse) and read.response.kvs:
-            hold = LockAcquisition(
+            acquisition = LockAcquisition(
                 lock,
                 claim_key,
                 client.name,
@@ -169,9 +169,9 @@ async def use_lock_service(client: WorkloadClient) -> None:
                 response.header.revision,
                 acquired_at,
             )
-            recorder.history.acquisitions.append(hold)
+            recorder.history.acquisitions.append(acquisition)
             recorder.coverage["locks acquired through the Lock RPC"] += 1
-            await run_critical_section(client, lease, hold)
+            await run_critical_section(client, lease, acquisition)
     await release_lock(client, lease, claim_key)
 
 

@@ -212,18 +212,18 @@ def _random_numeric_compare(client: WorkloadClient, key: bytes, target: int, ran
 
 async def compact(client: WorkloadClient) -> None:
     """Compact only revisions that a history watcher has recorded. Occasionally request an invalid revision."""
-    world = client.shared
+    shared = client.shared
     roll = client.random.random()
     if roll < 0.5:
-        revision = world.recorded_revision
+        revision = shared.recorded_revision
     elif roll < 0.9:
         revision = client.random_past_revision()
     elif roll < 0.95:
-        revision = world.compacted_revision
+        revision = shared.compacted_revision
     else:
-        revision = world.recorded_revision + 100_000
+        revision = shared.recorded_revision + 100_000
     if revision <= 1:
         return
-    if revision <= world.recorded_revision:
-        world.compacted_revision = max(world.compacted_revision, revision)
+    if revision <= shared.recorded_revision:
+        shared.compacted_revision = max(shared.compacted_revision, revision)
     await client.etcd.call(CompactionRequest(revision=revision, physical=client.random.random() < 0.3))

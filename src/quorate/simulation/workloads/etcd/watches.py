@@ -17,7 +17,9 @@ CATCH_UP_TIMEOUT_S: Final = 20.0
 MAX_FUTURE_REVISION_OFFSET: Final = 1_000
 FAN_OUT_KEY: Final = b"fan-out"
 FAN_OUT_WATCHES: Final = 30
-"""Enough to make a single change an incremental fan-out, given the budgets in `observed_store.OPTIONS`."""
+"""Enough watches that the server needs several steps to send one change to all of them, given the budgets in
+`observed_store.OPTIONS`.
+"""
 
 
 async def use_watch(client: WorkloadClient) -> None:
@@ -73,6 +75,7 @@ async def compact_during_fan_out(client: WorkloadClient) -> None:
 
 
 async def request_progress(client: WorkloadClient) -> None:
+    """Request a progress notification, or create a watch if the client has none."""
     if client.watches:
         client.etcd.raw.request_progress()
     else:

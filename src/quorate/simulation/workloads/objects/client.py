@@ -19,14 +19,14 @@ from quorate.services.api import ConsistencyLevel
 from quorate.simulation.harness.framed_client import StateMachineClient
 from quorate.simulation.harness.scenario import ClientWorld
 from quorate.simulation.workloads.objects.checker import CLOCK_DRIFT_FACTOR, ObjectsHistory
-from quorate.simulation.workloads.objects.checker import RequestRecord as Recorded
+from quorate.simulation.workloads.objects.checker import RequestRecord
 from quorate.simulation.workloads.objects.deletion_checker import DUST, GRAVE, LEAF
 from quorate.simulation.workloads.objects.frontend import DELETE, Reply, Request
 from quorate.simulation.workloads.objects.journals import FIRE, JOURNAL, Receipt, journal_keys, running_timer
 
 CELLS: Final = ("a", "b", "c", "d")
 CALL_TIMEOUT_S: Final = 3.0
-"""Longer than the frontend's deadline."""
+"""Longer than the frontend's deadline, so that the client normally receives the frontend's own timeout error."""
 MAX_ATTEMPTS: Final = 6
 NOT_APPLIED_CODES: Final = frozenset({"conflict", "unavailable"})
 """The problem codes that guarantee that this attempt changed nothing."""
@@ -68,7 +68,7 @@ class WorkloadClient:
         random = self._world.random
         key = random.choice(CELLS)
         method = random.choice(["touch", "touch", "touch_even", "look"])
-        record = Recorded(self._new_request_id(), self._world.now_s(), write_keys=() if method == "look" else (key,))
+        record = RequestRecord(self._new_request_id(), self._world.now_s(), write_keys=() if method == "look" else (key,))
         arguments: dict[str, object] = {} if method == "look" else {"id": record.id}
         if method != "look" and random.random() < 0.2:
             record.follow_up_id, record.follow_up_key = f"then-{record.id}", random.choice(CELLS)
@@ -94,7 +94,7 @@ class WorkloadClient:
         random = self._world.random
         keys = random.sample(CELLS, random.randrange(1, 4))
         write_keys = keys[: random.randrange(0, len(keys) + 1)]
-        record = Recorded(self._new_request_id(), self._world.now_s(), write_keys=tuple(write_keys))
+        record = RequestRecord(self._new_request_id(), self._world.now_s(), write_keys=tuple(write_keys))
         reject_modulus = random.choice([1, 2, 3])
         arguments = {"id": record.id, "see": keys[len(write_keys) :], "touch": write_keys, "refuse": reject_modulus}
         reply = await self._send_with_retries(record, Request("touch_all", msgspec.json.encode(arguments)))
@@ -109,7 +109,7 @@ class WorkloadClient:
     async def delete_or_recreate(self) -> None:
         """Delete a cell, or write it, which recreates it if it was deleted."""
         random, deletions = self._world.random, self._history.deletions
-        record = Recorded(self._new_request_id(), self._world.now_s())
+        record = RequestRecord(self._new_request_id(), self._world.now_s())
         arguments = msgspec.json.encode({"id": record.id})
         key = random.choice([LEAF, DUST])
         is_write = random.random() < 0.6
@@ -156,7 +156,7 @@ class WorkloadClient:
                 if read_reply.problem is None:
                     journals.record_read(key, _decode_log(read_reply), read_reply.revision)
             return
-        record = Recorded(self._new_request_id(), self._world.now_s())
+        record = RequestRecord(self._new_request_id(), self._world.now_s())
         arguments = {"id": record.id, "read_revision": random.random() < 0.4}
         if name == "append_in_transaction":
             request = Request(name, msgspec.json.encode({**arguments, "key": key}))
@@ -169,7 +169,7 @@ class WorkloadClient:
             self._world.coverage["journal revisions"] += receipt.revision is not None
         self._record_reply(record, reply, "journal writes")
 
-    async def _send_with_retries(self, record: Recorded, request: Request) -> Reply | None:
+    async def _send_with_retries(self, record: RequestRecord, request: Request) -> Reply | None:
         """Send the request, retrying with the same id, and return the result or the error that user code raised.
 
         Return `None` after giving up. `record.was_rejected` then says whether the request certainly had no effect.
@@ -199,7 +199,7 @@ class WorkloadClient:
         self._world.coverage["unknown outcomes"] += in_doubt
         return None
 
-    def _record_reply(self, record: Recorded, reply: Reply | None, counter: str) -> None:
+    def _record_reply(self, record: RequestRecord, reply: Reply | None, counter: str) -> None:
         if reply is None:
             return
         record.was_rejected = reply.problem is not None
@@ -280,7 +280,8 @@ async def run_client(pause_s: float, world: ClientWorld) -> None:
             ]
             await world.random.choice([*writes, client.use_journals, client.read, client.read])()
             if world.random.random() < 0.5:
-                # Otherwise continue immediately, while other nodes may not have applied this client's last write yet.
+                # Pause only half of the time, so that the next request can reach a node that has not applied this
+                # client's last write yet.
                 await asyncio.sleep(world.random.uniform(0, 4 * pause_s))
 
 
@@ -345,6 +346,7 @@ async def _read_object(client: StateMachineClient, kind: str, key: str) -> Reply
 
 
 def get_history(world: ClientWorld) -> ObjectsHistory:
+    """Return the history that all clients of the run share, creating it on first use."""
     history = world.shared.setdefault("arena", ObjectsHistory())
     assert isinstance(history, ObjectsHistory)
     return history

@@ -21,7 +21,11 @@ DELETE: Final = "delete"
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
-    """A request to call an object's method or, if `key` is empty, to run a transaction."""
+    """A request to call an object's method or, if `key` is empty, to run a transaction.
+
+    `request` is the request ID, `again` marks a retry after an unknown outcome, `token` is the session token, and
+    `kind` is the object type.
+    """
 
     name: str
     arguments: bytes
@@ -69,6 +73,7 @@ class FramedServer:
             self._server.close()
 
     async def handle_request(self, body: bytes) -> bytes:
+        """Execute an encoded `Request` and return the encoded `Reply`."""
         request = msgspec.msgpack.decode(body, type=Request)
         if not request.key:
             result = await self.frontend.run(

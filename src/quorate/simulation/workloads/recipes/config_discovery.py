@@ -36,6 +36,7 @@ class ConfigHistory:
 
 
 async def update_config(actor: Actor) -> None:
+    """Increase the value of a random configuration, unless another write to it may be in progress."""
     number = actor.random.randrange(len(actor.shared.history(ConfigHistory).configs))
     state = actor.shared.history(ConfigHistory).configs[number]
     if state.has_writer:

@@ -53,6 +53,7 @@ async def increment_counter(actor: Actor) -> None:
 
 
 async def check_counter(history: CounterHistory, world: ClientWorld, client: AsyncClient) -> None:
+    """Check that the counter's final value includes every confirmed increment, and no more than were attempted."""
     value = await client.counter(COUNTER_NAME).value()
     minimum, maximum = len(history.totals), len(history.totals) + history.unknown_outcomes
     if not minimum <= value <= maximum:

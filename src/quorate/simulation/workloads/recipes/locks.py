@@ -95,8 +95,8 @@ async def _run_critical_section(actor: Actor, lock: AsyncBaseLock, lock_type: Lo
         if random.random() < 0.03:
             await world.block(random.uniform(1.0, 6.0))
             await _fenced_write(actor, resource, lock, hold, lock_type)
-        # Losing the lock can interrupt the block only at an `await`, so it must not survive this sleep if the lock is
-        # already lost.
+        # Losing the lock interrupts the `async with` block at its next `await`. If the lock is already lost, this sleep
+        # must therefore not complete.
         was_held = lock.held
         await asyncio.sleep(random.choice((0.01, 0.1, 1.0)) * random.random())
         if not was_held:

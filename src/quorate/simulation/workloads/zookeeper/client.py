@@ -82,13 +82,15 @@ class FencedResource:
         self._recorder = recorder
         self._highest_tokens: dict[str, int] = {}
 
-    def use(self, hold: LockAcquisition) -> bool:
+    def use(self, acquisition: LockAcquisition) -> bool:
         """Record an access by a lock holder, and return whether its token was accepted."""
-        accepted = hold.token >= self._highest_tokens.get(hold.lock, 0)
+        accepted = acquisition.token >= self._highest_tokens.get(acquisition.lock, 0)
         if accepted:
-            self._highest_tokens[hold.lock] = hold.token
+            self._highest_tokens[acquisition.lock] = acquisition.token
         at_s = self._recorder.now_s()
-        self._recorder.history.accesses.append(ResourceAccess(hold.lock, hold.session, hold.token, at_s, accepted))
+        self._recorder.history.accesses.append(
+            ResourceAccess(acquisition.lock, acquisition.session, acquisition.token, at_s, accepted)
+        )
         self._recorder.coverage["fenced uses accepted" if accepted else "fenced uses rejected"] += 1
         return accepted
 

@@ -12,6 +12,7 @@ MAX_EPHEMERALS_PER_SESSION = 4
 
 
 async def use_ephemeral(client: WorkloadClient, session: RecordedSession) -> None:
+    """Create or delete one of the session's ephemeral znodes, list all of them, or check whether one still exists."""
     roll = client.random.random()
     if roll < 0.35:
         owned = [ephemeral for ephemeral in client.shared.ephemerals if ephemeral.session is session.record]
@@ -61,6 +62,9 @@ def mark_missing_from_listing(client: WorkloadClient, listing: Call) -> None:
 
 
 def mark_missing(client: WorkloadClient, missing: Collection[TrackedEphemeral]) -> None:
+    """Stop tracking znodes that disappeared although their creators did not delete them, and count them for
+    coverage.
+    """
     for ephemeral in missing:
         if not ephemeral.delete_attempted and not ephemeral.observed_missing:
             ephemeral.observed_missing = True

@@ -16,8 +16,8 @@ from quorate.simulation.workloads.zookeeper.ephemerals import create_ephemeral
 from quorate.simulation.workloads.zookeeper.session import RecordedSession
 
 ZNODE_COUNT_RANGE: Final = (350, 450)
-"""The simulator charges CPU time for each znode. Processing this many in one step would cost a leader its
-leadership.
+"""Above `MAX_CHANGES_PER_ITERATION`, so a store that changes this many znodes without yielding to the event loop causes
+a violation.
 """
 
 

@@ -23,6 +23,7 @@ lock.
 
 
 async def use_lock(client: WorkloadClient, session: RecordedSession) -> None:
+    """Claim a random lock, run the critical section if the lock is acquired, and delete the claim."""
     lock = client.random.choice(LOCK_DIRS)
     claim = await session.create(f"{lock}/{client.new_value()}-", None, ephemeral=True, sequential=True)
     if claim.is_unknown():
@@ -31,13 +32,13 @@ async def use_lock(client: WorkloadClient, session: RecordedSession) -> None:
         return
     if not claim.is_ok():
         return
-    hold = await _acquire(client, session, lock, claim.path, claim.czxid)
-    if hold is None:
+    acquisition = await _acquire(client, session, lock, claim.path, claim.czxid)
+    if acquisition is None:
         await _delete_claim(session, claim.path, None)
         return
-    client.shared.recorder.history.acquisitions.append(hold)
+    client.shared.recorder.history.acquisitions.append(acquisition)
     client.shared.recorder.coverage["locks acquired"] += 1
-    await _run_critical_section(client, session, hold)
+    await _run_critical_section(client, session, acquisition)
 
 
 async def _acquire(
@@ -75,21 +76,21 @@ async def _acquire(
     return None
 
 
-async def _run_critical_section(client: WorkloadClient, session: RecordedSession, hold: LockAcquisition) -> None:
+async def _run_critical_section(client: WorkloadClient, session: RecordedSession, acquisition: LockAcquisition) -> None:
     resource = client.shared.resource
     for _ in range(client.random.randrange(1, 4)):
-        if not resource.use(hold):
+        if not resource.use(acquisition):
             break
         await client.throttle()
     if client.random.random() < PAUSE_PROBABILITY:
         session.zk.suspend()
         await asyncio.sleep(session.record.timeout_ms / 1000 + client.random.uniform(1.0, 3.0))
-        resource.use(hold)
+        resource.use(acquisition)
         session.zk.resume()
-    await _delete_claim(session, hold.claim, hold)
+    await _delete_claim(session, acquisition.claim, acquisition)
 
 
-async def _delete_claim(session: RecordedSession, claim_path: str, hold: LockAcquisition | None) -> None:
+async def _delete_claim(session: RecordedSession, claim_path: str, acquisition: LockAcquisition | None) -> None:
     """Delete the claim. If that cannot be confirmed, abandon the session, so that the claim is deleted when it
     expires.
     """
@@ -97,8 +98,8 @@ async def _delete_claim(session: RecordedSession, claim_path: str, hold: LockAcq
         if session.has_ended():
             return
         deleted = await session.delete(claim_path)
-        if hold is not None and (hold.release is None or deleted.is_ok()):
-            hold.release = deleted
+        if acquisition is not None and (acquisition.release is None or deleted.is_ok()):
+            acquisition.release = deleted
         if not deleted.is_unknown():
             return
     session.abandon()

@@ -225,6 +225,9 @@ class RecordedSession:
         expected_version: int = -1,
         expected_value: str | None = None,
     ) -> Call:
+        """Set a znode's data. `expected_value` is not sent: it records the value that was read at `expected_version`
+        for the checker.
+        """
         is_private = path == self.private_path
         call = Call(self.number, CallType.SET, path, self.recorder.now_s(), value, "" if is_private else self.process)
         call.expected_version = expected_version

@@ -11,6 +11,7 @@ PATH_COUNT: Final = 3
 
 
 async def use_shared_path(client: WorkloadClient, session: RecordedSession) -> None:
+    """Create, delete or read an ephemeral znode at one of the shared paths, or list them."""
     random, shared = client.random, client.shared
     path = f"{SHARED_DIR}/{random.randrange(PATH_COUNT)}"
     roll = random.random()

@@ -24,6 +24,7 @@ MAX_SEQUENTIAL_PER_CLIENT = 5
 
 
 async def use_register(client: WorkloadClient, session: RecordedSession) -> None:
+    """Read, write or compare-and-set a random register."""
     path = client.random_register()
     roll = client.random.random()
     if roll < 0.3:
@@ -39,6 +40,7 @@ async def use_register(client: WorkloadClient, session: RecordedSession) -> None
 
 
 async def use_key(client: WorkloadClient, session: RecordedSession) -> None:
+    """Create, delete, write or read a random transient key, or list all of them."""
     path = client.random_key()
     roll = client.random.random()
     if roll < 0.3:
@@ -163,6 +165,7 @@ async def watch_without_writing(client: WorkloadClient, session: RecordedSession
 
 
 async def create_sequential(client: WorkloadClient, session: RecordedSession) -> None:
+    """Create a sequential znode, and delete the client's oldest one if it has too many."""
     created = await session.create(f"{SEQUENTIAL_DIR}/{client.name}-", client.new_value(), sequential=True)
     if created.is_ok():
         client.sequential_paths.append(created.path)

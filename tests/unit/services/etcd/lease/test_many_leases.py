@@ -129,17 +129,17 @@ async def growth_per_iteration(count: int, measure: Callable[[], int]) -> list[i
 
 
 def test_new_leader_initializes_lease_deadlines_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lessor, "CLOCK_INIT_BATCH_SIZE", 10)
+    monkeypatch.setattr(lessor, "REBUILD_BATCH_SIZE", 10)
 
     async def run() -> None:
         harness = LessorHarness()
         call, _ = harness.keep_alive(1)
         await asyncio.sleep(0)
-        assert harness.lessor.count() == 0
+        assert harness.lessor.tracked_count() == 0
         harness.store.apply([commands.revoke(LEASE_COUNT), commands.grant(7_000, 60)], 0)
         harness.lessor.on_applied()
         await growth_per_iteration(20, lambda: 0)
-        assert harness.lessor.count() == LEASE_COUNT
+        assert harness.lessor.tracked_count() == LEASE_COUNT
         harness.lessor.tick(harness.pipeline.time_ms)
         assert len(call.sent) == 1, "the keep-alive is confirmed once the deadlines are initialized"
 

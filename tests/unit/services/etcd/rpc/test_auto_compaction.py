@@ -109,7 +109,7 @@ def test_lost_compaction_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_auto_compaction_reaches_all_nodes_with_auth_enabled() -> None:
-    with running_frontends(2, EtcdOptions(bcrypt_cost=4, history_ms=100)) as frontends:
+    with running_frontends(2, EtcdOptions(bcrypt_cost=4, history_retention_ms=100)) as frontends:
         root = AuthClient(frontends).enable_auth()
         first = root.call(pb.PutRequest(key=b"a")).header.revision
         root.call_all(pb.PutRequest(key=b"a"))

@@ -219,4 +219,4 @@ def test_defragment_succeeds_and_downgrade_is_rejected(frontends: ClusterHarness
 
     assert downgrade("CANCEL") == EtcdError.NO_DOWNGRADE.message
     assert downgrade("ENABLE", "3.6") == EtcdError.INVALID_DOWNGRADE.message
-    assert downgrade("VALIDATE", "new") == EtcdError.WRONG_VERSION.message
+    assert downgrade("VALIDATE", "new") == EtcdError.WRONG_DOWNGRADE_VERSION.message

@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.services.etcd.mvcc.key_value import Version, encode_key_value
+from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value
 from quorate.services.etcd.rpc.kv import KvServer
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.store import CompactedError, Store
@@ -65,14 +65,14 @@ def store() -> Store:
 
 @given(
     st.builds(
-        Version,
+        KeyVersion,
         st.binary(min_size=1, max_size=300),
         st.binary(max_size=300),
         *[st.integers(1, (1 << 63) - 1)] * 3,
         st.integers(-(1 << 63), (1 << 63) - 1),
     )
 )
-def test_key_value_encoding_matches_protobuf(version: Version) -> None:
+def test_key_value_encoding_matches_protobuf(version: KeyVersion) -> None:
     decoded = pb.KeyValue.FromString(encode_key_value(version))
     assert decoded == pb.KeyValue(**{name: getattr(version, name) for name in version.__struct_fields__})
     assert len(encode_key_value(version)) == decoded.ByteSize()

@@ -250,7 +250,7 @@ def test_oversized_revision_cancels_watch_with_reason(harness: WatchHarness, mon
 
 @pytest.mark.parametrize("iterations", range(1, 8))
 def test_compaction_during_a_fan_out_cancels_or_serves_every_watch(iterations: int) -> None:
-    with open_harness(watch_step=10, watch_turn_bytes=1, watch_rounds=10) as harness:
+    with open_harness(watch_step=10, watch_round_bytes=1, watch_rounds=10) as harness:
         client = open_stalled_client(harness, count=200)
         client.call.is_reading = True
         harness.apply(put(b"a", b"first"))

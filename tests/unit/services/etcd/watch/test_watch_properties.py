@@ -219,7 +219,7 @@ class WatchModel:
 @settings(max_examples=100, deadline=None)
 @given(STEPS, st.sampled_from([1, 2, 4]))
 def test_each_watch_receives_its_events_exactly_once_and_in_order(steps: list[tuple[str, Any]], max_steps: int) -> None:
-    pacing = {"watch_step": 2, "watch_turn_bytes": 100, "watch_response_bytes": 40, "watch_rounds": 2}
+    pacing = {"watch_step": 2, "watch_round_bytes": 100, "watch_response_bytes": 40, "watch_rounds": 2}
     with open_harness(**pacing) as harness, pytest.MonkeyPatch.context() as patch:
         # Tiny limits make a few writes enough to trigger incremental catch-up and blocked readers.
         patch.setattr(sender, "LOW_WATER_BYTES", 50)
