@@ -1,6 +1,6 @@
 """Compares calling fdatasync on the event loop, in a thread and in a separate process.
 
-    python bench/fdatasync.py [--folder DIR] [--seconds S] [--rounds N] [--block-bytes N]
+    python bench/fdatasync.py [--dir DIR] [--seconds S] [--rounds N] [--block-bytes N]
 
 A simulated node commits as fast as it can, with one block and one fdatasync per commit. Meanwhile its event loop is
 either *idle* or *saturated* with 50 callbacks of 10 µs per iteration, as if clients never paused. The script prints the
@@ -171,7 +171,7 @@ async def measure(
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--folder", type=Path, help="directory on the disk to measure (default: temporary)")
+    parser.add_argument("--dir", type=Path, help="directory on the disk to measure (default: temporary)")
     parser.add_argument("--seconds", type=float, default=2.0, help="seconds per run (%(default)s)")
     parser.add_argument(
         "--rounds", type=int, default=3, help="runs per strategy; the median run is printed (%(default)s)"
@@ -184,7 +184,7 @@ def main() -> None:
         loop_factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
     except ImportError:
         loop_factory = asyncio.new_event_loop
-    with tempfile.TemporaryFile(dir=options.folder) as file:
+    with tempfile.TemporaryFile(dir=options.dir) as file:
         fd = file.fileno()
         os.pwrite(fd, bytes(FILE_BYTES), 0)
         os.fsync(fd)

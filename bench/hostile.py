@@ -99,7 +99,7 @@ class AttackResult(msgspec.Struct):
     cpu_s: list[float]
     attacker_cpu_s: float
     answers: dict[str, int]
-    handovers: int
+    leader_transfers: int
     elections: int
     ended: int
     """The number of node processes that exited."""
@@ -276,7 +276,7 @@ def measure(attack: Attack, nodes: QuorateNodes, role: str, seconds: float) -> A
         cpu_s=[meter.cpu_s for meter in meters],
         attacker_cpu_s=attacker_cpu_s,
         answers=msgspec.json.decode(responses, type=dict[str, int]) if responses else {},
-        handovers=(transfers := count_transfers(before, after)),
+        leader_transfers=(transfers := count_transfers(before, after)),
         elections=max(0, count_elections(before, after) - transfers),
         ended=sum(meter.has_ended() for meter in meters),
         lost=count_lost_writes(attack.service, endpoints, records),
@@ -362,7 +362,7 @@ def format_row(result: AttackResult) -> list[str]:
         " / ".join(loops),
         " / ".join(f"{size:,.0f}" for size in result.memory_mib),
         f"{' / '.join(cpu)}, {result.attacker_cpu_s:.1f}",
-        f"{result.elections}{f', {result.handovers} transferred' if result.handovers else ''}",
+        f"{result.elections}{f', {result.leader_transfers} transferred' if result.leader_transfers else ''}",
         ", ".join(result.missed_targets()) or "-",
     ]
 

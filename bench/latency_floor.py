@@ -1,6 +1,6 @@
 """Measures the lower bound on request latency on this machine, using only sockets and fdatasync.
 
-    python bench/latency_floor.py [--folder DIR] [--seconds S]
+    python bench/latency_floor.py [--dir DIR] [--seconds S]
 
 Four minimal processes act as a client, a leader and two followers, and pass along the bytes of one put at a time. The
 client sends to the leader, the leader sends to both followers, and the leader responds after the first acknowledgement.
@@ -150,10 +150,10 @@ def measure(directory: Path | None, seconds: float) -> list[float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--folder", type=Path, help="directory for the files, to choose the disk (default: temporary)")
+    parser.add_argument("--dir", type=Path, help="directory for the files, to choose the disk (default: temporary)")
     parser.add_argument("--seconds", type=float, default=5.0, help="length of each measurement (default 5)")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="bench-floor-", dir=options.folder) as directory:
+    with tempfile.TemporaryDirectory(prefix="bench-floor-", dir=options.dir) as directory:
         for name, data_dir in (("without a disk", None), ("with a sync on each node", Path(directory))):
             durations_s = measure(data_dir, options.seconds)
             p10, *_, p90 = statistics.quantiles(durations_s, n=10)

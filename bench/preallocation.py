@@ -1,6 +1,6 @@
 """Compares commit latency for WAL segments that are empty, preallocated or prefilled with zeros.
 
-    python bench/preallocation.py [--folder DIR] [--seconds S] [--nodes N]
+    python bench/preallocation.py [--dir DIR] [--seconds S] [--nodes N]
 
 One process per node appends blocks to its own 16 MiB file and calls fdatasync after each block. All processes use the
 same disk at the same time, because the file system journal is shared and one node's metadata updates delay the others.
@@ -63,14 +63,14 @@ def measure_appends(strategy: str, block_bytes: int, directory: str, seconds: fl
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--folder", type=Path, help="directory on the disk to measure (default: temporary)")
+    parser.add_argument("--dir", type=Path, help="directory on the disk to measure (default: temporary)")
     parser.add_argument("--seconds", type=float, default=2.0, help="seconds per row (%(default)s)")
     parser.add_argument("--nodes", type=int, default=3, help="processes on one disk (%(default)s)")
     options = parser.parse_args()
     print("| block bytes | preallocation | median µs | p99 µs | mean µs |")
     print("| ---: | --- | ---: | ---: | ---: |")
     with (
-        tempfile.TemporaryDirectory(dir=options.folder) as directory,
+        tempfile.TemporaryDirectory(dir=options.dir) as directory,
         multiprocessing.Manager() as manager,
         multiprocessing.Pool(options.nodes) as pool,
     ):

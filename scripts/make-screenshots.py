@@ -199,7 +199,7 @@ def main() -> None:
     parser.add_argument(
         "--only", choices=SCREENSHOTS, action="append", help="take only this screenshot; may be repeated"
     )
-    parser.add_argument("--folder", type=Path, default=OUTPUT_DIR)
+    parser.add_argument("--dir", type=Path, default=OUTPUT_DIR)
     parser.add_argument(
         "--seconds",
         type=float,
@@ -207,8 +207,8 @@ def main() -> None:
         help="seconds of load before the screenshots  [default: %(default)s]",
     )
     options = parser.parse_args()
-    options.folder.mkdir(parents=True, exist_ok=True)
-    asyncio.run(run(options.only or [*SCREENSHOTS], options.folder, options.seconds))
+    options.dir.mkdir(parents=True, exist_ok=True)
+    asyncio.run(run(options.only or [*SCREENSHOTS], options.dir, options.seconds))
 
 
 if __name__ == "__main__":

@@ -256,7 +256,7 @@ def make_certificates(directory: Path, nodes: int) -> None:
     """Create a CA and certificates for local nodes, and make all benchmark clients use TLS from now on."""
     node_args = (["node", str(node), "127.0.0.1"] for node in range(nodes))
     for args in (["authority", "bench"], *node_args):
-        command = [sys.executable, "-m", "quorate", "certs", *args, "--folder", str(directory)]
+        command = [sys.executable, "-m", "quorate", "certs", *args, "--dir", str(directory)]
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
     os.environ[CA_ENV_VAR] = str(directory / "ca.pem")
 

@@ -40,7 +40,7 @@ def configure_peer_tls(node: Node, mode: str, directory: Path) -> None:
     tls = TlsConfig(directory / f"node-{node.node}.pem", directory / f"node-{node.node}.key", ca=directory / "ca.pem")
     settings = replace(
         node.config,
-        tls_of={} if mode == PLAINTEXT else {"peer": tls},
+        tls_overrides={} if mode == PLAINTEXT else {"peer": tls},
         insecure=("peer",) if mode == BOTH else (),
     )
     node.config_path.write_text(render_config(settings))

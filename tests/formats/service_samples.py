@@ -41,8 +41,7 @@ from quorate.services.objects.store.store import AbortReason
 from quorate.services.objects.store.store import Store as ObjectsStore
 from quorate.services.zookeeper.store import commands as zookeeper
 from quorate.services.zookeeper.store.store import Store as ZooKeeperStore
-from quorate.statemachine.store import MachineDefinition
-from quorate.statemachine.store import StateMachineStore
+from quorate.statemachine.store import MachineDefinition, StateMachineStore
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.zookeeper.protocol import AclEntry, Check, Create, Delete, Op, SetACL, SetData, pack_multi
 from tests.support.etcd.store_helpers import apply_all, encode_command

@@ -623,12 +623,17 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         operation=b"b5",
     ),
     two_phase_commit_messages.Vote(
-        transaction=two_phase_commit_messages.TransactionId(coordinator="s1", number=2), yes=True, result=b"b3", reason="s4"
+        transaction=two_phase_commit_messages.TransactionId(coordinator="s1", number=2),
+        yes=True,
+        result=b"b3",
+        reason="s4",
     ),
     two_phase_commit_messages.Decision(
         transaction=two_phase_commit_messages.TransactionId(coordinator="s1", number=2), committed=True
     ),
-    two_phase_commit_messages.Acknowledgement(transaction=two_phase_commit_messages.TransactionId(coordinator="s1", number=2)),
+    two_phase_commit_messages.Acknowledgement(
+        transaction=two_phase_commit_messages.TransactionId(coordinator="s1", number=2)
+    ),
     two_phase_commit_messages.Inquiry(transaction=two_phase_commit_messages.TransactionId(coordinator="s1", number=2)),
     two_phase_commit_messages.Outcome(
         transaction=two_phase_commit_messages.TransactionId(coordinator="s1", number=2),

@@ -493,7 +493,7 @@ class Node:
         led_groups = [group for group in self._groups.values() if group.is_ready_leader()]
         advice = self._monitor.tick(now_ms, led_groups)
         if advice is not None:
-            self._spawn(self._monitor.transfer_all(advice, led_groups, self.leader_transfer), "hand-over")
+            self._spawn(self._monitor.transfer_all(advice, led_groups, self.leader_transfer), "leader-transfer")
 
     def _fail(self, error: BaseException) -> None:
         """Halt the node immediately. After a bug or a disk failure, it must not acknowledge anything else."""
@@ -561,7 +561,7 @@ class Node:
         async def transfer() -> None:
             await self.leader_transfer.transfer(self._groups[group_id], "code", reason)
 
-        self._spawn(transfer(), "hand-over")
+        self._spawn(transfer(), "leader-transfer")
 
     async def _handle_transfer_request(self, group: ReplicatedGroup, target: int) -> None:
         if target in group.replica.configuration().voters:
@@ -623,7 +623,7 @@ class Node:
         elif group is None or not self._serving:
             self._log_unknown_group(peer, None if group is None else group.group_id)
         elif isinstance(message, TransferRequest):
-            self._spawn(self._handle_transfer_request(group, message.target), "hand-over")
+            self._spawn(self._handle_transfer_request(group, message.target), "leader-transfer")
         else:
             group.receive(peer, incarnation, message)
 

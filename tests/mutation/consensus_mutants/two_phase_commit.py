@@ -6,7 +6,7 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_BASE: Final = "quorate.textbook.two_phase_commit.base"
+_BASE: Final = "quorate.textbook.two_phase_commit.effects_builder"
 _COORDINATOR: Final = "quorate.textbook.two_phase_commit.coordinator"
 _PARTICIPANT: Final = "quorate.textbook.two_phase_commit.participant"
 _STATES: Final = "quorate.textbook.two_phase_commit.states"

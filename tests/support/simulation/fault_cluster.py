@@ -13,7 +13,7 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.simulation.faults import FAULTS
 from quorate.simulation.harness.cluster import SERVICE_GROUP, ClusterSettings, SimulatedCluster, client_host, node_host
-from quorate.simulation.harness.nemesis_target import World
+from quorate.simulation.harness.world import World
 from quorate.simulation.invariants.observer import Observer
 from quorate.simulation.runtime.message_faults import MessageFaults
 from quorate.simulation.runtime.plan import Injection

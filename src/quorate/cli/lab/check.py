@@ -52,7 +52,7 @@ Models:
 \b
 Exit codes:
   0    valid: some order of the operations explains every result
-  1    invalid: no such order exists; a minimal counterexample is printed
+  1    invalid: no such order exists; a small counterexample is printed
   2    unreadable or malformed file, or invalid options
   3    undecided: the search reached --max-steps
   130  interrupted by Ctrl-C

@@ -279,9 +279,7 @@ class _Cluster:
             if leader is not None:
                 return leader
             await asyncio.sleep(POLL_INTERVAL_S)
-        raise RealClusterError(
-            f"{self.protocol}: no leader was elected within {READY_TIMEOUT_S:g} s; see {self.directory}"
-        )
+        raise RealClusterError(f"{self.protocol}: no leader was elected within {READY_TIMEOUT_S:g} s")
 
     async def _agreed_leader(self) -> int | None:
         try:

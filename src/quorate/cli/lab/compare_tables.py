@@ -222,8 +222,8 @@ def _failed_elections_section(crashes: CrashTable, title: Callable[[str], str]) 
             )
     return Section(
         "Duels: failed elections per power loss",
-        "The mean (lost) and maximum (most) number of terms (Raft), ballots (Paxos) or epochs (ZAB) in which a node "
-        "campaigned but no leader was elected. The first two columns use normal election timeouts. The others "
+        "The mean (lost) and maximum (most) number of campaigns that did not win, counted once for each node and "
+        "term (Raft), ballot (Paxos) or epoch (ZAB). The first two columns use normal election timeouts. The others "
         "(alike) use timeouts within 1% of each other, so that all nodes campaign at the same time, and also show "
         "the seconds without a leader and the messages sent.",
         (

@@ -33,7 +33,8 @@ offline: anyone who has it can impersonate any node or user.
 """
 
 directory_option = click.option(
-    "--folder",
+    "--dir",
+    "directory",
     type=click.Path(path_type=Path, file_okay=False),
     default=DEFAULT_CERTS_DIR,
     show_default=True,
@@ -62,15 +63,15 @@ def certs() -> None:
 @click.argument("cluster")
 @directory_option
 @days_option(CA_VALIDITY_DAYS)
-def authority(cluster: str, folder: Path, days: int) -> None:
+def authority(cluster: str, directory: Path, days: int) -> None:
     """Create the certificate authority for a cluster.
 
     CLUSTER is the cluster name in the nodes' configuration.
     """
-    with _translate_errors(folder):
-        CertificateAuthority.create(folder, cluster, days)
-    click.echo(f"{folder / CA_FILE_STEM}.pem  copy this to every node and client")
-    click.echo(f"{folder / CA_FILE_STEM}.key  keep this secret: it signs certificates")
+    with _translate_errors(directory):
+        CertificateAuthority.create(directory, cluster, days)
+    click.echo(f"{directory / CA_FILE_STEM}.pem  copy this to every node and client")
+    click.echo(f"{directory / CA_FILE_STEM}.key  keep this secret: it signs certificates")
 
 
 @certs.command()
@@ -78,25 +79,25 @@ def authority(cluster: str, folder: Path, days: int) -> None:
 @click.argument("hosts", metavar="HOST...", nargs=-1, required=True)
 @directory_option
 @days_option(NODE_VALIDITY_DAYS)
-def node(node_id: int, hosts: tuple[str, ...], folder: Path, days: int) -> None:
+def node(node_id: int, hosts: tuple[str, ...], directory: Path, days: int) -> None:
     """Issue a node certificate.
 
     NODE is the node ID, and each HOST is a host name or IP address of the node. Run the command again to renew the
     certificate or change its hosts.
     """
-    _issue(folder, "node", str(node_id), hosts, days)
+    _issue(directory, "node", str(node_id), hosts, days)
 
 
 @certs.command()
 @click.argument("name")
 @directory_option
 @days_option(USER_VALIDITY_DAYS)
-def client(name: str, folder: Path, days: int) -> None:
+def client(name: str, directory: Path, days: int) -> None:
     """Issue a client certificate.
 
     NAME is the user name in the etcd API.
     """
-    _issue(folder, "client", name, (), days)
+    _issue(directory, "client", name, (), days)
 
 
 @certs.command()
@@ -104,19 +105,19 @@ def client(name: str, folder: Path, days: int) -> None:
 @click.option("--observer", is_flag=True, help="Grant read-only access.")
 @directory_option
 @days_option(USER_VALIDITY_DAYS)
-def operator(name: str, observer: bool, folder: Path, days: int) -> None:
+def operator(name: str, observer: bool, directory: Path, days: int) -> None:
     """Issue a certificate for a cluster operator."""
-    _issue(folder, "observer" if observer else "operator", name, (), days)
+    _issue(directory, "observer" if observer else "operator", name, (), days)
 
 
 @certs.command("list")
 @directory_option
-def list_(folder: Path) -> None:
+def list_(directory: Path) -> None:
     """List certificates and their expiry dates."""
-    with _translate_errors(folder):
-        certificates = list_certificates(folder)
+    with _translate_errors(directory):
+        certificates = list_certificates(directory)
     if not certificates:
-        raise CommandError(f"{folder} contains no certificates. Start with `quorate certs authority NAME`.")
+        raise CommandError(f"{directory} contains no certificates. Start with `quorate certs authority NAME`.")
     now = datetime.datetime.now(datetime.UTC)
     rows = [
         [
@@ -158,5 +159,5 @@ def _translate_errors(directory: Path) -> Iterator[None]:
         raise CommandError(str(error)) from error
     except FileNotFoundError as error:
         raise CommandError(
-            f"{error.filename} does not exist. Create a CA with `quorate certs authority NAME --folder {directory}`."
+            f"{error.filename} does not exist. Create a CA with `quorate certs authority NAME --dir {directory}`."
         ) from error

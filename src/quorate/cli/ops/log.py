@@ -49,16 +49,16 @@ def log() -> None:
 
 
 @log.command(epilog=EPILOG)
-@click.argument("folder", metavar="DIR", type=click.Path(path_type=Path))
+@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 @click.option("--verify-only", is_flag=True, help="Print only errors and a summary, not the records.")
-def inspect(folder: Path, verify_only: bool) -> None:
+def inspect(directory: Path, verify_only: bool) -> None:
     """Print and verify the write-ahead log of a stopped node.
 
     DIR is the node's data directory, its node-N directory under `quorate up`, or the log directory itself.
     """
     from quorate.storage.disk.posix import DataDirInUseError, PosixDisk
 
-    data_dir, wal_dir_name = find_wal(folder)
+    data_dir, wal_dir_name = find_wal(directory)
     try:
         disk = PosixDisk(data_dir)
         try:

@@ -321,7 +321,7 @@ def run_restore(
                 recovery = asyncio.run(restore_backup(disk, file, source, options))
             else:
                 recovery = asyncio.run(
-                    restore_store(disk, "etcd", source, options, f"restored from {file.name}, of etcd")
+                    restore_store(disk, "etcd", source, options, f"restored from the etcd snapshot {file.name}")
                 )
     except DataDirInUseError as error:
         raise CommandError(f"{data_dir} is in use by a running node. Choose a new or empty directory.") from error

@@ -20,8 +20,8 @@ IDLE_TIMEOUT_S = 5.0
 class Direction(enum.Enum):
     """Distinguishes the connection on which this node sends to a peer from the one on which it receives."""
 
-    OUTGOING = "we speak on it"
-    INCOMING = "the peer speaks on it"
+    OUTGOING = "outgoing"
+    INCOMING = "incoming"
 
 
 class PeerEventHandler(Protocol):

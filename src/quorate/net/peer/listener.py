@@ -240,7 +240,7 @@ class PeerListener:
             oldest = next(iter(self.pending_handshakes))
             del self.pending_handshakes[oldest]
             oldest.abort()
-            if self.log_throttle.should_log(None, "crowd"):
+            if self.log_throttle.should_log(None, "too many pending handshakes"):
                 _log.warning(
                     "more than %d connections to the peer port have not completed a handshake: closing the oldest",
                     MAX_PENDING_HANDSHAKES,

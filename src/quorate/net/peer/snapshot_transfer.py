@@ -150,7 +150,7 @@ async def _send_chunks(
     snapshot.
     """
     encoder = FrameEncoder()
-    ack_task = asyncio.get_running_loop().create_task(read_frame(reader, MAX_ACK_BYTES), name="snapshot-answer")
+    ack_task = asyncio.get_running_loop().create_task(read_frame(reader, MAX_ACK_BYTES), name="snapshot-ack")
     # Retrieve the exception so that asyncio does not log it. A read failure also makes sending fail, which reports it.
     ack_task.add_done_callback(lambda done: done.cancelled() or done.exception())
     try:
@@ -299,7 +299,7 @@ class SnapshotTransferHandler:
         incoming.received_bytes += len(chunk.data)
         if incoming.received_bytes >= incoming.offer.size_bytes:
             loop = asyncio.get_running_loop()
-            incoming.finish_task = loop.create_task(self._finish(connection, peer, incoming), name="snapshot-arrives")
+            incoming.finish_task = loop.create_task(self._finish(connection, peer, incoming), name="snapshot-finish")
 
     async def _finish(self, connection: IncomingTransfer, peer: int, incoming: _IncomingSnapshot) -> None:
         try:

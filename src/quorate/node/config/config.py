@@ -40,9 +40,9 @@ from quorate.node.config.security import (
     read_audit,
     read_insecure,
     read_tls,
+    render_security,
 )
 from quorate.node.config.security import TlsConfig as TlsConfig
-from quorate.node.config.security import render_security
 from quorate.runtime.log_config import LogConfig
 
 SettingValue: TypeAlias = str | int
@@ -290,7 +290,7 @@ class NodeConfig:
     """The `[tls]` section, which applies to every listener that has no section of its own. If unset, those listeners
     use plaintext.
     """
-    tls_of: Mapping[str, TlsConfig] = field(default_factory=lambda: MappingProxyType({}))
+    tls_overrides: Mapping[str, TlsConfig] = field(default_factory=lambda: MappingProxyType({}))
     """The `[tls.LISTENER]` sections, by listener name. Each inherits the keys that it omits from `[tls]`."""
     secret_file: Path | None = None
     """The path of a file with a secret, at least 32 characters long, that all nodes share. If set, peers must prove
@@ -331,7 +331,7 @@ class NodeConfig:
         """Return a listener's TLS settings, or None if it uses plaintext. The peer listener uses TLS only if `ca` is
         set.
         """
-        tls = self.tls_of.get(listener, self.tls)
+        tls = self.tls_overrides.get(listener, self.tls)
         return None if listener == "peer" and (tls is None or tls.ca is None) else tls
 
 
@@ -502,7 +502,7 @@ def render_config(config: NodeConfig) -> str:
             lines += ["", f"[{name}]", *(f"{setting} = {toml_value(getattr(section, setting))}" for setting in changed)]
     lines += render_objects(config.objects)
     lines += render_log(config.log)
-    lines += render_security(config.tls, config.tls_of, config.admin, config.audit)
+    lines += render_security(config.tls, config.tls_overrides, config.admin, config.audit)
     return "\n".join(lines) + "\n"
 
 

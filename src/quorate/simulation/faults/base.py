@@ -12,7 +12,7 @@ from random import Random
 from typing import Protocol
 
 from quorate.simulation.harness.fault_state import Undo
-from quorate.simulation.harness.nemesis_target import World
+from quorate.simulation.harness.world import World
 from quorate.simulation.runtime.plan import Injection
 
 

@@ -6,8 +6,8 @@ from random import Random
 
 from quorate.simulation.faults.base import FaultContext
 from quorate.simulation.harness.fault_state import Undo
-from quorate.simulation.harness.nemesis_target import World
 from quorate.simulation.harness.workload import WRITE_BURST
+from quorate.simulation.harness.world import World
 from quorate.simulation.runtime.plan import Injection
 
 

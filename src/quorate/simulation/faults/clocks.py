@@ -7,7 +7,7 @@ from random import Random
 from quorate.simulation.faults.base import FaultContext, combine_undos
 from quorate.simulation.harness.cluster import node_host
 from quorate.simulation.harness.fault_state import Undo
-from quorate.simulation.harness.nemesis_target import World
+from quorate.simulation.harness.world import World
 from quorate.simulation.runtime.plan import Injection
 
 

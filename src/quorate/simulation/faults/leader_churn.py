@@ -14,7 +14,7 @@ from quorate.consensus.api.replica import Role
 from quorate.simulation.faults.base import FaultContext, repeat
 from quorate.simulation.harness.cluster import node_host
 from quorate.simulation.harness.fault_state import Undo
-from quorate.simulation.harness.nemesis_target import World
+from quorate.simulation.harness.world import World
 from quorate.simulation.runtime.plan import Injection
 
 POLL_INTERVAL_S = 0.01

@@ -14,7 +14,7 @@ from quorate.services.membership.commands import Add, Promote, Remove
 from quorate.simulation.faults.base import FaultContext, combine_undos, repeat
 from quorate.simulation.harness.cluster import SERVICE_GROUP, node_host
 from quorate.simulation.harness.fault_state import Undo
-from quorate.simulation.harness.nemesis_target import World
+from quorate.simulation.harness.world import World
 from quorate.simulation.runtime.plan import Injection
 
 RETRY_INTERVAL_S = 0.3

@@ -12,7 +12,7 @@ from random import Random
 from quorate.simulation.faults.base import FaultContext, repeat
 from quorate.simulation.harness.cluster import node_host
 from quorate.simulation.harness.fault_state import Undo
-from quorate.simulation.harness.nemesis_target import World
+from quorate.simulation.harness.world import World
 from quorate.simulation.runtime.plan import Injection
 
 DURATION_S = (0.3, 7.0)

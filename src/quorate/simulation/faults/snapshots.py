@@ -7,7 +7,7 @@ from random import Random
 from quorate.node.node import Node
 from quorate.simulation.faults.base import FaultContext
 from quorate.simulation.harness.fault_state import Undo
-from quorate.simulation.harness.nemesis_target import World
+from quorate.simulation.harness.world import World
 from quorate.simulation.runtime.plan import Injection
 
 

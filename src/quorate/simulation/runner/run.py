@@ -41,8 +41,8 @@ from quorate.simulation.harness.cluster import (
     SimulatedCluster,
     node_host,
 )
-from quorate.simulation.harness.nemesis_target import World
 from quorate.simulation.harness.operator import members_of
+from quorate.simulation.harness.world import World
 from quorate.simulation.invariants.observer import Observer
 from quorate.simulation.invariants.registry import PROTOCOL_COVERAGE_KEYS
 from quorate.simulation.invariants.state_hash import StateHashChecker
@@ -57,8 +57,7 @@ from quorate.simulation.runtime.plan import Plan, RunResult
 from quorate.simulation.runtime.scheduler import DeadlockError, Simulation
 from quorate.simulation.runtime.violation import Violation
 from quorate.simulation.tracing.labels import TrafficLabeler
-from quorate.simulation.tracing.trace import FAULTS_PLACE as FAULTS_PLACE
-from quorate.simulation.tracing.trace import Trace
+from quorate.simulation.tracing.trace import FAULTS_PLACE, Trace
 from quorate.simulation.workloads.registry import SERVICES
 
 SPARE_NODES = 2

@@ -59,7 +59,7 @@ inquiries, and both are harmless.
 - `records`: the log records.
 - `effects`: input events and output effects.
 - `states`: the durable state and incarnation fencing.
-- `base`: tickets, and the rule to **persist before sending** (`EffectsBuilder.send`).
+- `effects_builder`: tickets, and the rule to **persist before sending** (`EffectsBuilder.send`).
 - `coordinator`, `participant`: the two roles.
 - `resource`: the interface to a participant's data. `table` is an in-memory example.
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from quorate.textbook.two_phase_commit.base import EffectsBuilder
 from quorate.textbook.two_phase_commit.effects import (
     Begin,
     BeginRejected,
@@ -15,6 +14,7 @@ from quorate.textbook.two_phase_commit.effects import (
     RejectionReason,
     Tick,
 )
+from quorate.textbook.two_phase_commit.effects_builder import EffectsBuilder
 from quorate.textbook.two_phase_commit.messages import (
     Acknowledgement,
     Address,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from quorate.textbook.two_phase_commit.base import EffectsBuilder
 from quorate.textbook.two_phase_commit.effects import Effects, Event, Persisted, Receive, Tick
+from quorate.textbook.two_phase_commit.effects_builder import EffectsBuilder
 from quorate.textbook.two_phase_commit.messages import (
     Acknowledgement,
     Address,

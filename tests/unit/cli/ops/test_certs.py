@@ -16,13 +16,13 @@ from quorate.security.certificate_identity import CertificateIdentity
 
 
 def certs(cert_dir: Path, *arguments: str) -> str:
-    result = CliRunner().invoke(main, ["certs", *arguments, "--folder", str(cert_dir)])
+    result = CliRunner().invoke(main, ["certs", *arguments, "--dir", str(cert_dir)])
     assert result.exit_code == 0, result.output
     return result.output
 
 
 def certs_error(cert_dir: Path, *arguments: str) -> str:
-    result = CliRunner().invoke(main, ["certs", *arguments, "--folder", str(cert_dir)])
+    result = CliRunner().invoke(main, ["certs", *arguments, "--dir", str(cert_dir)])
     assert result.exit_code == 1
     return result.output
 

@@ -87,7 +87,7 @@ def test_descriptors_are_reserved_for_tls_handshakes(limits: list[int]) -> None:
     """Unauthenticated clients can start 1,000 handshakes per listener, which could leave no descriptors for the WAL."""
     tls = TlsConfig(Path("cert"), Path("key"), ca=Path("ca"))
     limits[1] = 20_000
-    for settings, expected in (({"tls_of": {"peer": tls}}, 20_000 - 1_384), ({"tls": tls}, 20_000 - 3_384)):
+    for settings, expected in (({"tls_overrides": {"peer": tls}}, 20_000 - 1_384), ({"tls": tls}, 20_000 - 3_384)):
         config = dataclasses.replace(with_connections(50_000), **settings)
         assert fit_connections_to_fd_limit(config).limits.max_connections == expected
 

@@ -14,7 +14,7 @@ import uvloop
 
 from quorate.services.api import RejectReason
 from quorate.services.zookeeper.server import connection as connection_module
-from quorate.services.zookeeper.server.write_throttle import MAX_OPERATIONS, WritePipeline
+from quorate.services.zookeeper.server.write_pipeline import MAX_OPERATIONS, WritePipeline
 from quorate.services.zookeeper.store.znode import NO_CHILDREN, Znode
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import NULL, Reader, pack_buffer

@@ -189,7 +189,7 @@ MAX_SILENCE_S: Final = 20.0
 """The connection is aborted after this much silence."""
 _PING_PAYLOAD: Final = b"quorate!"
 _NO_DEADLINE_S: Final = float("inf")
-_KNOWN_OK: Final = "the headers or trailers of a call that went well"
+_KNOWN_OK: Final = "validated OK headers or trailers"
 
 
 class ClientConnection(asyncio.Protocol):

@@ -39,7 +39,7 @@ from quorate.net.grpc.framing import IDENTITY, PREFIX, PREFIX_BYTES, MessageDeco
 from quorate.net.grpc.server.call import ServerCall
 from quorate.net.grpc.server.half_closed_streams import HalfClosedStreams
 from quorate.net.grpc.server.large_responses import LargeResponseSender
-from quorate.net.grpc.server.rejected_streams import NonCallStreams
+from quorate.net.grpc.server.non_call_streams import NonCallStreams
 from quorate.net.grpc.server.request_headers import (
     OK_RESPONSE,
     OK_TRAILERS,

@@ -88,7 +88,7 @@ class EtcdMetrics:
                 "Size of the data in use, in bytes. Always equals the total size.",
                 store.size_bytes,
             ),
-            "debugging_mvcc_keys_total": ("Keys.", store.stats()["keys"]),
+            "debugging_mvcc_keys_total": ("Number of live keys.", store.stats()["keys"]),
             "debugging_mvcc_current_revision": ("Current revision of the store.", store.revision),
             "debugging_mvcc_compact_revision": ("Revision of the last compaction.", store.compacted_revision),
         }

@@ -266,7 +266,7 @@ class Lessor:
                 expiries.append(commands.expire(lease_id, lease.epoch))
                 waiters.append(ExpiryProposal(self, lease_id))
         if expiries:
-            assert self._leader_term is not None, "only a leader has a clock"
+            assert self._leader_term is not None, "only a leader tracks lease deadlines"
             LOG.info("proposing the expiry of %d leases that were not renewed within their TTL", len(expiries))
             self._proposer.propose_as_leader(expiries, waiters, self._leader_term)
 

@@ -17,8 +17,7 @@ from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.pipeline.decode import UnaryHandler, decode
 from quorate.services.etcd.pipeline.proposer import Proposer
 from quorate.services.etcd.pipeline.read_queue import ReadQueue
-from quorate.services.etcd.store import auth_store
-from quorate.services.etcd.store import commands
+from quorate.services.etcd.store import auth_store, commands
 from quorate.services.etcd.store.auth_records import permission_message
 from quorate.services.etcd.store.permissions import UserPermissions
 from quorate.services.etcd.store.result import Result

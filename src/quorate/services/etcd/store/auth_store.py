@@ -20,7 +20,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from google.protobuf.message import Message
 
-from quorate.services.etcd.store import commands as command
+from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.auth_records import (
     ROOT,
     Permission,
@@ -113,14 +113,14 @@ class AuthStore:
         if self._last_prefix is not None and raw_command.startswith(self._last_prefix[0]):
             # A user prefix contains its own length, so it cannot be the start of a different one.
             return self._last_prefix[1], raw_command[len(self._last_prefix[0]) :]
-        if raw_command[:1] != command.AS_USER:
-            return (None if raw_command[:1] == command.EXPIRE else ANONYMOUS), raw_command
+        if raw_command[:1] != commands.AS_USER:
+            return (None if raw_command[:1] == commands.EXPIRE else ANONYMOUS), raw_command
         end = int.from_bytes(raw_command[1:3])
         prefix = raw_command[:end]
         permissions = self._permissions_by_prefix.get(prefix)
         if permissions is None:
             try:
-                permissions = self.permissions_for(*command.decode_user_prefix(prefix))
+                permissions = self.permissions_for(*commands.decode_user_prefix(prefix))
             except (struct_error, UnicodeDecodeError):
                 return ANONYMOUS, b""  # the empty command is rejected as malformed
             if len(self._permissions_by_prefix) >= _MAX_CACHE_ENTRIES:
@@ -246,7 +246,7 @@ class AuthStore:
             raise EtcdRequestError(EtcdError.NO_USER)
         if request.name in self.users:
             raise EtcdRequestError(EtcdError.USER_EXISTS)
-        if len(request.name.encode()) > command.MAX_NAME_BYTES:
+        if len(request.name.encode()) > commands.MAX_NAME_BYTES:
             raise EtcdRequestError(EtcdError.REQUEST_TOO_LARGE)
         has_password = not request.options.no_password
         user = User(request.name, has_password, _decode_password_hash(request) if has_password else b"")

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final, TypeAlias
 
 from quorate.services.etcd.mvcc.lease_table import WritePermission
-from quorate.services.etcd.store import commands as command
+from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.key_ranges import NO_END, KeyRangeSet
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
@@ -105,17 +105,17 @@ class UserPermissions:
     def check_command(self, raw_command: bytes, has_unwritable_key: LeaseKeyCheck) -> None:
         """Check an encoded client command (see `commands`). A malformed one raises DecodeError or `struct.error`."""
         kind = raw_command[:1]
-        if kind == command.PUT:
+        if kind == commands.PUT:
             self._check_put(pb.PutRequest.FromString(raw_command[1:]), has_unwritable_key)
-        elif kind == command.DELETE_RANGE:
+        elif kind == commands.DELETE_RANGE:
             self._check_delete(pb.DeleteRangeRequest.FromString(raw_command[1:]))
-        elif kind == command.TXN:
+        elif kind == commands.TXN:
             self.check_txn(pb.TxnRequest.FromString(raw_command[1:]), has_unwritable_key)
-        elif kind == command.GRANT:
+        elif kind == commands.GRANT:
             self.check_authenticated()
-        elif kind == command.REVOKE:
+        elif kind == commands.REVOKE:
             self.check_authenticated()
-            self.check_lease(command.REVOKE_BODY.unpack(raw_command[1:])[0], has_unwritable_key)
+            self.check_lease(commands.REVOKE_BODY.unpack(raw_command[1:])[0], has_unwritable_key)
         else:
             self.check_root()
 

@@ -179,10 +179,10 @@ class SnapshotLoader:
 
         Raises:
             ValueError: The chunk is malformed or inconsistent with the earlier ones.
-            UnknownFormat: This release cannot read the snapshot's format.
+            UnknownFormatError: This release cannot read the snapshot's format.
         """
         if self._header is None:
-            format_version.check_array_item("the snapshot of etcd", chunk, 1, FORMAT_VERSION)
+            format_version.check_array_item("the etcd snapshot", chunk, 1, FORMAT_VERSION)
         try:
             decoded = self._decode(chunk)
         except msgspec.MsgspecError as error:

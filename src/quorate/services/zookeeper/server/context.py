@@ -13,7 +13,7 @@ from quorate.services.common import keepalive_batches
 from quorate.services.zookeeper.server.background_work import ChildListCache
 from quorate.services.zookeeper.server.stats import ServerStats
 from quorate.services.zookeeper.server.watches import WatchManager
-from quorate.services.zookeeper.server.write_throttle import WritePipeline
+from quorate.services.zookeeper.server.write_pipeline import WritePipeline
 from quorate.services.zookeeper.store.store import Store
 
 LOG: Final = logging.getLogger("quorate.zookeeper")

@@ -18,8 +18,7 @@ from quorate.objects.protocol.request_id import make_request_id
 from quorate.services.api import ConsistencyLevel
 from quorate.simulation.harness.framed_client import StateMachineClient
 from quorate.simulation.harness.scenario import ClientWorld
-from quorate.simulation.workloads.objects.checker import CLOCK_DRIFT_FACTOR, ObjectsHistory
-from quorate.simulation.workloads.objects.checker import RequestRecord
+from quorate.simulation.workloads.objects.checker import CLOCK_DRIFT_FACTOR, ObjectsHistory, RequestRecord
 from quorate.simulation.workloads.objects.deletion_checker import DUST, GRAVE, LEAF
 from quorate.simulation.workloads.objects.frontend import DELETE, Reply, Request
 from quorate.simulation.workloads.objects.journals import FIRE, JOURNAL, Receipt, journal_keys, running_timer
@@ -68,7 +67,9 @@ class WorkloadClient:
         random = self._world.random
         key = random.choice(CELLS)
         method = random.choice(["touch", "touch", "touch_even", "look"])
-        record = RequestRecord(self._new_request_id(), self._world.now_s(), write_keys=() if method == "look" else (key,))
+        record = RequestRecord(
+            self._new_request_id(), self._world.now_s(), write_keys=() if method == "look" else (key,)
+        )
         arguments: dict[str, object] = {} if method == "look" else {"id": record.id}
         if method != "look" and random.random() < 0.2:
             record.follow_up_id, record.follow_up_key = f"then-{record.id}", random.choice(CELLS)

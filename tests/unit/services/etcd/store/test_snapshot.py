@@ -126,7 +126,7 @@ def test_restored_store_applies_commands_like_the_original() -> None:
 
 def test_unknown_format_is_rejected() -> None:
     """The format is checked before the other header fields, which may have different types."""
-    with pytest.raises(UnknownFormatError, match="the snapshot of etcd has format 2"):
+    with pytest.raises(UnknownFormatError, match="the etcd snapshot has format 2"):
         Store().restore().feed(PACK((1, 2, "a revision of another kind")))
 
 
