@@ -505,8 +505,9 @@ class QuorateCluster:
         return self.admin_request(node, "GET", "/status")
 
     def process_id(self, node: int) -> int:
-        """Return a node's process ID, found among the children of `quorate up`. Raise `BenchmarkError` if there is
-        none.
+        """Return a node's process ID, found among the children of `quorate up`.
+
+        Raise `BenchmarkError` if there is none.
         """
         assert self._process is not None
         for text in Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text().split():

@@ -21,8 +21,9 @@ synchronous_commit = on
 
 
 class PostgresPair:
-    """A context manager that runs a PostgreSQL primary and a synchronous standby. `url` and `port` are the
-    primary's.
+    """A context manager that runs a PostgreSQL primary and a synchronous standby.
+
+    `url` and `port` are the primary's.
     """
 
     def __init__(self, directory: Path) -> None:

@@ -60,8 +60,9 @@ class LockServer:
         self.handlers: dict[asyncio.Task[None], Connection] = {}
 
     async def serve(self, host: str, port: int) -> None:
-        """Serve clients until the node stops. Raise the node's error if it failed, or `OSError` if the port is in
-        use.
+        """Serve clients until the node stops.
+
+        Raise the node's error if it failed, or `OSError` if the port is in use.
         """
         server = await asyncio.start_server(self.on_connection, host, port, limit=MAX_LINE_BYTES)
         tasks = [

@@ -276,8 +276,9 @@ def _parse_event(line: int, fields: dict[str, JsonValue]) -> Event:
 
 
 def normalize_key(line: int, key: JsonValue) -> str | None:
-    """Return `key` with integers converted to strings. Raise `HistoryError` unless it is a string, an integer or
-    null.
+    """Return `key` with integers converted to strings.
+
+    Raise `HistoryError` unless it is a string, an integer or null.
     """
     if key is None or isinstance(key, str):
         return key

@@ -126,8 +126,9 @@ def check(
 
 
 def _validate_processes(operations: Sequence[Operation]) -> None:
-    """Raise `HistoryError` unless every process is sequential. An overlap means that the recorded times are
-    unreliable.
+    """Raise `HistoryError` unless every process is sequential.
+
+    An overlap means that the recorded times are unreliable.
     """
     last_by_process: dict[int | str, Operation] = {}
     for operation in sorted(operations, key=lambda op: op.invoked_at):
@@ -242,8 +243,9 @@ def _write_action(value: State) -> Action:
 
 
 def _narrow_time_windows(candidates: Collection[Candidate]) -> dict[State, Candidate]:
-    """Narrow the candidates' time windows using observed values. Return the values that have a unique producer, mapped
-    to it.
+    """Narrow the candidates' time windows using observed values.
+
+    Return the values that have a unique producer, mapped to it.
     """
     producer_counts = Counter(candidate.action.produces for candidate in candidates)
     unique_producers = {

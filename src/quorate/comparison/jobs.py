@@ -36,8 +36,9 @@ class ComparisonOptions:
 
 @dataclass(frozen=True, slots=True)
 class BenchmarkTask:
-    """One benchmark run. It measures crashes if `crash` is set, a partition if `partition` is set, and otherwise
-    commits.
+    """One benchmark run.
+
+    It measures crashes if `crash` is set, a partition if `partition` is set, and otherwise commits.
     """
 
     options: ComparisonOptions

@@ -441,8 +441,9 @@ async def _stage_stores(
 async def _rebuild_data_dir(
     disk: Disk, source: RecoverySource, options: RecoveryOptions, reason: str, staged: Sequence[SnapshotInfo]
 ) -> RecoveryResult:
-    """Write the new cluster's data directory. `staged` has the snapshots of the groups that are not in
-    `source.stores`.
+    """Write the new cluster's data directory.
+
+    `staged` has the snapshots of the groups that are not in `source.stores`.
     """
     node = options.node if options.node is not None else source.node
     assert node is not None
@@ -554,8 +555,9 @@ def _base_snapshot(snapshots: SnapshotStore, group: int, recovered: RecoveredSta
 
 
 def _load_members(recovered: RecoveredState, protocol: ConsensusProtocol, snapshots: SnapshotStore) -> ClusterStore:
-    """Return the cluster group's store with all entries applied. Raises `CorruptSnapshotError` or
-    `UnknownFormatError`.
+    """Return the cluster group's store with all entries applied.
+
+    Raises `CorruptSnapshotError` or `UnknownFormatError`.
     """
     store = ClusterStore()
     check_log(CLUSTER_SERVICE, recovered, protocol, store)

@@ -149,8 +149,9 @@ async def run_until_stopped(
 
 
 def _log_reload_failure(task: asyncio.Task[None]) -> None:
-    """Log that the reload task has failed. The node keeps its current certificates, because a bad file could otherwise
-    stop all nodes at the same time.
+    """Log that the reload task has failed.
+
+    The node keeps its current certificates, because a bad file could otherwise stop all nodes at the same time.
     """
     if not task.cancelled():
         _log.error("certificates and tokens are no longer reloaded: restart this node", exc_info=task.exception())

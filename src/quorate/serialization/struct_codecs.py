@@ -34,8 +34,9 @@ class FieldCodecs:
         self._codecs = {(encoded_names or {}).get(name, name): (name, codec) for name, codec in codecs.items()}
 
     def columns(self, rows: Collection[Mapping[str, Any]]) -> Iterator[tuple[str, TypeCodec, list[Any]]]:
-        """Yield each field's encoded name, its codec and its values in all `rows`. Converting by column is much
-        faster.
+        """Yield each field's encoded name, its codec and its values in all `rows`.
+
+        Converting by column is much faster.
         """
         for encoded_name, (_, codec) in self._codecs.items():
             yield encoded_name, codec, [*map(itemgetter(encoded_name), rows)]

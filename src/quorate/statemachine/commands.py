@@ -48,8 +48,9 @@ class CommandCodec:
     def __init__(
         self, machine_type: type[StateMachine], methods: Mapping[str, Callable[..., Any]] | None = None
     ) -> None:
-        """Build a codec for each method. Raises `TypeError` if a parameter cannot be serialized identically on every
-        node.
+        """Build a codec for each method.
+
+        Raises `TypeError` if a parameter cannot be serialized identically on every node.
         """
         self._class_name = machine_type.__name__
         self._commands = {
@@ -90,8 +91,9 @@ class _MethodCodec:
     """Encodes and decodes the arguments of one method according to its signature."""
 
     def __init__(self, name: str, method: Callable[..., Any]) -> None:
-        """Inspect the signature. Raises `TypeError` if a parameter is variadic, unannotated or of an unsupported
-        type.
+        """Inspect the signature.
+
+        Raises `TypeError` if a parameter is variadic, unannotated or of an unsupported type.
         """
         self._name = name
         self._method = method

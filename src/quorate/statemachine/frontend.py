@@ -75,8 +75,9 @@ class InProcessFrontend:
         """Do nothing, because there are no network clients to admit."""
 
     async def stop(self) -> None:
-        """Wake all waiting callers. The group has already resolved every command, but it silently drops pending
-        reads.
+        """Wake all waiting callers.
+
+        The group has already resolved every command, but it silently drops pending reads.
         """
         self._stopped = True
         self._has_capacity.set()

@@ -530,8 +530,9 @@ class AsyncReplicated(Generic[M]):
             await self._leadership_changed.wait(self._leadership_changed.version)
 
     async def wait_stopped(self) -> None:
-        """Wait until the node has stopped. If it failed, raise the cause, such as `StateMachineFailed` or a disk
-        error.
+        """Wait until the node has stopped.
+
+        If it failed, raise the cause, such as `StateMachineFailed` or a disk error.
         """
         while self._node is not None:
             await self._stopped.wait(self._stopped.version)

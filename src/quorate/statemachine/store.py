@@ -234,8 +234,9 @@ class StateMachineStore(Generic[M]):
         return results
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
-        """Do nothing, because `apply` never skips a command that is incompatible with the class. It stops the node
-        instead.
+        """Do nothing, because `apply` never skips a command that is incompatible with the class.
+
+        It stops the node instead.
         """
 
     def _validate_state(self) -> CommandFailure | None:
@@ -309,8 +310,9 @@ class VerifiedChunks:
         self._verification = verification
 
     def __iter__(self) -> Iterator[bytes]:
-        """Yield the header and the state. Raises `StateMachineFailed` if the state would not be restored
-        identically.
+        """Yield the header and the state.
+
+        Raises `StateMachineFailed` if the state would not be restored identically.
         """
         yield self._header
         offset = 0

@@ -231,8 +231,9 @@ class SnapshotReceiver:
             self._sync_task = asyncio.get_running_loop().create_task(self._file.sync_async())
 
     async def finish(self) -> SnapshotInfo:
-        """Verify every checksum, sync the file, and rename it to its final path. On any error, delete the temporary
-        file.
+        """Verify every checksum, sync the file, and rename it to its final path.
+
+        On any error, delete the temporary file.
 
         Raises:
             CorruptSnapshotError: The file is corrupt or is not the announced snapshot.

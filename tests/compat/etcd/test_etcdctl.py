@@ -23,8 +23,9 @@ def sessions(etcd: EtcdApiCluster, quorate: EtcdApiCluster) -> list[Session]:
 
 
 def run_all(sessions: list[Session], commands: str) -> None:
-    """Run one command per line in each session, and compare. Text after ` <<< ` is standard input, with `|` for
-    newlines.
+    """Run one command per line in each session, and compare.
+
+    Text after ` <<< ` is standard input, with `|` for newlines.
     """
     for session in sessions:
         for line in commands.strip().splitlines():

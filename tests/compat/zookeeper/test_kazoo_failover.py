@@ -53,8 +53,9 @@ class GuardedResource:
         self.users: set[str] = set()
 
     def use(self, user: str, token: int) -> None:
-        """Use the resource. `token` is the zxid that created the holder's lock znode, so it increases with each
-        holder.
+        """Use the resource.
+
+        `token` is the zxid that created the holder's lock znode, so it increases with each holder.
         """
         assert self._busy.acquire(blocking=False), f"{user} holds the lock at the same time as another client"
         try:

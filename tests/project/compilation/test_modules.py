@@ -16,8 +16,9 @@ def classes_of(module: Module) -> list[ast.ClassDef]:
 
 
 def subclasses_of_compiled_classes(module: Module) -> Iterator[str]:
-    """Yield the classes in `module` that have a compiled base class. Python can define them but not instantiate
-    them.
+    """Yield the classes in `module` that have a compiled base class.
+
+    Python can define them but not instantiate them.
     """
     imported_from = {
         alias.asname or alias.name: node.module

@@ -19,8 +19,9 @@ WIDTH = 112
 
 
 def draw_paxos_leader_change() -> str:
-    """Node 1 proposes `a`, which is lost, and `b`, which reaches only node 3. It then crashes, and node 2 takes
-    over.
+    """Node 1 proposes `a`, which is lost, and `b`, which reaches only node 3.
+
+    It then crashes, and node 2 takes over.
     """
     lab = TracedCluster(PROTOCOLS["paxos"], 3)
     lab.tick(1)

@@ -221,8 +221,9 @@ class RandomWalk:
             cluster.tick(min(cluster.live_nodes(), key=lambda node: cluster.servers[node].running().deadline_ms()))
 
     def elect_with_minimal_quorum(self, limit_ms: int) -> int:
-        """Keep only a minimal quorum running, and require it to elect a leader within `limit_ms`. Return the time
-        taken.
+        """Keep only a minimal quorum running, and require it to elect a leader within `limit_ms`.
+
+        Return the time taken.
         """
         cluster = self.cluster
         self._heal()

@@ -22,8 +22,9 @@ class Writer:
     """A pipelining client that records every write to its own znodes, which no other client modifies."""
 
     def __init__(self, cluster: Cluster, name: str, window: int = WINDOW, pause_s: float = 0.0) -> None:
-        """Connect and create the znodes. `pause_s` is the delay between writes, which limits data growth in long
-        tests.
+        """Connect and create the znodes.
+
+        `pause_s` is the delay between writes, which limits data growth in long tests.
         """
         self.client = cluster.client()
         self.root = f"/written/{name}"

@@ -51,8 +51,9 @@ def pause(seconds: float) -> None:
 def eventually(
     check: Callable[[], Value | None], description: str, within_s: float = READY_TIMEOUT_S, every_s: float = 0.02
 ) -> Value:
-    """Poll `check` and return its first truthy result. On timeout, raise an AssertionError that includes
-    `description`.
+    """Poll `check` and return its first truthy result.
+
+    On timeout, raise an AssertionError that includes `description`.
     """
     deadline_s = time.monotonic() + within_s
     while True:
@@ -415,8 +416,9 @@ class Cluster:
         return [node for node in self.nodes if node is not leader and node.is_running()]
 
     def wait_ready(self) -> Node:
-        """Wait until every running node follows the same leader and has applied all committed entries. Return the
-        leader.
+        """Wait until every running node follows the same leader and has applied all committed entries.
+
+        Return the leader.
         """
 
         def check() -> Node | None:
@@ -505,8 +507,9 @@ def close_client(client: Any) -> None:
 
 @contextlib.contextmanager
 def running(target: Callable[[threading.Event], None], count: int = 1) -> Iterator[threading.Event]:
-    """Run `target(stopping)` in `count` threads. On exit, set `stopping`, join the threads and raise their first
-    error.
+    """Run `target(stopping)` in `count` threads.
+
+    On exit, set `stopping`, join the threads and raise their first error.
     """
     stopping = threading.Event()
     failures: list[BaseException] = []

@@ -96,8 +96,9 @@ class StoreModel:
                     yield change
 
     def size_bytes(self) -> int:
-        """Return the store's size. Changes that the compaction revision both made and removed are kept but not
-        counted.
+        """Return the store's size.
+
+        Changes that the compaction revision both made and removed are kept but not counted.
         """
         at_compaction = self.states[self.compacted] if self.compacted > 0 else {}
         counted = (

@@ -100,8 +100,9 @@ class WatchClient:
         return self.call.take(pb.WatchResponse)
 
     def events(self) -> list[tuple[int, bytes, bytes]]:
-        """Return (revision, key, value) for each event received since the previous call. A deletion has the value
-        b"-".
+        """Return (revision, key, value) for each event received since the previous call.
+
+        A deletion has the value b"-".
         """
         return [event for response in self.responses() for event in events_of(response)]
 

@@ -118,8 +118,9 @@ def of_type(kind: type[E], events: Iterable[object]) -> list[E]:
 
 
 class Pair:
-    """A connected client and server. `run` exchanges bytes until both are idle, and by default acknowledges all
-    data.
+    """A connected client and server.
+
+    `run` exchanges bytes until both are idle, and by default acknowledges all data.
     """
 
     def __init__(self, client: Limits | None = None, server: Limits | None = None, chunk_bytes: int = 1 << 30) -> None:

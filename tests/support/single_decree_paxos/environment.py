@@ -171,8 +171,9 @@ class Environment:
             self._execute_effects(host, "proposer", proposer.propose(value, self.now_ms))
 
     def crash(self, node: NodeId, finished_writes: int = 0) -> None:
-        """Crash a host. The first `finished_writes` pending writes still reach the disk, but no pending message is
-        sent.
+        """Crash a host.
+
+        The first `finished_writes` pending writes still reach the disk, but no pending message is sent.
         """
         host = self.hosts[node]
         if host.process is not None:

@@ -158,8 +158,9 @@ class Environment:
         return effects.rejected
 
     def sync(self, host: Host, instance: Instance) -> None:
-        """Persist the instance's oldest pending records. If one of them is rejected, the instance is fenced and
-        stops.
+        """Persist the instance's oldest pending records.
+
+        If one of them is rejected, the instance is fenced and stops.
         """
         effects = instance.unsynced.popleft()
         for record in effects.records:

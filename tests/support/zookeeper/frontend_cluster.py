@@ -156,8 +156,9 @@ class Cluster:
             node.frontend.on_leadership_change(node.group.leadership)
 
     def transfer_leadership(self, leader: int) -> None:
-        """Transfer the leadership to this node. Pending commands go to the new leader, unless they are bound to a
-        term.
+        """Transfer the leadership to this node.
+
+        Pending commands go to the new leader, unless they are bound to a term.
         """
         pending = self._take_pending()
         self.set_leader(leader)

@@ -1,5 +1,6 @@
-"""Golden trace tests. Each file in `traces/` scripts one scenario and records everything that the protocol does in
-it.
+"""Golden trace tests.
+
+Each file in `traces/` scripts one scenario and records everything that the protocol does in it.
 """
 
 from __future__ import annotations

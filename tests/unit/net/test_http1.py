@@ -33,8 +33,9 @@ OPTIONS = HttpOptions(max_connections=4, max_body_bytes=100_000, keep_alive_s=5.
 
 
 def echo_handler(request: Request) -> HandlerResult:
-    """Echo the request. After one second, `/slow` returns a streaming response and `/coming` resolves a deferred
-    one.
+    """Echo the request.
+
+    After one second, `/slow` returns a streaming response and `/coming` resolves a deferred one.
     """
     echo = f"{request.method} {request.path}?{request.query} {request.headers.get('x', '')} {request.body.decode()};"
 

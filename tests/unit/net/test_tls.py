@@ -47,8 +47,9 @@ class EchoProtocol(asyncio.Protocol):
 
 @pytest.fixture(scope="module")
 def cert_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a directory with certificates from the trusted CA. Its subdirectory `other` has those of an untrusted
-    CA.
+    """Return a directory with certificates from the trusted CA.
+
+    Its subdirectory `other` has those of an untrusted CA.
     """
     cert_dir = tmp_path_factory.mktemp("certificates")
     for ca_dir in (cert_dir, cert_dir / "other"):

@@ -15,8 +15,9 @@ GROUPS = [(processes, faults) for processes in range(1, 5) for faults in range(m
 
 
 def distinct_values(processes: int) -> dict[int, str]:
-    """Give each process a different value, so that the values seen show whose messages arrived. Equal values could hide
-    differences.
+    """Give each process a different value, so that the values seen show whose messages arrived.
+
+    Equal values could hide differences.
     """
     return dict(zip(range(1, processes + 1), "abcd", strict=False))
 

@@ -23,8 +23,9 @@ class Step:
 
 @st.composite
 def runs(draw: st.DrawFn) -> list[Step]:
-    """Generate events in a causally valid order. Any event may send a message, which may be lost, delayed or
-    duplicated.
+    """Generate events in a causally valid order.
+
+    Any event may send a message, which may be lost, delayed or duplicated.
     """
     steps: list[Step] = []
     for number in range(draw(st.integers(1, 25))):

@@ -63,8 +63,9 @@ class VersionedKeyspace:
         """Parallel to `_revisions`. `None` marks a deletion."""
 
     def add(self, events: Iterable[Event]) -> None:
-        """Append the events of the next revision. Each event must include the key's previous value, if any, as
-        `prev_kv`.
+        """Append the events of the next revision.
+
+        Each event must include the key's previous value, if any, as `prev_kv`.
         """
         self.revision += 1
         changes = tuple(events)

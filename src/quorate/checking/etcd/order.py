@@ -241,8 +241,9 @@ class _OrderBuilder:
 
 
 def _watched_events(history: History) -> dict[int, tuple[Event, ...]]:
-    """Return the events of each revision as seen by unfiltered watches on the whole keyspace. The first report is
-    used.
+    """Return the events of each revision as seen by unfiltered watches on the whole keyspace.
+
+    The first report is used.
     """
     events_by_revision: dict[int, tuple[Event, ...]] = {}
     for watch in history.watches:

@@ -38,8 +38,9 @@ class RevisionBounds:
         self._min_later_revisions.reverse()
 
     def lower_bound(self, time: float) -> int:
-        """Return the highest revision observed before `time`. A linearizable request sent then must not see an older
-        one.
+        """Return the highest revision observed before `time`.
+
+        A linearizable request sent then must not see an older one.
         """
         index = bisect_left(self._times, time)
         return self._revisions[index - 1] if index else 0

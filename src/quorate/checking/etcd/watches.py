@@ -122,8 +122,9 @@ class _WatchChecker:
         return ""
 
     def _check_prev_kv(self, event: Event, expected_event: Event, at: float) -> str:
-        """Check that `prev_kv` is the value at the previous revision. It may be missing if that revision may have been
-        compacted.
+        """Check that `prev_kv` is the value at the previous revision.
+
+        It may be missing if that revision may have been compacted.
         """
         has_prev_kv = event.HasField("prev_kv")
         message = f"received revision {event.kv.mod_revision} with prev_kv <{' '.join(str(event.prev_kv).split())}>"

@@ -54,8 +54,9 @@ class MultiOp:
 
 @dataclass(slots=True, eq=False)
 class Call:
-    """One ZooKeeper request and its reply. A session's calls appear in the history in the order in which they were
-    sent.
+    """One ZooKeeper request and its reply.
+
+    A session's calls appear in the history in the order in which they were sent.
     """
 
     session: int

@@ -179,8 +179,9 @@ class TreeReplay:
             )
 
     def _close_session(self, session: int, zxid: int) -> None:
-        """End a session at exactly `zxid`. Its ephemeral nodes existed until then, unless an uncertain write deleted
-        them.
+        """End a session at exactly `zxid`.
+
+        Its ephemeral nodes existed until then, unless an uncertain write deleted them.
         """
         for path in self._ephemerals.get(session, ()):
             node = self._nodes[path]

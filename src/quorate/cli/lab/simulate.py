@@ -340,8 +340,9 @@ def _check_output_paths(output: Path, plan: Path | None, trace: Path | None, dia
 
 
 def _parse_faults(text: str, known: Mapping[str, str]) -> tuple[str, ...]:
-    """Parse --faults. The result is in the order of `known`, so that the order of the names does not affect the
-    plan.
+    """Parse --faults.
+
+    The result is in the order of `known`, so that the order of the names does not affect the plan.
     """
     if text in (ALL, NONE):
         return tuple(known) if text == ALL else ()

@@ -152,8 +152,9 @@ class Supervisor:
         self._stopping = asyncio.Event()
 
     async def run(self) -> bool:
-        """Run until every node has stopped permanently. Return whether `stop` was called and no node had to be
-        killed.
+        """Run until every node has stopped permanently.
+
+        Return whether `stop` was called and no node had to be killed.
         """
         trim_task = asyncio.create_task(self._trim_logs_periodically())
         try:

@@ -30,8 +30,9 @@ def is_token_error(error: GrpcError) -> bool:
 
 
 def may_be_token_error(cancel_reason: str) -> bool:
-    """Return whether a new token might fix a rejected watch. etcd 3.5 also says "permission denied" for stale
-    tokens.
+    """Return whether a new token might fix a rejected watch.
+
+    etcd 3.5 also says "permission denied" for stale tokens.
     """
     return any(message in cancel_reason for _, message in (*_TOKEN_ERRORS, EtcdError.PERMISSION_DENIED.value))
 

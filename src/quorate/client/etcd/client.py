@@ -290,8 +290,9 @@ class EtcdClient:
         return self._watches.add(request)
 
     def request_progress(self) -> None:
-        """Request a progress notification for all watches, once they have caught up. Does nothing while
-        disconnected.
+        """Request a progress notification for all watches, once they have caught up.
+
+        Does nothing while disconnected.
         """
         self._watches.request_progress()
 

@@ -128,8 +128,9 @@ class Lease(SyncWrapper[AsyncLease]):
 
     @property
     def alive(self) -> bool:
-        """Whether the lease is guaranteed not to have expired, according to the local clock. False in a forked
-        child.
+        """Whether the lease is guaranteed not to have expired, according to the local clock.
+
+        False in a forked child.
         """
         return self._portal.is_current_process and self._wrapped.alive
 

@@ -183,8 +183,9 @@ class AsyncConfig(_SettingsMapping):
             self.apply_update(watcher.settings)
 
     def apply_update(self, settings: Settings) -> None:
-        """Merge the cluster's settings over the default. If the result is new and valid, adopt it and run the
-        callbacks.
+        """Merge the cluster's settings over the default.
+
+        If the result is new and valid, adopt it and run the callbacks.
         """
         merged = MappingProxyType({**self._default, **settings})
         if merged == self._settings:

@@ -267,8 +267,9 @@ class AsyncJob:
             raise self.lost_error() from (None if task.cancelled() else task.exception())
 
     def make_releaser(self, error: BaseException | None = None) -> Release:
-        """Return a function that requeues the job if it is still held. With an `error`, the attempt counts as
-        failed.
+        """Return a function that requeues the job if it is still held.
+
+        With an `error`, the attempt counts as failed.
         """
 
         async def give_back() -> None:

@@ -78,7 +78,8 @@ class CasLoop:
             await asyncio.sleep(delay_ms / 1000)
 
     async def commit(self, puts: Sequence[PutRequest], condition: Compare, on_failure: RequestOp) -> CommitResult:
-        """Commit one compare-and-swap attempt. A subclass can override this, for example to attach a lease to the
-        key.
+        """Commit one compare-and-swap attempt.
+
+        A subclass can override this, for example to attach a lease to the key.
         """
         return await self.context.commit([RequestOp(request_put=put) for put in puts], [condition], [on_failure])

@@ -86,8 +86,9 @@ class Session:
 
     @property
     def is_live(self) -> bool:
-        """Whether the session has not ended. This reads the clock, so it is correct even while the event loop is
-        blocked.
+        """Whether the session has not ended.
+
+        This reads the clock, so it is correct even while the event loop is blocked.
         """
         return self.remaining_s > 0
 
@@ -97,8 +98,9 @@ class Session:
         return 0.0 if self.end_reason or self.is_expired else max(self._expires_at_s - self._loop.time(), 0.0)
 
     def on_end(self, callback: Callable[[], object]) -> Callable[[], None]:
-        """Call `callback` when the session ends, or immediately if it has ended. Return a function that
-        unsubscribes.
+        """Call `callback` when the session ends, or immediately if it has ended.
+
+        Return a function that unsubscribes.
         """
         if self.end_reason:
             callback()
@@ -332,8 +334,9 @@ class SessionPool:
         raise ClientClosed("the client is closed")
 
     async def close(self) -> None:
-        """Close all sessions and reject new ones. Otherwise, lock waiters would rejoin their queues with a new
-        session.
+        """Close all sessions and reject new ones.
+
+        Otherwise, lock waiters would rejoin their queues with a new session.
         """
         self._is_closed = True
         opening = [task for task in self._shared.values() if not task.done()]

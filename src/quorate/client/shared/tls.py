@@ -55,8 +55,9 @@ class ReloadingContext(ssl.SSLContext):
         return self._context
 
     def _file_versions(self) -> list[tuple[int, ...]]:
-        """Return a fingerprint of each file. For a missing file, the `OSError` names it, unlike the error from
-        `ssl`.
+        """Return a fingerprint of each file.
+
+        For a missing file, the `OSError` names it, unlike the error from `ssl`.
         """
         stats = [os.stat(file) for file in self._files if file is not None]
         return [(stat.st_ino, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_size) for stat in stats]

@@ -338,8 +338,9 @@ class ZooKeeperClient:
         return Stat.decode(Reader(body))
 
     async def exists(self, path: str, watch: Watcher | None = None) -> Stat | None:
-        """Return a znode's stat, or `None` if it does not exist. `watch` fires on creation, deletion or a data
-        change.
+        """Return a znode's stat, or `None` if it does not exist.
+
+        `watch` fires on creation, deletion or a data change.
         """
         try:
             body = await self._read(Op.EXISTS, path, watch)
@@ -553,8 +554,9 @@ class ZooKeeperClient:
         return connection.lost.result()
 
     def _on_lost(self, connection: ZooKeeperConnection) -> None:
-        """Mark the client as disconnected. This runs before in-flight requests fail, so retries wait for a new
-        connection.
+        """Mark the client as disconnected.
+
+        This runs before in-flight requests fail, so retries wait for a new connection.
         """
         self.broken_connections += connection.is_broken
         if connection is self._connection:
@@ -578,8 +580,9 @@ class ZooKeeperClient:
             self._call_watcher(watcher, WatchEvent(event.event_type, path))
 
     def _call_watcher(self, watcher: Watcher, event: WatchEvent) -> None:
-        """Call a watch callback. Its exception is only logged, because the replies after the event must still be
-        read.
+        """Call a watch callback.
+
+        Its exception is only logged, because the replies after the event must still be read.
         """
         try:
             watcher(event)

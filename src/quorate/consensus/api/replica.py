@@ -227,8 +227,9 @@ class ReadIndexConfirmed(msgspec.Struct, frozen=True, gc=False):
 
 
 class Role(enum.Enum):
-    """The protocol-independent role of a node in its group. `Status.protocol_state` has the protocol's own name for
-    it.
+    """The protocol-independent role of a node in its group.
+
+    `Status.protocol_state` has the protocol's own name for it.
     """
 
     FOLLOWER = "follower"

@@ -23,8 +23,9 @@ class BaseFollower(Generic[StateT]):
     """
 
     def __init__(self, state: StateT, read_nonce: int, leader: NodeId | None = None) -> None:
-        """Start the election timer. `read_nonce` distinguishes this replica's reads from those sent before a
-        restart.
+        """Start the election timer.
+
+        `read_nonce` distinguishes this replica's reads from those sent before a restart.
         """
         self.state = state
         self.read_nonce = read_nonce

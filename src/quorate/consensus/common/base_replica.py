@@ -254,8 +254,9 @@ class BaseReplica(Generic[StateT]):
 
     @abstractmethod
     def _check_election_result(self) -> None:
-        """Change role if the election is decided. This also runs after each disk write, since the local vote may now
-        count.
+        """Change role if the election is decided.
+
+        This also runs after each disk write, since the local vote may now count.
         """
 
     @abstractmethod

@@ -78,8 +78,9 @@ class ConfigHistory:
 
 
 def recover_config_history(initial: Configuration, recovered: RecoveredState) -> ConfigHistory:
-    """Rebuild the configuration history from a recovered log. Raise `InvalidStateError` if a configuration is
-    invalid.
+    """Rebuild the configuration history from a recovered log.
+
+    Raise `InvalidStateError` if a configuration is invalid.
     """
     compacted = recovered.compacted
     try:

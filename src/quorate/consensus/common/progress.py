@@ -105,8 +105,9 @@ class Progress:
         return advanced
 
     def _update_match(self, first_index: int, last_index: int) -> bool:
-        """Record an acknowledged range and return whether it is new. In a gapless log, it implies all earlier
-        entries.
+        """Record an acknowledged range and return whether it is new.
+
+        In a gapless log, it implies all earlier entries.
         """
         if last_index <= self.match_index:
             return False

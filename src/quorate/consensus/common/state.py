@@ -51,8 +51,9 @@ class ReplicaState:
         log: MemoryLog,
         quorum_of: QuorumFactory = Configuration.quorum,
     ) -> None:
-        """Restore the state from `recovered`. `quorum_of` maps a configuration to its quorum rule, by default a
-        majority.
+        """Restore the state from `recovered`.
+
+        `quorum_of` maps a configuration to its quorum rule, by default a majority.
         """
         self.config = config
         self.node_id = config.node_id
@@ -177,8 +178,9 @@ class ReplicaState:
     # --- Snapshots -----------------------------------------------------------------------
 
     def compact(self, index: int) -> None:
-        """Compact the log after the node saved a snapshot at `index`. A snapshot older than the latest one is
-        ignored.
+        """Compact the log after the node saved a snapshot at `index`.
+
+        A snapshot older than the latest one is ignored.
         """
         assert index <= self.delivered_index, (index, self.delivered_index)
         if index <= self.compacted_index:

@@ -31,8 +31,9 @@ adopt the resulting term.
 
 
 def is_valid_configuration(payload: bytes) -> bool:
-    """Return whether a configuration entry can be decoded and has voters. Without voters it could never be
-    committed.
+    """Return whether a configuration entry can be decoded and has voters.
+
+    Without voters it could never be committed.
     """
     try:
         return bool(decode_configuration(payload).voters)

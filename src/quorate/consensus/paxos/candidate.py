@@ -35,8 +35,9 @@ class Candidate(BaseCandidate[PaxosState]):
     """
 
     def __init__(self, state: PaxosState, pre_vote: bool, transfer: bool = False) -> None:
-        """Send `PreVote` or `Prepare` to the voters. `transfer` means that the current leader asked this server to
-        campaign.
+        """Send `PreVote` or `Prepare` to the voters.
+
+        `transfer` means that the current leader asked this server to campaign.
         """
         super().__init__(state, pre_vote)
         self.transfer = transfer

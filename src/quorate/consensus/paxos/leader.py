@@ -191,8 +191,9 @@ class Leader(BaseLeader[PaxosState, SlotProgress]):
     # --- Membership changes --------------------------------------------------------------
 
     def change_members(self, target: Configuration) -> Rejection | None:
-        """Take one step toward `target`. Flexible quorums do not support this, because their sizes assume fixed
-        voters.
+        """Take one step toward `target`.
+
+        Flexible quorums do not support this, because their sizes assume fixed voters.
         """
         if self.is_ready() and isinstance(self.state.quorum, FlexibleQuorum):
             return Rejection.UNSUPPORTED

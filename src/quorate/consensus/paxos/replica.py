@@ -59,8 +59,9 @@ class PaxosReplica(PreVoteReplica[PaxosState]):
         now_ms: int,
         quorum_of: QuorumFactory = Configuration.quorum,
     ) -> None:
-        """Restore the replica from `recovered`. `quorum_of` maps a configuration to its quorum rule, by default a
-        majority.
+        """Restore the replica from `recovered`.
+
+        `quorum_of` maps a configuration to its quorum rule, by default a majority.
         """
         super().__init__(PaxosState(config, recovered, random, now_ms, quorum_of))
 
@@ -112,8 +113,9 @@ class PaxosReplica(PreVoteReplica[PaxosState]):
             self._receive_role_message(sender, message)
 
     def _receive_other_ballot(self, sender: NodeId, message: PaxosMessage) -> None:
-        """Dispatch a message whose ballot is not the promised one. Replication responses and forwarded reads are stale
-        and are ignored.
+        """Dispatch a message whose ballot is not the promised one.
+
+        Replication responses and forwarded reads are stale and are ignored.
         """
         state = self._state
         if isinstance(message, PreVote | PreVoteResponse | Prepare | Rejected):
@@ -141,8 +143,9 @@ class PaxosReplica(PreVoteReplica[PaxosState]):
             self._check_election_result()
 
     def _receive_role_message(self, sender: NodeId, message: PaxosMessage) -> None:
-        """Dispatch `Missing` and the read index messages. One that does not apply to the current role is stale and is
-        ignored.
+        """Dispatch `Missing` and the read index messages.
+
+        One that does not apply to the current role is stale and is ignored.
         """
         role = self._role
         if isinstance(role, Leader):
@@ -154,8 +157,9 @@ class PaxosReplica(PreVoteReplica[PaxosState]):
             role.receive_read_index_response(message.read_nonce, message.read_id, message.index)
 
     def _receive_pre_vote(self, sender: NodeId, message: PreVote) -> None:
-        """Tell the sender whether this server would promise its ballot. The request is ignored while the leader is
-        alive.
+        """Tell the sender whether this server would promise its ballot.
+
+        The request is ignored while the leader is alive.
         """
         state = self._state
         if self._leader_is_alive():
@@ -180,14 +184,16 @@ class PaxosReplica(PreVoteReplica[PaxosState]):
         send_promise(state, sender, message)
 
     def _has_slots_from(self, first_index: int) -> bool:
-        """Return whether the slots from `first_index` on are still in memory. If not, the candidate needs a
-        snapshot.
+        """Return whether the slots from `first_index` on are still in memory.
+
+        If not, the candidate needs a snapshot.
         """
         return first_index > self._state.log.base_index
 
     def _receive_rejected(self, sender: NodeId, message: Rejected) -> None:
-        """Handle a rejection of the current ballot. A leader steps down if a higher ballot was promised, and a
-        candidate counts the rejection.
+        """Handle a rejection of the current ballot.
+
+        A leader steps down if a higher ballot was promised, and a candidate counts the rejection.
         """
         role, promised = self._role, self._state.promised
         if message.rejected_ballot != promised:

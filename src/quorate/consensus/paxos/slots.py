@@ -96,8 +96,9 @@ class Slots:
             self._rebase(base_index, term)
 
     def replace_through(self, index: int, term: int) -> None:
-        """Replace the slots up to `index` with a snapshot. Later slots are retained, because an acceptor must not
-        forget them.
+        """Replace the slots up to `index` with a snapshot.
+
+        Later slots are retained, because an acceptor must not forget them.
         """
         assert index > self.base_index, (index, self.base_index)
         self._rebase(index, term)

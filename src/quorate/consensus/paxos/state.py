@@ -218,8 +218,9 @@ class PaxosState(ReplicaState):
         self.max_seen_round = max(self.max_seen_round, round_of(ballot))
 
     def promise(self, ballot: int) -> None:
-        """Promise to accept nothing under a lower ballot (phase 1b). Following a new leader also promises its
-        ballot.
+        """Promise to accept nothing under a lower ballot (phase 1b).
+
+        Following a new leader also promises its ballot.
         """
         assert ballot > self.promised, (ballot, self.promised)
         self.promised = ballot
@@ -292,8 +293,9 @@ class PaxosState(ReplicaState):
     # --- Snapshots -----------------------------------------------------------------------
 
     def _replace_through(self, index: int, term: int, configuration: Configuration) -> None:
-        """Replace the slots up to `index` with a snapshot. Later slots are retained and may extend
-        `contiguous_index`.
+        """Replace the slots up to `index` with a snapshot.
+
+        Later slots are retained and may extend `contiguous_index`.
         """
         later_config = self.config_history.latest if self.config_history.latest_index > index else None
         later_index = self.config_history.latest_index

@@ -29,8 +29,9 @@ class Candidate(BaseCandidate[RaftState]):
             self._votes.setdefault(sender, message.granted)
 
     def has_won(self) -> bool:
-        """Return whether a quorum has granted its vote. Like any other vote, the candidate's own must be durable to
-        count.
+        """Return whether a quorum has granted its vote.
+
+        Like any other vote, the candidate's own must be durable to count.
         """
         if not self.pre_vote and not self.state.promise_is_durable():
             return False

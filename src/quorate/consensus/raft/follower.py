@@ -49,8 +49,9 @@ class Follower(PreVoteFollower[RaftState]):
         state.send(self.leader, AppendEntriesResponse(state.term, message.round, last_new_index))
 
     def _append_new_entries(self, previous_index: int, message: AppendEntries, count: int) -> bool:
-        """Store the message's last `count` entries, which follow `previous_index`. Return `False` if all were already
-        present.
+        """Store the message's last `count` entries, which follow `previous_index`.
+
+        Return `False` if all were already present.
         """
         state = self.state
         entries = message.entries[len(message.entries) - count :]

@@ -81,8 +81,9 @@ class RaftReplica(PreVoteReplica[RaftState]):
         self._receive_current_term(sender, message)
 
     def _receive_current_term(self, sender: NodeId, message: RaftMessage) -> None:
-        """Dispatch a message of the current term. A message that does not apply to the current role is stale and is
-        ignored.
+        """Dispatch a message of the current term.
+
+        A message that does not apply to the current role is stale and is ignored.
         """
         state = self._state
         if isinstance(message, AppendEntries):
@@ -110,8 +111,9 @@ class RaftReplica(PreVoteReplica[RaftState]):
                 self._role.receive_read_index_request(sender, message.read_nonce, message.read_id)
 
     def _reject_stale(self, sender: NodeId, message: RaftMessage) -> None:
-        """Reject `AppendEntries` from an earlier term, so that the old leader steps down. Other stale messages are
-        ignored.
+        """Reject `AppendEntries` from an earlier term, so that the old leader steps down.
+
+        Other stale messages are ignored.
         """
         if isinstance(message, AppendEntries):
             self._state.send(sender, AppendEntriesRejection(self._state.term, 0, message.previous_index, 0, 0))
@@ -165,8 +167,9 @@ class RaftReplica(PreVoteReplica[RaftState]):
         self._become_follower(leader)
 
     def _follow(self, sender: NodeId) -> Follower | None:
-        """Accept `sender` as the leader of the current term. Return `None` if the term already has a different
-        leader.
+        """Accept `sender` as the leader of the current term.
+
+        Return `None` if the term already has a different leader.
         """
         role = self._role
         if isinstance(role, Follower):

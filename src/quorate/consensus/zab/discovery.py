@@ -46,8 +46,9 @@ class Discovery:
         return min(self.election_deadline_ms, self.resend_deadline_ms) if self.transfer else self.election_deadline_ms
 
     def tick(self) -> bool:
-        """Return whether discovery has timed out. Only `TakeOver` is resent here, because followers retry CEPOCH
-        themselves.
+        """Return whether discovery has timed out.
+
+        Only `TakeOver` is resent here, because followers retry CEPOCH themselves.
         """
         state = self.state
         if state.now_ms >= self.election_deadline_ms:

@@ -129,8 +129,9 @@ class Follower(BaseFollower[ZabState]):
         state.send(self.leader, Ack(state.accepted_epoch, round, index))
 
     def _truncate(self, index: int) -> None:
-        """Handle TRUNC by discarding the entries after `index`. It is stale and ignored once synchronization has
-        finished.
+        """Handle TRUNC by discarding the entries after `index`.
+
+        It is stale and ignored once synchronization has finished.
         """
         state = self.state
         if not state.is_synchronized() and state.log.last_index > index:

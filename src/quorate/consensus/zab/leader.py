@@ -73,8 +73,9 @@ class Leader(BaseLeader[ZabState, Progress]):
         self._synchronize(progress, message.index, message.term)
 
     def _synchronize(self, progress: Progress, index: int, term: int) -> None:
-        """Resume after the last entry that can match. If the peer's entry (`index`, `term`) lies beyond it, send TRUNC
-        first.
+        """Resume after the last entry that can match.
+
+        If the peer's entry (`index`, `term`) lies beyond it, send TRUNC first.
         """
         state = self.state
         previous_index = progress.next_index - 1

@@ -131,8 +131,9 @@ class ZabReplica(BaseReplica[ZabState]):
             self._receive_take_over(sender, message)
 
     def _receive_from_leader(self, sender: NodeId, message: LeaderMessage) -> None:
-        """Handle a message from an established leader. A ping from a later epoch makes this server follow its
-        sender.
+        """Handle a message from an established leader.
+
+        A ping from a later epoch makes this server follow its sender.
         """
         state, role = self._state, self._role
         if message.epoch == state.accepted_epoch:
@@ -164,8 +165,9 @@ class ZabReplica(BaseReplica[ZabState]):
     # --- Leader election -----------------------------------------------------------------
 
     def _receive_notification(self, sender: NodeId, message: Notification) -> None:
-        """Handle a vote. A leader and its followers stay out of elections, so that a healthy leader keeps its
-        quorum.
+        """Handle a vote.
+
+        A leader and its followers stay out of elections, so that a healthy leader keeps its quorum.
         """
         state, role = self._state, self._role
         if message.round > (
@@ -309,8 +311,9 @@ class ZabReplica(BaseReplica[ZabState]):
         self._begin_election()
 
     def _on_peer_disconnected(self, peer: NodeId) -> None:
-        """Start a new election if `peer` is the chosen leader. If that leader is still alive, the election finds it
-        again.
+        """Start a new election if `peer` is the chosen leader.
+
+        If that leader is still alive, the election finds it again.
         """
         role = self._role
         if isinstance(role, Follower):
@@ -368,8 +371,9 @@ class ZabReplica(BaseReplica[ZabState]):
         return follower
 
     def _follow_snapshot_sender(self, sender: NodeId, term: int) -> Follower | None:
-        """Follow the sender of a snapshot only in the accepted epoch. Any other leader cannot know which entries are
-        missing here.
+        """Follow the sender of a snapshot only in the accepted epoch.
+
+        Any other leader cannot know which entries are missing here.
         """
         return self._follow_established(sender) if term == self._state.accepted_epoch else None
 

@@ -81,8 +81,9 @@ class DeferredResponse:
             self._callback(response)
 
     def set_callback(self, callback: Callable[[Response], None]) -> None:
-        """Register the connection's callback, which must not raise. Call it now if the response is already
-        available.
+        """Register the connection's callback, which must not raise.
+
+        Call it now if the response is already available.
         """
         if self._response is None:
             self._callback = callback

@@ -188,8 +188,9 @@ class HttpServer:
     # --- Called by connections -----------------------------------------------------------------
 
     def admit(self, connection: HttpConnection) -> bool:
-        """Register a connection, evicting the least recently active idle one if necessary. Return False if all are
-        busy.
+        """Register a connection, evicting the least recently active idle one if necessary.
+
+        Return False if all are busy.
         """
         if len(self.connections) >= self.options.max_connections:
             idle_connection = next((candidate for candidate in self.connections if not candidate.is_responding), None)

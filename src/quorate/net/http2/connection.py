@@ -142,8 +142,9 @@ class Http2Connection:
         return stream_id
 
     def send_request(self, block: bytes, data: bytes) -> int:
-        """Send a complete request on a new stream and return its id (client only). This is the fast path for unary
-        calls.
+        """Send a complete request on a new stream and return its id (client only).
+
+        This is the fast path for unary calls.
 
         Raises:
             CannotOpenStreamError: No stream is available.
@@ -378,8 +379,9 @@ class Http2Connection:
         return events
 
     def on_header_block(self, block: bytes, stream_id: int, end_stream: bool, data: bytes, offset: int) -> int:
-        """Handle a complete header block that ends at `offset`. Return the offset in `data` at which parsing
-        continues.
+        """Handle a complete header block that ends at `offset`.
+
+        Return the offset in `data` at which parsing continues.
         """
         headers = self._decoder.block_cache.get(block)
         if headers is None:
@@ -414,8 +416,9 @@ class Http2Connection:
         return offset
 
     def _on_request(self, stream_id: int, headers: Headers, end_stream: bool, data: bytes, offset: int) -> int:
-        """Open a stream for a request. If an ordinary DATA frame for it follows directly, include it in the same
-        event.
+        """Open a stream for a request.
+
+        If an ordinary DATA frame for it follows directly, include it in the same event.
         """
         limits = self._limits
         if not headers.is_request or headers.list_bytes > limits.max_header_list_bytes:

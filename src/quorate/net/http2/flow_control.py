@@ -121,8 +121,9 @@ class FrameSender:
         self.chunks.append(frames.header_frames(stream.id, block, end_stream, self.max_frame_bytes))
 
     def send_data(self, stream: Stream, data: bytes, end_stream: bool) -> None:
-        """Send as much of `data` as the windows allow and queue the rest. For `end_stream`, the caller clears
-        `is_local_open` first.
+        """Send as much of `data` as the windows allow and queue the rest.
+
+        For `end_stream`, the caller clears `is_local_open` first.
         """
         if stream.queue:
             stream.queue += data

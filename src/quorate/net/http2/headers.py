@@ -208,8 +208,9 @@ class HeaderBlockDecoder:
         return headers
 
     def _from_fields(self, fields: list[Field]) -> Headers:
-        """Return the `Headers` for a field list, from the cache if possible. Raise `ProtocolError` if it is too
-        large.
+        """Return the `Headers` for a field list, from the cache if possible.
+
+        Raise `ProtocolError` if it is too large.
         """
         key = tuple(fields)
         headers = self._list_cache.get(key)

@@ -114,8 +114,9 @@ class PeerAuthorizer(Protocol):
     """Supplies the local node's identity to the handshake and decides which peers are admitted."""
 
     def local_identity(self) -> LocalIdentity:
-        """Return this node's current identity. The cluster id and the founding members may change between
-        handshakes.
+        """Return this node's current identity.
+
+        The cluster id and the founding members may change between handshakes.
         """
         ...
 
@@ -220,8 +221,9 @@ class Handshake:
         return make_hello(self.authorizer.local_identity(), to_node, purpose)
 
     def accept(self, body: bytes, principal: Principal = ANONYMOUS) -> tuple[Hello, HelloAck | NodeInfo]:
-        """Validate a `Hello` and return it with the reply, which is `NodeInfo` for a probe. May raise
-        `HandshakeError`.
+        """Validate a `Hello` and return it with the reply, which is `NodeInfo` for a probe.
+
+        May raise `HandshakeError`.
         """
         local = self.authorizer.local_identity()
         hello = _decode_hello(body, local)
@@ -253,8 +255,9 @@ class Handshake:
         return HelloReject(str(error), code, self.authorizer.local_identity().cluster_id)
 
     def verify_reply(self, to_node: int, body: bytes) -> HelloAck:
-        """Validate the reply to this node's `Hello` and admit the peer. Raise `HandshakeError` if either side rejects
-        the other.
+        """Validate the reply to this node's `Hello` and admit the peer.
+
+        Raise `HandshakeError` if either side rejects the other.
         """
         reply: HelloAck | HelloReject
         try:
@@ -333,8 +336,9 @@ def _decode_hello(body: bytes, local: LocalIdentity) -> Hello:
 
 
 def _check_compatibility(hello: Hello, local: LocalIdentity) -> None:
-    """Raise `HandshakeError` unless the cluster, services, protocol and node ids fit. Only the accepting side can check
-    this.
+    """Raise `HandshakeError` unless the cluster, services, protocol and node ids fit.
+
+    Only the accepting side can check this.
     """
     if hello.cluster != local.cluster:
         raise HandshakeError(

@@ -107,8 +107,9 @@ class ServerAuthenticator:
         self._transcript: tuple[bytes, bytes] | None = None
 
     def on_frame(self, body: bytes) -> AuthChallenge | bytes:
-        """Return the challenge to send, or the encoded `Hello` once the peer is authenticated. May raise
-        `HandshakeError`.
+        """Return the challenge to send, or the encoded `Hello` once the peer is authenticated.
+
+        May raise `HandshakeError`.
         """
         if self._transcript is None:
             request = _decode(body, AuthRequest)

@@ -146,8 +146,9 @@ async def _send_file(
 async def _send_chunks(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, file: File, offer: SnapshotOffer
 ) -> bytes:
-    """Send the offer and all chunks, and return the acknowledgement frame. Stop early if the peer rejects the
-    snapshot.
+    """Send the offer and all chunks, and return the acknowledgement frame.
+
+    Stop early if the peer rejects the snapshot.
     """
     encoder = FrameEncoder()
     ack_task = asyncio.get_running_loop().create_task(read_frame(reader, MAX_ACK_BYTES), name="snapshot-ack")
@@ -199,8 +200,9 @@ class SnapshotTransferHandler:
         on_received: Callable[[int, SnapshotOffer], Awaitable[None]],
         is_member: Callable[[int], bool] = lambda peer: True,
     ) -> None:
-        """Create the handler. A peer for which `is_member` is False may send only a small snapshot, such as the
-        membership.
+        """Create the handler.
+
+        A peer for which `is_member` is False may send only a small snapshot, such as the membership.
         """
         self._snapshots = snapshots
         self._services = services
@@ -212,8 +214,9 @@ class SnapshotTransferHandler:
         """Connections whose snapshot was rejected. Their in-flight chunks are ignored until the sender closes them."""
 
     def on_frame(self, connection: IncomingTransfer, peer: int, body: bytes) -> None:
-        """Handle an offer or a chunk. An invalid frame raises `FrameError` or `msgspec.DecodeError`, which closes the
-        connection.
+        """Handle an offer or a chunk.
+
+        An invalid frame raises `FrameError` or `msgspec.DecodeError`, which closes the connection.
         """
         message: SnapshotOffer | SnapshotChunk = self._decoder.decode(body)
         if connection in self._rejected:
@@ -264,8 +267,9 @@ class SnapshotTransferHandler:
         self._incoming[connection] = _IncomingSnapshot(peer, offer, receiver)
 
     def _supersede(self, connection: IncomingTransfer, offer: SnapshotOffer) -> bool:
-        """Abort other transfers for the offer's group. If one is from a higher term, reject this offer instead and
-        return False.
+        """Abort other transfers for the offer's group.
+
+        If one is from a higher term, reject this offer instead and return False.
         """
         in_progress = [
             (other_connection, incoming)

@@ -166,8 +166,9 @@ class PeerLink:
             self.cancel()
 
     async def reconnect(self) -> None:
-        """Replace the connection using the current certificates. The old connection stays in use until the new one is
-        ready.
+        """Replace the connection using the current certificates.
+
+        The old connection stays in use until the new one is ready.
         """
         if self.is_connected and self._replacement_task is None:
             replacement_task = asyncio.get_running_loop().create_task(
@@ -367,8 +368,9 @@ class PeerTransport:
             self._start_link(link)
 
     def remove(self, peer: int) -> None:
-        """Remove the link to `peer`. If it was connected, `events.on_disconnected` is called later from the event
-        loop.
+        """Remove the link to `peer`.
+
+        If it was connected, `events.on_disconnected` is called later from the event loop.
         """
         link = self.links.pop(peer, None)
         if link is not None:

@@ -97,8 +97,9 @@ def _accepts_whole_backlog(loop: asyncio.AbstractEventLoop) -> bool:
 
 
 def _borrow_socket(listener: Any) -> socket.socket:
-    """Return a full socket object for the loop's descriptor. The caller must `detach` it, because the loop owns the
-    descriptor.
+    """Return a full socket object for the loop's descriptor.
+
+    The caller must `detach` it, because the loop owns the descriptor.
     """
     borrowed = socket.socket(listener.family, listener.type, listener.proto, listener.fileno())
     borrowed.setblocking(False)  # gevent's sockets ignore the descriptor's non-blocking flag.

@@ -93,8 +93,9 @@ class _Backlog:
         return len(self._data)
 
     def on_budget_exceeded(self) -> None:
-        """Abort the connection because the budget is exceeded. The backlog stays queued until
-        `InputScheduler.remove`.
+        """Abort the connection because the budget is exceeded.
+
+        The backlog stays queued until `InputScheduler.remove`.
         """
         self._connection.abort()
 
@@ -174,8 +175,9 @@ class InputScheduler:
                 self.backlog_budget.update(backlog, 0)
 
     def close_soon(self, transport: Closeable) -> bool:
-        """Queue `transport` to be closed in a batch. Return True, which `eof_received` returns to keep it open until
-        then.
+        """Queue `transport` to be closed in a batch.
+
+        Return True, which `eof_received` returns to keep it open until then.
         """
         if not self._close_queue:
             self._call_soon(self._close_batch)

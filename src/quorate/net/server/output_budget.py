@@ -44,8 +44,9 @@ class BufferBudget:
             slowest.on_budget_exceeded()
 
     def _find_slowest(self) -> BudgetedConnection:
-        """Return the slowest connection that holds at least half the average. Closing a smaller one would free
-        little.
+        """Return the slowest connection that holds at least half the average.
+
+        Closing a smaller one would free little.
         """
         average_bytes = self._total_bytes // len(self._bytes_by_connection)
         for connection, held_bytes in self._bytes_by_connection.items():

@@ -14,8 +14,9 @@ def default_input_scheduler() -> InputScheduler:
 
 
 def _loop_clock() -> float:
-    """Return the time in seconds. uvloop's clock is frozen within an iteration, but a simulated loop must never see
-    real time.
+    """Return the time in seconds.
+
+    uvloop's clock is frozen within an iteration, but a simulated loop must never see real time.
     """
     loop = asyncio.get_running_loop()
     return time.perf_counter() if type(loop).__module__ == "uvloop" else loop.time()

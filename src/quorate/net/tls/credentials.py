@@ -31,8 +31,9 @@ class Credentials:
         """Called with the address and the reason when a client is rejected."""
 
     def update(self, context: TlsContext, is_trusted: Callable[[bytes], bool]) -> None:
-        """Replace the context and the trust check. Listeners then close connections whose certificate is no longer
-        trusted.
+        """Replace the context and the trust check.
+
+        Listeners then close connections whose certificate is no longer trusted.
         """
         self.context, self.is_trusted = context, is_trusted
         for callback in list(self.change_callbacks):

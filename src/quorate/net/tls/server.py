@@ -214,8 +214,9 @@ class _TlsProtocol(asyncio.Protocol):
         self._app_protocol.connection_made(_TlsTransport(self, self._transport, self._tls))
 
     def _decrypt(self) -> tuple[bytes, bool]:
-        """Return the plaintext of all complete records, and whether the client has closed TLS. May raise
-        `ssl.SSLError`.
+        """Return the plaintext of all complete records, and whether the client has closed TLS.
+
+        May raise `ssl.SSLError`.
         """
         assert self._tls is not None
         chunks = []

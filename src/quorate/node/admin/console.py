@@ -222,8 +222,9 @@ class Console:
         return json_response({"done": problem is None, "problem": problem})
 
     async def unlock(self, body: Body) -> Response:
-        """Handle `POST /unlock`: release one lock holder, identified by its key and fencing token. Requires an
-        operator.
+        """Handle `POST /unlock`: release one lock holder, identified by its key and fencing token.
+
+        Requires an operator.
         """
         try:
             request = msgspec.convert(body or {}, _UnlockRequest)

@@ -190,8 +190,9 @@ class AdminOperations:
             await asyncio.sleep(0.1)
 
     async def _probe_new_node(self, change: Add) -> tuple[str | None, list[str]]:
-        """Probe the address of the node to be added. Return the reason to reject it, if any, and notes for the
-        operator.
+        """Probe the address of the node to be added.
+
+        Return the reason to reject it, if any, and notes for the operator.
         """
         local = self._node.local_identity()
         try:
@@ -307,8 +308,9 @@ class AdminOperations:
 
 
 async def wait_until_caught_up(group: ReplicatedGroup) -> bool:
-    """Wait until this node has applied every write acknowledged before this call. Return False if that cannot be
-    confirmed.
+    """Wait until this node has applied every write acknowledged before this call.
+
+    Return False if that cannot be confirmed.
     """
     confirmed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
     group.read_index(lambda is_confirmed: None if confirmed.done() else confirmed.set_result(is_confirmed))

@@ -75,8 +75,9 @@ FORBIDDEN_RESPONSE: Final = json_response(
 
 
 def read_only_routes(status: Callable[[], dict[str, Any]], metrics: Callable[[], bytes]) -> dict[Route, Handler]:
-    """Return the read-only routes. `status` returns the status document, and `metrics` renders the Prometheus
-    metrics.
+    """Return the read-only routes.
+
+    `status` returns the status document, and `metrics` renders the Prometheus metrics.
     """
     return {
         ("GET", "/status"): lambda _: json_response(status()),

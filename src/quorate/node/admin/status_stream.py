@@ -43,8 +43,9 @@ class StatusStream:
         links: PeerTransport,
         schedule_flush: Callable[[], None],
     ) -> None:
-        """Create the stream. `local_status` returns this node's status, and `schedule_flush` sends the queued peer
-        messages.
+        """Create the stream.
+
+        `local_status` returns this node's status, and `schedule_flush` sends the queued peer messages.
         """
         self._node = node
         self._local_status = local_status

@@ -314,8 +314,9 @@ class NodeConfig:
         return self.name or f"node-{self.node}"
 
     def advertised_addresses(self) -> tuple[tuple[str, str], ...]:
-        """Return each service with the `host:port` at which clients reach it. A wildcard host is replaced by the host
-        of this node's peer address.
+        """Return each service with the `host:port` at which clients reach it.
+
+        A wildcard host is replaced by the host of this node's peer address.
         """
         peer_address = self.members[self.node]
         return tuple(
@@ -328,8 +329,9 @@ class NodeConfig:
         return {service: getattr(self.listen, service) for service in self.services}
 
     def tls_for(self, listener: str) -> TlsConfig | None:
-        """Return a listener's TLS settings, or None if it uses plaintext. The peer listener uses TLS only if `ca` is
-        set.
+        """Return a listener's TLS settings, or None if it uses plaintext.
+
+        The peer listener uses TLS only if `ca` is set.
         """
         tls = self.tls_overrides.get(listener, self.tls)
         return None if listener == "peer" and (tls is None or tls.ca is None) else tls

@@ -27,8 +27,9 @@ listeners.
 
 
 def fit_connections_to_fd_limit(config: NodeConfig) -> NodeConfig:
-    """Raise the open file limit. If `limits.max_connections` still does not fit, warn and return a config that lowers
-    it.
+    """Raise the open file limit.
+
+    If `limits.max_connections` still does not fit, warn and return a config that lowers it.
     """
     requested, frontend_count = config.limits.max_connections, len(config.services)
     tls_listener_count = sum(config.tls_for(listener) is not None for listener in ("peer", "admin", *config.services))

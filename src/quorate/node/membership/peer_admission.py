@@ -189,8 +189,9 @@ class PeerAdmission:
         return [node for node, member in members.items() if member.incarnation and node != self.node]
 
     def is_member(self, node: NodeId) -> bool:
-        """Return whether `node` is a current or leaving member. This is true for all nodes until the membership is
-        known.
+        """Return whether `node` is a current or leaving member.
+
+        This is true for all nodes until the membership is known.
         """
         store = self._store
         return not store.version or node in store.members or node in store.leaving
@@ -419,8 +420,9 @@ class PeerAdmission:
         self._become_member(compute_cluster_id(config.cluster, founders), founders, common_format)
 
     def _adopt_formed_cluster(self, peer: PeerIdentity) -> None:
-        """Handle a peer that is already a member. This node becomes one too if the cluster was formed with its data
-        directory.
+        """Handle a peer that is already a member.
+
+        This node becomes one too if the cluster was formed with its data directory.
         """
         if peer.founders.get(self.node) == self._identity.incarnation:
             self._become_member(peer.cluster_id, peer.founders, peer.format)

@@ -174,8 +174,9 @@ class PrometheusExporter:
     def __init__(
         self, status: Callable[[], Mapping[str, Any]], metrics: Metrics, include_process_metrics: bool
     ) -> None:
-        """Create an exporter. `include_process_metrics` adds metrics from /proc, which a simulated node does not
-        have.
+        """Create an exporter.
+
+        `include_process_metrics` adds metrics from /proc, which a simulated node does not have.
         """
         from prometheus_client import CollectorRegistry, ProcessCollector
 

@@ -191,8 +191,9 @@ class StallDetector:
     # --- decisions ---------------------------------------------------------------------------
 
     def advise_transfer(self, now_ms: float, is_peer_ahead: bool) -> TransferAdvice | None:
-        """Return why this node should transfer leadership, or None if it should keep it. Call this after `tick` on a
-        leader.
+        """Return why this node should transfer leadership, or None if it should keep it.
+
+        Call this after `tick` on a leader.
 
         `is_peer_ahead` is true if, in a group that this node leads, another voter has persisted an entry that this node
         has not.

@@ -116,8 +116,9 @@ class CorruptionChecker:
         self._checksums[node] = incarnation, checksum
 
     def on_peer_lost(self, node: NodeId) -> None:
-        """Discard a disconnected peer's checksum. A node must not give up its data because of a peer that may itself be
-        lost.
+        """Discard a disconnected peer's checksum.
+
+        A node must not give up its data because of a peer that may itself be lost.
         """
         self._checksums.pop(node, None)
 

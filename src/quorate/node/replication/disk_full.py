@@ -52,8 +52,9 @@ class DiskFullTracker:
         return 2 * payload_bytes <= max(0, self._wal.available_bytes())
 
     def tick(self, now_ms: int) -> bool:
-        """Retry allocation while the disk is full, and notify the peers. Return True if the disk has just become
-        full.
+        """Retry allocation while the disk is full, and notify the peers.
+
+        Return True if the disk has just become full.
         """
         if self._wal.is_full and now_ms >= self._next_allocate_ms:
             self._next_allocate_ms = now_ms + ALLOCATE_INTERVAL_MS
@@ -81,8 +82,9 @@ class DiskFullTracker:
         self._update_quorum_full()
 
     def set_voters(self, voters: Iterable[NodeId], quorums: Iterable[Quorum | ThresholdQuorum]) -> None:
-        """Set the voters and the quorums of all groups. Writes are accepted only if the voters with free space form
-        each quorum.
+        """Set the voters and the quorums of all groups.
+
+        Writes are accepted only if the voters with free space form each quorum.
         """
         self._voters, self._quorums = tuple(voters), tuple(quorums)
         self._update_quorum_full()

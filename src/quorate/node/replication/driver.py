@@ -361,8 +361,9 @@ class Driver:
     # --- timers ------------------------------------------------------------------------------
 
     def _arm_tick_timer(self) -> None:
-        """Schedule a tick for the earliest replica deadline. A postponed deadline is noticed when the old timer
-        expires.
+        """Schedule a tick for the earliest replica deadline.
+
+        A postponed deadline is noticed when the old timer expires.
         """
         if not self._groups:
             return

@@ -79,8 +79,9 @@ class ReplicatedGroup:
         environment: Environment,
         leader_wait_timeout_ms: int,
     ) -> None:
-        """Build the replica from `recovered`, the group's state in the WAL. `store` must hold the snapshot that
-        precedes it.
+        """Build the replica from `recovered`, the group's state in the WAL.
+
+        `store` must hold the snapshot that precedes it.
         """
         self.group_id = group_id
         self.service_name = service_name
@@ -288,8 +289,9 @@ class ReplicatedGroup:
             self.frontend.on_drain()
 
     def on_checksum_request(self, request: ChecksumRequest) -> None:
-        """Compute the checksum when the store reaches the requested index. If it is already past that index, none is
-        computed.
+        """Compute the checksum when the store reaches the requested index.
+
+        If it is already past that index, none is computed.
         """
         self.corruption_checker.start_check(request, self._host.now_ms())
         self._checksum_index = request.index

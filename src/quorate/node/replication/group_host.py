@@ -24,8 +24,9 @@ class GroupHost(Protocol):
     def wall_ms(self) -> int: ...
 
     def clock(self) -> float:
-        """Return a time in seconds for measuring durations. Unlike `now_ms`, it also advances within a loop
-        iteration.
+        """Return a time in seconds for measuring durations.
+
+        Unlike `now_ms`, it also advances within a loop iteration.
         """
         ...
 
@@ -34,8 +35,9 @@ class GroupHost(Protocol):
         ...
 
     def request_format(self, format: int) -> None:
-        """Start upgrading `format()` in the background, if it is lower than `format`. A flush follows when that is
-        done.
+        """Start upgrading `format()` in the background, if it is lower than `format`.
+
+        A flush follows when that is done.
         """
         ...
 

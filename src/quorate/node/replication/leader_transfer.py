@@ -130,8 +130,9 @@ class LeaderTransfer:
         return error
 
     async def _run_transfer(self, group: ReplicatedGroup, target: NodeId | None, term: int, wait_ms: int) -> str | None:
-        """Start the replica's transfer and poll for a new leader. Return None on success, or the reason for the
-        failure.
+        """Start the replica's transfer and poll for a new leader.
+
+        Return None on success, or the reason for the failure.
         """
         host, links = self._host, self._links
         successor: NodeId | None = None

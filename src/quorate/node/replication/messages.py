@@ -249,8 +249,9 @@ class FrameReader:
         }
 
     def read(self, body: bytes) -> list[tuple[int, Message]]:
-        """Decode a frame into `(group, message)` pairs. Messages for groups that this node does not host are not
-        validated.
+        """Decode a frame into `(group, message)` pairs.
+
+        Messages for groups that this node does not host are not validated.
 
         Invalid input raises `msgspec.DecodeError`, `UnicodeDecodeError` or `FrameError`, and the caller then closes the
         connection.

@@ -73,8 +73,9 @@ class Outbox:
             self._links.flush()
 
     def flush_later(self) -> None:
-        """Flush after a short delay. The next entry usually carries the commit notification, so followers wake up only
-        once.
+        """Flush after a short delay.
+
+        The next entry usually carries the commit notification, so followers wake up only once.
         """
         if self._flush_timer is None and self._links.has_queued:
             self._flush_timer = self._loop.call_later(COMMIT_NOTIFICATION_DELAY_S, self._on_flush_timer)

@@ -201,8 +201,9 @@ class ProposalQueue:
         return self._overloaded
 
     def take_latencies_ms(self) -> list[float]:
-        """Return the write latencies sampled since the last call. The first call enables sampling and returns an empty
-        list.
+        """Return the write latencies sampled since the last call.
+
+        The first call enables sampling and returns an empty list.
         """
         samples, self._latencies_ms = self._latencies_ms, deque(maxlen=MAX_LATENCY_SAMPLES)
         return [*(samples or ())]
@@ -255,8 +256,9 @@ class ProposalQueue:
         return True
 
     def _propose_one(self, uncommitted_bytes: int) -> bool:
-        """Propose one entry of up to about `MAX_ENTRY_COMMANDS` and `MAX_ENTRY_BYTES`. Return False if none can be
-        proposed now.
+        """Propose one entry of up to about `MAX_ENTRY_COMMANDS` and `MAX_ENTRY_BYTES`.
+
+        Return False if none can be proposed now.
         """
         forwarded: list[tuple[NodeId, Batch]] = []
         size_bytes = 0

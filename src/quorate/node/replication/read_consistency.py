@@ -27,8 +27,9 @@ class ConsistentReads:
         read_index: Callable[[Callable[[bool], None]], None],
         session_token: Callable[[], int],
     ) -> None:
-        """`clock` must be the precise clock, in seconds. The event loop's clock does not advance during an iteration,
-        however long.
+        """`clock` must be the precise clock, in seconds.
+
+        The event loop's clock does not advance during an iteration, however long.
         """
         self._clock: Final = clock
         self._read_index: Final = read_index

@@ -107,8 +107,9 @@ class Snapshotter:
                 self.start(groups[pinning_group])
 
     def request_all(self) -> list[int]:
-        """Request a snapshot of each group's current state, to be taken one at a time. Return the IDs of the groups
-        that need one.
+        """Request a snapshot of each group's current state, to be taken one at a time.
+
+        Return the IDs of the groups that need one.
         """
         targets = {
             group_id: group.applied_index for group_id, group in self._groups.items() if self._is_snapshot_useful(group)
@@ -340,8 +341,9 @@ class Snapshotter:
         )
 
     async def _load_chunks(self, store: Store, info: SnapshotInfo) -> tuple[SnapshotHeader, SnapshotLoader]:
-        """Feed all chunks to a new loader, yielding periodically. The store's data does not change until the loader's
-        `finish`.
+        """Feed all chunks to a new loader, yielding periodically.
+
+        The store's data does not change until the loader's `finish`.
         """
         chunks = self._snapshots.open(info)
         header = decode_header(next(chunks, b""))

@@ -161,8 +161,9 @@ class Authorizer:
         return None if name is None else Principal(name, AuthMethod.TOKEN)
 
     def check_origin(self, request: Request) -> Response | None:
-        """Return an error response if the request may be cross-site or DNS-rebound, otherwise None. Credentials are
-        ignored.
+        """Return an error response if the request may be cross-site or DNS-rebound, otherwise None.
+
+        Credentials are ignored.
         """
         host, origin = request.headers.get("host", ""), request.headers.get("origin")
         if not self._is_allowed_host(host):

@@ -21,8 +21,9 @@ class TokenFile:
     """A reloadable file of bearer tokens, with `TOKEN` or `NAME TOKEN` on each line."""
 
     def __init__(self, setting: str, default_name: str, path: Path) -> None:
-        """Load the file. Tokens without a name get `default_name`. Raises OSError, naming `setting`, if the file is
-        unusable.
+        """Load the file.
+
+        Tokens without a name get `default_name`. Raises OSError, naming `setting`, if the file is unusable.
         """
         self._path = path
         self._setting = setting
@@ -62,8 +63,9 @@ class TokenFile:
                     )
 
     def authenticate(self, token: str) -> str | None:
-        """Return the name of the token's owner, or None. Every token is compared in constant time to prevent timing
-        attacks.
+        """Return the name of the token's owner, or None.
+
+        Every token is compared in constant time to prevent timing attacks.
         """
         presented = token.encode("utf-8", "replace")
         entry = self.find(lambda candidate: hmac.compare_digest(candidate, presented))

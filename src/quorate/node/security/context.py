@@ -48,8 +48,9 @@ class SecurityContext:
         return files.credentials if files is not None else None
 
     async def reload_forever(self, reload_event: asyncio.Event) -> None:
-        """Reload certificates and tokens every few seconds, and immediately when `reload_event` is set. Runs until
-        cancelled.
+        """Reload certificates and tokens every few seconds, and immediately when `reload_event` is set.
+
+        Runs until cancelled.
         """
         while True:
             with contextlib.suppress(TimeoutError):

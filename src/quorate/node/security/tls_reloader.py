@@ -115,8 +115,9 @@ class TlsFiles:
         return self._tls.client_ca if self._policy is ClientPolicy.CLIENTS else self._tls.ca
 
     def refresh(self, *, force: bool = False) -> None:
-        """Reload the files if they have changed or `force` is set. If they are unusable, log an error and keep the old
-        ones.
+        """Reload the files if they have changed or `force` is set.
+
+        If they are unusable, log an error and keep the old ones.
         """
         file_stats = self._stat_files()
         if file_stats == self._file_stats and not force:

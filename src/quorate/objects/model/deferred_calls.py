@@ -25,8 +25,9 @@ MAX_TASKS_PER_COMMIT: Final = 1_000
 
 
 def build_path(*parts: str) -> str:
-    """Join the parts into a path such as `/stock/apples/add`. Each is percent-encoded, so it may contain any
-    character.
+    """Join the parts into a path such as `/stock/apples/add`.
+
+    Each is percent-encoded, so it may contain any character.
     """
     return "".join(f"/{quote(part, safe='')}" for part in parts)
 

@@ -302,8 +302,9 @@ class ObjectType(Generic[O]):
         )
 
     def from_plain(self, key: str, value: Any) -> O:
-        """Build an instance from parsed JSON. Raises `msgspec.ValidationError` if the value does not match the
-        fields.
+        """Build an instance from parsed JSON.
+
+        Raises `msgspec.ValidationError` if the value does not match the fields.
         """
         return self._instantiate(
             key, 0, msgspec.structs.asdict(msgspec.convert(value, self.state_struct, dec_hook=decode_custom_type))

@@ -80,8 +80,9 @@ class ExpiryQueue:
         self._queued_ms.pop(id_, None)
 
     def pop_expired(self, now_ms: int) -> list[int]:
-        """Return the ids whose deadlines have passed, earliest first. Each is returned once and can no longer be
-        renewed.
+        """Return the ids whose deadlines have passed, earliest first.
+
+        Each is returned once and can no longer be renewed.
 
         One call examines at most `MAX_POPS_PER_CALL` heap entries. The remaining ids are returned by later calls, and
         can be renewed until then.

@@ -285,8 +285,9 @@ class ObjectsFrontend:
     async def delete(
         self, target: ObjectName, *, request_id: str = "", is_retry: bool = False, timeout_s: float = DEFAULT_TIMEOUT_S
     ) -> RequestResult:
-        """Delete an object. The result's value is `true` if it existed. Raises `ValueError` for an invalid request
-        id.
+        """Delete an object.
+
+        The result's value is `true` if it existed. Raises `ValueError` for an invalid request id.
         """
         await self._has_capacity.wait()
         return await self._with_request_id(

@@ -156,8 +156,9 @@ class HttpListener:
     def __init__(
         self, executor: RequestExecutor, config: FrontendConfig, authenticate: Callable[[str], str | None] | None = None
     ) -> None:
-        """`authenticate` returns a bearer token's owner, or None if the token is unknown. Without it, no token is
-        needed.
+        """`authenticate` returns a bearer token's owner, or None if the token is unknown.
+
+        Without it, no token is needed.
         """
         self._executor = executor
         self._authenticate = authenticate
@@ -470,8 +471,9 @@ def _parse_seconds(name: str, text: str, max_s: float) -> float:
 
 
 def _complete_response(pending: DeferredResponse, result: RequestResult) -> None:
-    """Complete a pending response. An encoding error becomes a 500 response, because the caller has other work to
-    finish.
+    """Complete a pending response.
+
+    An encoding error becomes a 500 response, because the caller has other work to finish.
     """
     try:
         response = _to_response(result)

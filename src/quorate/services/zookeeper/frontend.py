@@ -173,8 +173,9 @@ class ZooKeeperFrontend:
         self._submitter.resume_paused()
 
     def expire(self, sessions: Iterable[int]) -> None:
-        """Expire these sessions as if they had timed out. This has no effect unless this node is the leader that tracks
-        expiry.
+        """Expire these sessions as if they had timed out.
+
+        This has no effect unless this node is the leader that tracks expiry.
         """
         self.sessions.expire(sessions)
 

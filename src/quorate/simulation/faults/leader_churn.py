@@ -71,8 +71,9 @@ def _max_deposed(world: World) -> int:
 
 
 def _latest_leader(world: World) -> tuple[int, int]:
-    """Return the highest term in which a node considers itself the leader, and that node. The term is 0 if there is
-    none.
+    """Return the highest term in which a node considers itself the leader, and that node.
+
+    The term is 0 if there is none.
     """
     latest = (0, 0)
     for node in world.cluster.nodes:

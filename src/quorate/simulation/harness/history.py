@@ -71,8 +71,9 @@ class ClientHistory:
         return OpenOperation(self, f, argument, key)
 
     def acquire_process(self) -> str:
-        """Return a history process name that has no operation in flight. Each process may run only one operation at a
-        time.
+        """Return a history process name that has no operation in flight.
+
+        Each process may run only one operation at a time.
         """
         if self._free_processes:
             return self._free_processes.pop()

@@ -76,8 +76,9 @@ class ClientWorld:
         self.progress_count += 1
 
     def now_s(self) -> float:
-        """Return the true time in seconds since the start of the run. Unlike a real clock, it is equal on all
-        machines.
+        """Return the true time in seconds since the start of the run.
+
+        Unlike a real clock, it is equal on all machines.
         """
         return self._machine.true_s()
 

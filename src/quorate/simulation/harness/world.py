@@ -309,8 +309,9 @@ class World:
             self._start_unless_held(node)
 
     def start_spare(self) -> int | None:
-        """Start a node that has an empty data directory and is not a member. Return its ID, or None if there is
-        none.
+        """Start a node that has an empty data directory and is not a member.
+
+        Return its ID, or None if there is none.
         """
         node = self.operator.pick_spare(self.in_service)
         if node is not None and node not in self.in_service:

@@ -237,8 +237,9 @@ class GroupInvariants:
             view.is_corrupted = True
 
     def on_data_lost(self, node: NodeId) -> None:
-        """Record that the node's data directory is gone or permanently quarantined. Its next start is a new
-        incarnation.
+        """Record that the node's data directory is gone or permanently quarantined.
+
+        Its next start is a new incarnation.
         """
         self.views.pop(node, None)
 
@@ -487,8 +488,9 @@ class GroupInvariants:
         self.counts.entries_committed += 1
 
     def _record_commit_terms(self, view: NodeView, new_leadership: Leadership | None) -> None:
-        """Record the commit term of newly committed entries. The step that committed them may also have changed the
-        term.
+        """Record the commit term of newly committed entries.
+
+        The step that committed them may also have changed the term.
         """
         current_term = max(view.leadership.term, new_leadership.term if new_leadership is not None else 0)
         for entry in self.committed[len(self._commit_terms) :]:

@@ -73,8 +73,9 @@ class LeaderReadChecker:
             self._check_confirmed_read(view, (None, read.read_id), read.index)
 
     def _check_confirmed_read(self, view: NodeView, key: tuple[int | None, int], index: int) -> None:
-        """Check a read that the leader confirms. Local reads that were requested while it was a follower are
-        skipped.
+        """Check a read that the leader confirms.
+
+        Local reads that were requested while it was a follower are skipped.
         """
         request = self._requests.get(key)
         if request is None:

@@ -109,15 +109,17 @@ class Observer:
             group.on_disk_corrupted(node)
 
     def on_data_lost(self, node: NodeId) -> None:
-        """Record that the node's data directory was wiped or quarantined. If the node returns, it is a new
-        incarnation.
+        """Record that the node's data directory was wiped or quarantined.
+
+        If the node returns, it is a new incarnation.
         """
         for group in self.groups.values():
             group.on_data_lost(node)
 
     def report_violation(self, violation: Violation) -> None:
-        """Report `violation` if it is the first. Later ones are ignored, because the checkers' state is no longer
-        reliable.
+        """Report `violation` if it is the first.
+
+        Later ones are ignored, because the checkers' state is no longer reliable.
         """
         if self.violation is None:
             self.violation = violation

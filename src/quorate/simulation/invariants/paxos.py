@@ -152,8 +152,9 @@ class PaxosInvariants:
     # --- acceptors ---------------------------------------------------------------------------
 
     def _start_acceptor(self, view: NodeView) -> _Acceptor:
-        """Create the model of a node that has just started. Unsynced writes that survived a crash now count as
-        durable.
+        """Create the model of a node that has just started.
+
+        Unsynced writes that survived a crash now count as durable.
         """
         durable = view.durable
         state = self._decode_state(durable.state)
@@ -243,8 +244,9 @@ class PaxosInvariants:
         self._promises.setdefault(state.promised, set()).add((view.node, view.incarnation))
 
     def _record_vote(self, acceptor: _Acceptor, index: int, term: int) -> None:
-        """Record a durable acceptance. Slots that the node knows to be chosen are skipped, as it discards their
-        ballots.
+        """Record a durable acceptance.
+
+        Slots that the node knows to be chosen are skipped, as it discards their ballots.
         """
         view, state = acceptor.view, acceptor.durable_state
         if index <= state.chosen_index:

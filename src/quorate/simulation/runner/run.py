@@ -310,8 +310,9 @@ class _Run:
         self.simulation.stop(Violation("unhandled error", text, machine.name).caused_by(error))
 
     def _on_violation(self, violation: Violation) -> None:
-        """Stop the run because a checker found a violation. It is attributed to the running machine, if there is
-        one.
+        """Stop the run because a checker found a violation.
+
+        It is attributed to the running machine, if there is one.
         """
         machine = self.simulation.running_machine()
         if not violation.place and machine is not None:
@@ -411,8 +412,9 @@ class _Run:
         return not self._world.operator.unsettled_reason()
 
     def _has_no_pending_reads(self) -> bool:
-        """Return whether every read has been confirmed or failed. A client would wait for a pending one until it
-        disconnects.
+        """Return whether every read has been confirmed or failed.
+
+        A client would wait for a pending one until it disconnects.
         """
         group = self._observer.groups[SERVICE_GROUP]
         return not any(group.pending_read_ids(node) for node in self._members())

@@ -47,8 +47,9 @@ SHRINK_FRACTIONS = (0.125, 0.25, 0.5, 0.75)
 
 @dataclass(slots=True)
 class ShrinkProgress:
-    """The smallest failing run found so far and the number of tries used. It stays valid if shrinking is
-    interrupted.
+    """The smallest failing run found so far and the number of tries used.
+
+    It stays valid if shrinking is interrupted.
     """
 
     smallest: Summary
@@ -121,8 +122,9 @@ class _Shrinker:
         return self.progress.tries >= self.progress.max_tries
 
     def try_candidates(self, candidates: Sequence[Plan]) -> bool:
-        """Adopt the first candidate that violates the same check. Return False if none does or the tries are used
-        up.
+        """Adopt the first candidate that violates the same check.
+
+        Return False if none does or the tries are used up.
         """
         candidates = [plan for plan in candidates if plan != self.plan]
         for index, plan in enumerate(candidates):

@@ -80,8 +80,9 @@ def _arrows(rows: Sequence[TraceEvent]) -> list[Arrow]:
 
 
 def _downtimes(rows: Sequence[TraceEvent], places: Iterable[str]) -> list[tuple[str, int, int]]:
-    """Return the rows between each crash and the next start. A place whose first event is a start was down before
-    it.
+    """Return the rows between each crash and the next start.
+
+    A place whose first event is a start was down before it.
     """
     downtimes = []
     for place in places:

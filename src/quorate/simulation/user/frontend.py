@@ -24,8 +24,9 @@ SHUTDOWN_GRACE_S: Final = 1.0
 
 @dataclass(frozen=True, slots=True)
 class PendingRequest:
-    """Identifies the connection and request to which a submitted command's result belongs. It is the command's
-    waiter.
+    """Identifies the connection and request to which a submitted command's result belongs.
+
+    It is the command's waiter.
     """
 
     connection: Connection

@@ -77,8 +77,9 @@ def save_plan(disk: Disk, plan: RenamePlan) -> None:
 
 
 def execute_plan(disk: Disk, plan: RenamePlan) -> None:
-    """Perform the remaining renames of a saved plan, then delete the plan. After an `OSError`, call it again to
-    retry.
+    """Perform the remaining renames of a saved plan, then delete the plan.
+
+    After an `OSError`, call it again to retry.
     """
     # A process that was killed may have renamed the plan file into place without syncing the directory.
     disk.sync_directory("")

@@ -155,8 +155,9 @@ class Identity:
 
     @classmethod
     def load(cls, disk: Disk) -> Self | None:
-        """Load the identity, or return `None` if there is none. Call this before reading anything else in the
-        directory.
+        """Load the identity, or return `None` if there is none.
+
+        Call this before reading anything else in the directory.
 
         Raises:
             UnfinishedRecoveryError: A rebuild was interrupted.

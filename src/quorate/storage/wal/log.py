@@ -454,8 +454,9 @@ class WriteAheadLog:
         return self._spare is None and self._allocation_error is None
 
     def _on_synced(self, segment: _Segment, end: int) -> None:
-        """Record that `segment` is durable up to `end`, and delete released segments if that is now safe. Raises
-        `OSError`.
+        """Record that `segment` is durable up to `end`, and delete released segments if that is now safe.
+
+        Raises `OSError`.
         """
         segment.durable_end = max(segment.durable_end, end)
         if segment is not self._active:

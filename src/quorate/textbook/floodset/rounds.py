@@ -18,8 +18,9 @@ class Process(Protocol[M]):
         ...
 
     def receive(self, round_: int, messages: Sequence[M]) -> None:
-        """Handle all messages that arrived in this round. Late messages come first, and each group is in sender
-        order.
+        """Handle all messages that arrived in this round.
+
+        Late messages come first, and each group is in sender order.
         """
         ...
 

@@ -78,8 +78,9 @@ class Proposer:
         """When the driver must call `tick`, or None while the proposer is idle."""
 
     def propose(self, value: bytes, now_ms: int) -> Effects:
-        """Start phase 1 for `value`. If acceptors report an earlier proposal, the proposer adopts that value
-        instead.
+        """Start phase 1 for `value`.
+
+        If acceptors report an earlier proposal, the proposer adopts that value instead.
         """
         assert self._value is None, "propose() may be called only once"
         self._value = value

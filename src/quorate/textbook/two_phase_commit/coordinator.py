@@ -101,8 +101,9 @@ class Coordinator:
         return self._next_resend_ms if self._voting or self._unacknowledged else None
 
     def step(self, event: Event, now_ms: int) -> Effects:
-        """Process one event and return its effects. No message can raise an error; an `AssertionError` indicates a
-        bug.
+        """Process one event and return its effects.
+
+        No message can raise an error; an `AssertionError` indicates a bug.
         """
         self._now_ms = now_ms
         rejected = None
@@ -180,8 +181,9 @@ class Coordinator:
     # --- Decision ------------------------------------------------------------------------
 
     def _commit(self, number: int) -> None:
-        """Commit after a unanimous yes. The commit point is when the record is durable, and all messages wait for
-        it.
+        """Commit after a unanimous yes.
+
+        The commit point is when the record is durable, and all messages wait for it.
         """
         voting = self._voting.pop(number)
         assert voting.results.keys() == voting.operations.keys(), (number, voting)

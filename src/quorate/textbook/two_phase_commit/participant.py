@@ -108,8 +108,9 @@ class Participant:
         return min(self._next_inquiry_ms.values(), default=None)
 
     def step(self, event: Event, now_ms: int) -> Effects:
-        """Process one event and return its effects. No message can raise an error; an `AssertionError` indicates a
-        bug.
+        """Process one event and return its effects.
+
+        No message can raise an error; an `AssertionError` indicates a bug.
         """
         self._now_ms = now_ms
         if isinstance(event, Persisted):
@@ -124,8 +125,9 @@ class Participant:
     # --- Phase one -----------------------------------------------------------------------
 
     def _handle_prepare(self, prepare: Prepare) -> None:
-        """Vote on a transaction. The request may be a duplicate, and may even arrive after the transaction has
-        ended.
+        """Vote on a transaction.
+
+        The request may be a duplicate, and may even arrive after the transaction has ended.
         """
         transaction = prepare.transaction
         if self._state.is_finished(transaction):
@@ -210,8 +212,9 @@ class Participant:
                     self._effects.send(address, Inquiry(transaction))
 
     def _handle_inquiry(self, sender: Address, transaction: TransactionId) -> None:
-        """Send the decision to an in-doubt peer, if known. If this participant has not voted yes, abort
-        unilaterally.
+        """Send the decision to an in-doubt peer, if known.
+
+        If this participant has not voted yes, abort unilaterally.
         """
         if transaction in self._state.prepared or self._state.is_finished(transaction):
             return

@@ -8,8 +8,9 @@ from typing import Protocol
 
 
 class OperationRejectedError(Exception):
-    """The operation is malformed or its precondition fails. The participant votes no with this message as the
-    reason.
+    """The operation is malformed or its precondition fails.
+
+    The participant votes no with this message as the reason.
     """
 
 

@@ -89,8 +89,9 @@ _MAX_VALUE: Final = (1 << 63) - 1
 
 
 def _apply_step(step: Create | Add | Delete, value: int | None) -> int | None:
-    """Return the key's value after `step`, or None if deleted. Raise `OperationRejectedError` if the step is
-    invalid.
+    """Return the key's value after `step`, or None if deleted.
+
+    Raise `OperationRejectedError` if the step is invalid.
     """
     if isinstance(step, Create):
         if value is not None:

@@ -228,8 +228,9 @@ def pack_acl(entries: tuple[AclEntry, ...]) -> bytes:
 
 
 def read_acl(reader: Reader) -> tuple[AclEntry, ...]:
-    """Read a vector of ACL entries. A null vector is read as empty. Raise `JuteError` if it is malformed or too
-    long.
+    """Read a vector of ACL entries.
+
+    A null vector is read as empty. Raise `JuteError` if it is malformed or too long.
     """
     count = reader.count("acl", 12)
     if count > MAX_ACL_ENTRIES:
@@ -315,8 +316,9 @@ class PathAndWatch(msgspec.Struct, frozen=True):
 
 
 class SetWatches(msgspec.Struct, frozen=True):
-    """A request to restore a client's watches after it has reconnected. Only setWatches2 includes persistent
-    watches.
+    """A request to restore a client's watches after it has reconnected.
+
+    Only setWatches2 includes persistent watches.
     """
 
     relative_zxid: int

@@ -47,8 +47,9 @@ def compare(*arguments: object) -> Result:
 
 @pytest.fixture(scope="module")
 def results() -> ComparisonResults:
-    """A small comparison with one partition scenario. Crash results are made up, and one commit trial is reused for all
-    variants.
+    """A small comparison with one partition scenario.
+
+    Crash results are made up, and one commit trial is reused for all variants.
     """
     task_results: list[tuple[BenchmarkTask, BenchmarkResult]] = []
     commits = run_task(BenchmarkTask(OPTIONS, "flexible", "rack"))

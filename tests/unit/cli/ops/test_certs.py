@@ -44,8 +44,9 @@ def tls_context(cert_dir: Path, side: int, name: str) -> ssl.SSLContext:
 
 
 def handshake(server: ssl.SSLContext, client: ssl.SSLContext, host: str) -> ssl.SSLObject:
-    """Complete a TLS handshake in memory and return the server side. Raises `ssl.SSLError` if either side rejects
-    it.
+    """Complete a TLS handshake in memory and return the server side.
+
+    Raises `ssl.SSLError` if either side rejects it.
     """
     buffers = [ssl.MemoryBIO(), ssl.MemoryBIO()]
     server_side = server.wrap_bio(buffers[0], buffers[1], server_side=True)

@@ -550,8 +550,9 @@ def test_connect_to_non_http2_server_raises_not_sent_error() -> None:
 
 
 def simulated_run(seed: int) -> tuple[list[str], str]:
-    """Simulate a server and two clients with a temporary partition. Return the clients' results and the trace
-    digest.
+    """Simulate a server and two clients with a temporary partition.
+
+    Return the clients' results and the trace digest.
     """
     simulation = Simulation(seed)
     seen: list[str] = []

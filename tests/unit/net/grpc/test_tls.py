@@ -24,8 +24,9 @@ ECHO = "/test.Echo/Echo"
 
 
 class Certificates:
-    """Creates two CAs, `ours` and `theirs`, with a client certificate each. `ours` also signs a server certificate for
-    127.0.0.1.
+    """Creates two CAs, `ours` and `theirs`, with a client certificate each.
+
+    `ours` also signs a server certificate for 127.0.0.1.
     """
 
     def __init__(self, directory: Path) -> None:

@@ -286,8 +286,9 @@ def post(path: str, body: bytes) -> bytes:
 
 
 def parse_body(raw: bytes) -> bytes:
-    """Parse a response as an HTTP client would and return its body. Raises `h11.RemoteProtocolError` if it is
-    truncated.
+    """Parse a response as an HTTP client would and return its body.
+
+    Raises `h11.RemoteProtocolError` if it is truncated.
     """
     http = h11.Connection(h11.CLIENT)
     http.send(h11.Request(method="GET", target="/", headers=[("Host", "x")]))

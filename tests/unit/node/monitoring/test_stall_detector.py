@@ -221,8 +221,9 @@ def test_overdue_sync_triggers_a_transfer_only_if_peers_progress() -> None:
 
 
 def sync_while_peers_progress(harness: DetectorHarness, sync_ms: int, peer_sync_ms: int) -> TransferAdvice | None:
-    """Simulate a sync that another voter finishes after `peer_sync_ms`. Return the first advice given during it, if
-    any.
+    """Simulate a sync that another voter finishes after `peer_sync_ms`.
+
+    Return the first advice given during it, if any.
     """
     harness.detector.on_sync_started(harness.now_ms)
     reasons = []

@@ -82,8 +82,9 @@ def make_router(authorizer: Authorizer, log: AuditLog | None = None) -> AdminRou
 def send_request(
     authorizer: Authorizer, path: str, method: str = "GET", principal: Principal = ANONYMOUS, **headers: str
 ) -> tuple[int, Mapping[str, Any]]:
-    """Return the response's status and JSON body. Asynchronous and streaming responses count as 200 with an empty
-    body.
+    """Return the response's status and JSON body.
+
+    Asynchronous and streaming responses count as 200 with an empty body.
     """
     all_headers = {**HEADERS, **{name.replace("_", "-"): value for name, value in headers.items()}}
     response = make_router(authorizer).handle(

@@ -554,8 +554,9 @@ def test_large_write_is_not_batched_beyond_the_size_limit(monkeypatch: pytest.Mo
 
 
 def test_client_that_does_not_read_is_paused_and_uses_bounded_memory() -> None:
-    """The client requests far more than the socket buffers hold. The frontend stops reading but does not disconnect
-    it.
+    """The client requests far more than the socket buffers hold.
+
+    The frontend stops reading but does not disconnect it.
     """
 
     async def work() -> None:

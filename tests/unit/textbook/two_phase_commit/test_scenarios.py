@@ -131,8 +131,9 @@ def test_transactions_that_read_the_same_key_run_concurrently() -> None:
 
 
 def test_read_locks_are_held_until_the_decision() -> None:
-    """The read-only optimization, in which a participant that only reads leaves early, would break this. See the
-    package docstring.
+    """The read-only optimization, in which a participant that only reads leaves early, would break this.
+
+    See the package docstring.
     """
     env = make_shop()
     audit = env.begin({STOCK: encode_operation(Read("apples")), PAYMENT: encode_operation(Read("till"))})

@@ -716,8 +716,9 @@ class ServerConnection(asyncio.Protocol):
         self._disconnect("timed out waiting for the HTTP/2 connection preface")
 
     def check_keepalive(self, now_s: float) -> None:
-        """Ping or disconnect a silent client. This runs periodically, because a dead host does not close its
-        connections.
+        """Ping or disconnect a silent client.
+
+        This runs periodically, because a dead host does not close its connections.
         """
         silent_s = now_s - self._last_received_s
         if silent_s < KEEPALIVE_INTERVAL_S:

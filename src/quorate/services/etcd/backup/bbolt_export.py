@@ -140,8 +140,9 @@ def hash_kv(export: StoreExport, revision: int) -> Steps[int]:
 
 
 def _has_keys(export: StoreExport, revision: int) -> Steps[bool]:
-    """Return whether any key exists at `revision`. If none does, etcd hashes all versions that the last compaction
-    kept.
+    """Return whether any key exists at `revision`.
+
+    If none does, etcd hashes all versions that the last compaction kept.
     """
     for visited, (_, version) in enumerate(export.changes(), 1):
         if version.version and export.is_latest_at(version, revision):

@@ -179,8 +179,9 @@ class Gateway:
         first_messages: Iterable[bytes],
         values: Iterator[object],
     ) -> None:
-        """Pass all requests in the body to `handler`, then half-close. As in etcd, an invalid request ends the
-        input.
+        """Pass all requests in the body to `handler`, then half-close.
+
+        As in etcd, an invalid request ends the input.
         """
         for message in first_messages:
             handler.on_message(message)

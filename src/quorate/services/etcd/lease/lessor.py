@@ -77,8 +77,9 @@ class ExpiryProposal(Proposal):
         self._lease_id = lease_id
 
     def on_applied(self, result: Result) -> None:
-        """Retry if the store rejected the expiry, as it does during a CORRUPT alarm. A successful expiry is handled
-        through the store's `lease_changes`.
+        """Retry if the store rejected the expiry, as it does during a CORRUPT alarm.
+
+        A successful expiry is handled through the store's `lease_changes`.
         """
         if result.error is not None:
             self._lessor.retry_expiry(self._lease_id)
@@ -299,8 +300,9 @@ class Lessor:
             self._report_keepalives(self._group.now_ms())
 
     def _report_keepalives(self, now_ms: int) -> None:
-        """Renew the leases of the batched keep-alives locally, or send them to the leader. With no leader, they
-        wait.
+        """Renew the leases of the batched keep-alives locally, or send them to the leader.
+
+        With no leader, they wait.
         """
         leader = self._group.leadership.leader
         if self._expiry_queue is not None:

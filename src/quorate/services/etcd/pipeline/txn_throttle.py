@@ -35,8 +35,9 @@ class TxnThrottle(Generic[T]):
     """A queue of expensive transactions, released round-robin by connection within a rate and an in-flight limit."""
 
     def __init__(self, now_ms: Callable[[], int], has_waiter: Callable[[T], bool]) -> None:
-        """Create a throttle. A command for which `has_waiter` returns False has been abandoned, and consumes no
-        tokens.
+        """Create a throttle.
+
+        A command for which `has_waiter` returns False has been abandoned, and consumes no tokens.
         """
         self.queued_count = 0
         self._queues: OrderedDict[str, deque[tuple[T, TxnCost]]] = OrderedDict()
@@ -78,8 +79,9 @@ class TxnThrottle(Generic[T]):
         return command
 
     def release(self, command: T) -> int:
-        """Stop counting `command` as in flight. Return the operations charged for it, or 0 if it was not counted
-        here.
+        """Stop counting `command` as in flight.
+
+        Return the operations charged for it, or 0 if it was not counted here.
         """
         ops = self._ops_by_command.pop(command, 0)
         self._in_flight_ops -= ops

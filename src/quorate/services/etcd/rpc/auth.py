@@ -124,8 +124,9 @@ class AuthServer:
         *,
         is_hashed: bool,
     ) -> None:
-        """Propose `request` with its password replaced by a hash. Raises `EtcdRequestError` unless the caller is
-        root.
+        """Propose `request` with its password replaced by a hash.
+
+        Raises `EtcdRequestError` unless the caller is root.
         """
         permissions = self._authenticator.permissions_if_enabled(call)
         if permissions is not None:

@@ -63,8 +63,9 @@ class AutoCompactor(Proposal):
             self._compact(revision)
 
     def _compact(self, revision: int) -> None:
-        """Propose a compaction if this node is the leader and there is history to discard. An idle cluster writes
-        nothing.
+        """Propose a compaction if this node is the leader and there is history to discard.
+
+        An idle cluster writes nothing.
         """
         leadership = self._group.leadership
         is_leader = leadership.ready and leadership.leader == self._group.node_id

@@ -66,7 +66,8 @@ def revoke(lease_id: int) -> bytes:
 
 
 def expire(lease_id: int, epoch: int) -> bytes:
-    """Return a command that ends a lease whose TTL has elapsed. It does nothing if the lease is gone or was
-    replaced.
+    """Return a command that ends a lease whose TTL has elapsed.
+
+    It does nothing if the lease is gone or was replaced.
     """
     return EXPIRE + EXPIRE_BODY.pack(lease_id, epoch)

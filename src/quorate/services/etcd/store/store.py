@@ -513,8 +513,9 @@ class Store:
         return self._keyspace.history.since(from_revision)
 
     def get_at(self, key: bytes, revision: int) -> KeyVersion | None:
-        """Return the version of `key` at `revision`, or None if it did not exist. Raise `CompactedError` if
-        compacted.
+        """Return the version of `key` at `revision`, or None if it did not exist.
+
+        Raise `CompactedError` if compacted.
         """
         if revision < self.compacted_revision:
             raise CompactedError(self.compacted_revision)
@@ -732,8 +733,9 @@ class Store:
     # --- alarms -------------------------------------------------------------------------------
 
     def _alarm(self, raw_command: bytes) -> Result:
-        """Activate or deactivate an alarm. The response contains the alarm if it is now active or was just
-        deactivated.
+        """Activate or deactivate an alarm.
+
+        The response contains the alarm if it is now active or was just deactivated.
         """
         request = pb.AlarmRequest.FromString(raw_command[1:])
         # End this call of `apply`, so that the next one checks whether the store is halted.

@@ -184,8 +184,9 @@ class TxnPlanner:
     """Evaluates a transaction's compares to choose the branch that runs, without changing the keyspace."""
 
     def __init__(self, keyspace: Keyspace, outcomes: Iterator[bool] | None = None) -> None:
-        """Create a planner. Pass the results of `compare_in_steps` as `outcomes` if it already evaluated the
-        compares.
+        """Create a planner.
+
+        Pass the results of `compare_in_steps` as `outcomes` if it already evaluated the compares.
         """
         self._keyspace = keyspace
         self._outcomes = outcomes

@@ -90,8 +90,9 @@ class WatchSender:
         self._round += 1
 
     def has_capacity(self, watcher: Watcher) -> bool:
-        """Return whether the watcher's stream has budget left. Checking first avoids copying a response that cannot be
-        sent.
+        """Return whether the watcher's stream has budget left.
+
+        Checking first avoids copying a response that cannot be sent.
         """
         stream = watcher.stream
         if stream.send_round != self._round:
@@ -144,8 +145,9 @@ class WatchSender:
             self._send_chunked(watcher, (header_and_id, *response.parts))
 
     def _send_fragmented(self, watcher: Watcher, header: bytes, events: list[bytes]) -> None:
-        """Send all fragments together. A client that restarted its watch after only some would see their events
-        twice.
+        """Send all fragments together.
+
+        A client that restarted its watch after only some would see their events twice.
         """
         fragments = responses.split_into_fragments(header + watcher.id_field, events, self._max_fragment_bytes)
         if len(fragments) == 1:

@@ -387,8 +387,9 @@ class CallQueues:
         )
 
     def _take_batch(self, queue: _ObjectQueue, now_ms: int) -> list[QueuedCall]:
-        """Remove and return the calls for the next batch. Expired and already finished calls get their responses
-        here.
+        """Remove and return the calls for the next batch.
+
+        Expired and already finished calls get their responses here.
         """
         calls: list[QueuedCall] = []
         max_calls, budget_bytes = (

@@ -85,8 +85,9 @@ class LeaderForwarder:
     def __init__(
         self, store: Store, group: Group, execute: Callable[[QueuedCall], None], messenger: PeerMessenger
     ) -> None:
-        """`execute` runs a call locally. It is used when this node is the leader, or another node believes that it
-        is.
+        """`execute` runs a call locally.
+
+        It is used when this node is the leader, or another node believes that it is.
         """
         self._group: Final = group
         self._execute: Final = execute

@@ -57,8 +57,9 @@ class ReadOnlyCalls:
         timeout_s: float,
         on_result: Callable[[RequestResult | None], None],
     ) -> None:
-        """Start a read-only call. `on_result` receives None if the call has effects and must go to the leader
-        instead.
+        """Start a read-only call.
+
+        `on_result` receives None if the call has effects and must go to the leader instead.
         """
         read = _PendingRead(target, call, read_options, on_result)
         self._pending.add(read, self._group.now_ms() + int(timeout_s * 1000))

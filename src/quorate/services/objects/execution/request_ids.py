@@ -33,8 +33,9 @@ class RequestIdGenerator:
         return request_id, timestamped_result_key(timestamp_ms, request_id)
 
     def correct_clock(self, result: RequestResult) -> bool:
-        """If the result is a "too_old" error, adopt the time that it reports and return True. A new id can then
-        succeed.
+        """If the result is a "too_old" error, adopt the time that it reports and return True.
+
+        A new id can then succeed.
         """
         if result.problem is None or result.problem.code != "too_old":
             return False

@@ -44,8 +44,9 @@ class SpeculativeState:
         self._pending_writes.update({key: (commit_id, state) for key, state in writes})
 
     def settle(self, commit_id: bytes, writes: Iterable[tuple[bytes, bytes | None]]) -> list[bytes]:
-        """Remove the writes of a commit that was applied or failed. Return the keys that have no later write in
-        flight.
+        """Remove the writes of a commit that was applied or failed.
+
+        Return the keys that have no later write in flight.
         """
         self._change_count += 1
         settled_keys = [key for key, _ in writes if self._pending_writes.get(key, (b"",))[0] == commit_id]
@@ -64,8 +65,9 @@ class SpeculativeState:
         return waiter
 
     def find_conflict(self, reads: Mapping[bytes, ReadVersion], *, applied_only: bool) -> bytes | None:
-        """Return the key of an object that has changed since it was read, or None. `applied_only` ignores in-flight
-        writes.
+        """Return the key of an object that has changed since it was read, or None.
+
+        `applied_only` ignores in-flight writes.
         """
         for key, read_version in reads.items():
             current, _ = (self._store.objects.get(key) or (0, None)) if applied_only else self.get(key)

@@ -319,8 +319,9 @@ class TransactionExecutor:
             )
 
     async def _run_with_retries(self, txn: _TransactionRequest, local_only: bool) -> RequestResult | None:
-        """Run attempts until one has a result. Return None if a conflict means that the request should go to the
-        leader.
+        """Run attempts until one has a result.
+
+        Return None if a conflict means that the request should go to the leader.
         """
         backoff_s = INITIAL_BACKOFF_S
         while True:
@@ -387,8 +388,9 @@ class TransactionExecutor:
             return outcome_unknown() if in_doubt or is_retry else unavailable(reason)
 
     async def _wait_for_leader(self) -> None:
-        """Wait until a leader is known. A command submitted earlier could be executed after its caller has timed
-        out.
+        """Wait until a leader is known.
+
+        A command submitted earlier could be executed after its caller has timed out.
         """
         while self._group.leadership.leader is None:
             self._has_leader.clear()

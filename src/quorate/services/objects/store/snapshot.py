@@ -99,8 +99,9 @@ class SnapshotLoader:
         self._tables: tuple[Table, ...] = ()
 
     def feed(self, chunk: bytes) -> None:
-        """Load the next chunk. Raises `ValueError` if it is invalid, or `UnknownFormatError` if its version is
-        unsupported.
+        """Load the next chunk.
+
+        Raises `ValueError` if it is invalid, or `UnknownFormatError` if its version is unsupported.
         """
         if self._header is None:
             format_version.check_array_item("the objects snapshot", chunk, 1, 1, FORMAT_VERSION)

@@ -137,8 +137,9 @@ class Store:
     # --- commands ----------------------------------------------------------------------------
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[ApplyResult]:
-        """Apply the commands in order, and return one result for each. An invalid command yields `Aborted` and never
-        raises.
+        """Apply the commands in order, and return one result for each.
+
+        An invalid command yields `Aborted` and never raises.
         """
         if time_ms != self.log_time_ms:
             self.log_time_ms = time_ms

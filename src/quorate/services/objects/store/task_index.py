@@ -47,8 +47,9 @@ class TaskIndex:
             del self._by_name[task.origin, task.spec.name]
 
     def load(self, rows: Rows) -> None:
-        """Add one chunk of rows from a snapshot. The index is built incrementally, because there may be millions of
-        tasks.
+        """Add one chunk of rows from a snapshot.
+
+        The index is built incrementally, because there may be millions of tasks.
         """
         for key, _, data in rows:
             self.add(msgspec.msgpack.decode(data, type=Task), key)

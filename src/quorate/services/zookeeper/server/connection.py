@@ -446,8 +446,9 @@ class Connection(asyncio.Protocol):
             self.needed_bytes = 4 + length
 
     def _handle_local(self, xid: int, op: int, record: bytes) -> int:
-        """Run the handler of a local request while no write is in flight. Return the size of the reply, or 0 if
-        deferred.
+        """Run the handler of a local request while no write is in flight.
+
+        Return the size of the reply, or 0 if deferred.
         """
         handler = LOCAL_HANDLERS.get(op)
         if handler is None:
@@ -590,8 +591,9 @@ class Connection(asyncio.Protocol):
         self.scheduler.schedule(self)
 
     def on_session_moved(self) -> None:
-        """Stop serving requests because another connection has attached the session. Writes in flight still get
-        replies.
+        """Stop serving requests because another connection has attached the session.
+
+        Writes in flight still get replies.
         """
         if self.state is ConnectionState.OPEN:
             self.state = ConnectionState.MOVED
@@ -605,8 +607,9 @@ class Connection(asyncio.Protocol):
         self.update_reading()
 
     def unpause(self, reason: int) -> None:
-        """Clear a pause reason. If none remains, the scheduler resumes parsing after all applied changes are
-        delivered.
+        """Clear a pause reason.
+
+        If none remains, the scheduler resumes parsing after all applied changes are delivered.
         """
         if self.pause_reasons & reason:
             self.pause_reasons &= ~reason

@@ -36,8 +36,9 @@ class AclCache:
         return self._cache.get(raw)
 
     def read(self, reader: Reader) -> bytes | None:
-        """Read and validate an ACL. Return the interned copy, or `None` for INVALID_ACL. Raise `JuteError` if
-        malformed.
+        """Read and validate an ACL.
+
+        Return the interned copy, or `None` for INVALID_ACL. Raise `JuteError` if malformed.
         """
         start = reader.offset
         entries = read_acl(reader)

@@ -239,8 +239,9 @@ def _filter_children(
     batch_start: int,
     survivors: dict[bytes, Znode],
 ) -> None:
-    """Scan one batch of children. Copy those that `owner` does not own to `survivors`, and account for the rest as
-    deleted.
+    """Scan one batch of children.
+
+    Copy those that `owner` does not own to `survivors`, and account for the rest as deleted.
     """
     has_overlay = tree.overlay is not None
     deleted = data_bytes = 0

@@ -67,8 +67,9 @@ def close_session(session_id: int, epoch: int) -> bytes:
 
 
 def expire_session(session_id: int, epoch: int) -> bytes:
-    """Encode the leader's command to end a session that timed out in `epoch`. It fails if the client reattaches
-    first.
+    """Encode the leader's command to end a session that timed out in `epoch`.
+
+    It fails if the client reattaches first.
     """
     return COMMAND_HEADER.pack(session_id, epoch, EXPIRE)
 

@@ -237,8 +237,9 @@ def _apply_bulk(
     parts: list[bytes],
     events: list[EventBatch],
 ) -> int:
-    """Create or delete a batch of siblings from `start` on, if the bulk path applies. Return how many were
-    processed.
+    """Create or delete a batch of siblings from `start` on, if the bulk path applies.
+
+    Return how many were processed.
     """
     op, acl = run.op, run.acl
     stop = start + SIBLING_BATCH_SIZE

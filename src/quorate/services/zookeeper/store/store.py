@@ -146,8 +146,9 @@ class Store:
         return results
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
-        """Raise ValueError if a command has no header or an unknown operation. Bodies come from clients and are not
-        checked.
+        """Raise ValueError if a command has no header or an unknown operation.
+
+        Bodies come from clients and are not checked.
         """
         known_ops = {*self._handlers, *self._incremental_handlers, Op.CREATE_SESSION, ATTACH, Op.DELETE_CONTAINER}
         for command in commands:
@@ -157,8 +158,9 @@ class Store:
                 raise ValueError(f"unknown ZooKeeper operation {op}")
 
     def _apply_other(self, command: bytes, session_id: int, epoch: int, op: int, zxid: int) -> Result | None:
-        """Apply a command that is not a simple write. Return `None` if the budget ran out and the next call must
-        continue.
+        """Apply a command that is not a simple write.
+
+        Return `None` if the budget ran out and the next call must continue.
         """
         incremental_handler = self._incremental_handlers.get(op)
         if incremental_handler is None:
@@ -418,8 +420,9 @@ class Store:
         }
 
     def digest(self) -> str:
-        """Return a SHA-256 of the whole state in a canonical order, so that equal stores have equal digests. This is
-        slow.
+        """Return a SHA-256 of the whole state in a canonical order, so that equal stores have equal digests.
+
+        This is slow.
         """
         hasher = hashlib.sha256(repr((self.zxid, self.time_ms)).encode())
         for session_id in sorted(self.sessions):

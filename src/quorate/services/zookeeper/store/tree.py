@@ -120,8 +120,9 @@ def error_result(code: ErrorCode, zxid: int) -> Result:
 
 
 def next_version(value: int) -> int:
-    """Return the next version. It wraps around as a 32-bit integer and skips -1, which means "any version" in
-    requests.
+    """Return the next version.
+
+    It wraps around as a 32-bit integer and skips -1, which means "any version" in requests.
     """
     if value == INT32_MAX:
         return -INT32_MAX - 1
@@ -201,8 +202,9 @@ class Tree:
         return node
 
     def _get_committed(self, path: bytes) -> Znode | None:
-        """Return the znode as it was before the current command. Raise `StoreBusy` if it changed and events were
-        sent.
+        """Return the znode as it was before the current command.
+
+        Raise `StoreBusy` if it changed and events were sent.
         """
         undo = self.undo
         assert undo is not None
@@ -314,8 +316,9 @@ class Tree:
         self.save_preimage(b"/", self.root)
 
     def save_preimage(self, path: bytes, node: Znode) -> None:
-        """Save a znode to the undo log and the overlay. While `is_recording`, call this before changing or deleting
-        it.
+        """Save a znode to the undo log and the overlay.
+
+        While `is_recording`, call this before changing or deleting it.
         """
         undo = self.undo
         if undo is not None and path in undo.preimages:

@@ -86,8 +86,9 @@ def _leader_removed(random: Random, window: FaultContext) -> list[Injection]:
 
 
 def _transfers_under_faults(random: Random, window: FaultContext) -> list[Injection]:
-    """Transfer leadership despite lagging targets, lost messages or slow disks. Some transfers fail, but no write may
-    be lost.
+    """Transfer leadership despite lagging targets, lost messages or slow disks.
+
+    Some transfers fail, but no write may be lost.
     """
     return [
         _for_whole_window("leader-transfer", window, "all", random.choice([0.2, 0.6])),

@@ -56,8 +56,9 @@ async def use_lock(client: WorkloadClient) -> None:
 async def _acquire(
     client: WorkloadClient, lease: ActiveLease, lock: bytes, claim_key: bytes, token: int
 ) -> LockAcquisition | None:
-    """Wait until the claim is the oldest. Return `None` on timeout, if the claim is gone, or if the client must
-    stop.
+    """Wait until the claim is the oldest.
+
+    Return `None` on timeout, if the claim is gone, or if the client must stop.
     """
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + ACQUIRE_TIMEOUT_S
@@ -83,8 +84,9 @@ async def _acquire(
 async def _wait_for_deletion(
     client: WorkloadClient, lease: ActiveLease, key: bytes, start_revision: int, deadline_s: float
 ) -> None:
-    """Wait until `key`, the preceding claim, is deleted, or until waiting is pointless. Use registers in the
-    meantime.
+    """Wait until `key`, the preceding claim, is deleted, or until waiting is pointless.
+
+    Use registers in the meantime.
     """
     loop = asyncio.get_running_loop()
     request = WatchCreateRequest(key=key, start_revision=start_revision, filters=[WatchCreateRequest.NOPUT])
@@ -115,8 +117,9 @@ async def run_critical_section(client: WorkloadClient, lease: ActiveLease, acqui
 
 
 async def _fenced_write(client: WorkloadClient, acquisition: LockAcquisition) -> bool:
-    """Write the key that the lock protects if the claim still exists. Return whether the write is known to have
-    succeeded.
+    """Write the key that the lock protects if the claim still exists.
+
+    Return whether the write is known to have succeeded.
     """
     key = GUARDED_PREFIX + acquisition.lock
     fence = Compare(key=acquisition.claim, target=Compare.CREATE, create_revision=acquisition.token)

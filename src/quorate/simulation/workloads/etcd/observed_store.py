@@ -135,8 +135,9 @@ class ObservedStore(SmallChunkStore):
         self.check_state()
 
     def check_state(self) -> None:
-        """Check the lease attachments and compare the whole state with the other replicas'. Takes about 2 us per
-        version.
+        """Check the lease attachments and compare the whole state with the other replicas'.
+
+        Takes about 2 us per version.
         """
         self._check_leases()
         self._checker.check_state(self._node, self.applied_count, crc32(self.digest().encode()))

@@ -39,8 +39,9 @@ class UnknownOutcomeError(Exception):
 
 
 class WorkloadClient:
-    """One client session that sends random requests to objects and records the results. It ends if its process is
-    killed.
+    """One client session that sends random requests to objects and records the results.
+
+    It ends if its process is killed.
     """
 
     def __init__(self, history: ObjectsHistory, world: ClientWorld, clients: Sequence[StateMachineClient]) -> None:

@@ -44,8 +44,9 @@ class Hold:
         self._was_lost = False
 
     def is_reported_held(self) -> bool:
-        """Return whether the holder still sees this acquisition as held. Return false while an operator is evicting the
-        holder.
+        """Return whether the holder still sees this acquisition as held.
+
+        Return false while an operator is evicting the holder.
         """
         if self.holder.evictions_in_progress:
             return False
@@ -70,8 +71,9 @@ class FencedResource:
         self._last_write_token = 0
 
     def record_acquisition(self, holder: Holder, handle: Holdable, *, shared: bool = False) -> Hold:
-        """Record an acquisition and check it against the current holders. Shared holds do not conflict with each
-        other.
+        """Record an acquisition and check it against the current holders.
+
+        Shared holds do not conflict with each other.
         """
         hold = Hold(holder, handle, shared=shared)
         self._holds = [other for other in self._holds if other.is_reported_held()]

@@ -97,8 +97,9 @@ class FencedResource:
 
 @dataclass(slots=True)
 class SharedState:
-    """State that all clients of a run share. It holds no asyncio objects, because each client has its own event
-    loop.
+    """State that all clients of a run share.
+
+    It holds no asyncio objects, because each client has its own event loop.
     """
 
     servers: Sequence[str]

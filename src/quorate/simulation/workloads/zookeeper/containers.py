@@ -8,8 +8,9 @@ from quorate.simulation.workloads.zookeeper.session import RecordedSession
 
 
 async def use_container(client: WorkloadClient, session: RecordedSession) -> None:
-    """Create a child in a container, check that it exists and delete it. If the container is missing, create it
-    instead.
+    """Create a child in a container, check that it exists and delete it.
+
+    If the container is missing, create it instead.
     """
     container = client.random.choice(CONTAINER_PATHS)
     value = client.new_value()

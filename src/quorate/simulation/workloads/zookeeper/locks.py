@@ -44,8 +44,9 @@ async def use_lock(client: WorkloadClient, session: RecordedSession) -> None:
 async def _acquire(
     client: WorkloadClient, session: RecordedSession, lock: str, claim_path: str, token: int
 ) -> LockAcquisition | None:
-    """Wait until the claim is the oldest. Return `None` on timeout, if the claim is gone, or if the client must
-    stop.
+    """Wait until the claim is the oldest.
+
+    Return `None` on timeout, if the claim is gone, or if the client must stop.
     """
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + ACQUIRE_TIMEOUT_S
@@ -91,8 +92,9 @@ async def _run_critical_section(client: WorkloadClient, session: RecordedSession
 
 
 async def _delete_claim(session: RecordedSession, claim_path: str, acquisition: LockAcquisition | None) -> None:
-    """Delete the claim. If that cannot be confirmed, abandon the session, so that the claim is deleted when it
-    expires.
+    """Delete the claim.
+
+    If that cannot be confirmed, abandon the session, so that the claim is deleted when it expires.
     """
     for _ in range(3):
         if session.has_ended():

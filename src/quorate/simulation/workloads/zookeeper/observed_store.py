@@ -107,8 +107,9 @@ class ObservedStore(SmallChunkStore):
         self.check_state()
 
     def check_state(self) -> None:
-        """Check the ephemeral owners and compare the whole state with the other replicas'. Takes about 1 us per
-        znode.
+        """Check the ephemeral owners and compare the whole state with the other replicas'.
+
+        Takes about 1 us per znode.
         """
         self._check_owners_exist()
         state_hash = crc32(_encode((self.zxid, self.time_ms)))

@@ -225,8 +225,9 @@ class RecordedSession:
         expected_version: int = -1,
         expected_value: str | None = None,
     ) -> Call:
-        """Set a znode's data. `expected_value` is not sent: it records the value that was read at `expected_version`
-        for the checker.
+        """Set a znode's data.
+
+        `expected_value` is not sent: it records the value that was read at `expected_version` for the checker.
         """
         is_private = path == self.private_path
         call = Call(self.number, CallType.SET, path, self.recorder.now_s(), value, "" if is_private else self.process)
@@ -267,8 +268,9 @@ class RecordedSession:
         return self._record_stat(call, stat, None)
 
     async def create_container(self, path: str) -> bool:
-        """Create a container and return whether that succeeded. This is not recorded, because the server may delete it
-        at any time when empty.
+        """Create a container and return whether that succeeded.
+
+        This is not recorded, because the server may delete it at any time when empty.
         """
         try:
             await self.zk.create_container(path)
@@ -293,8 +295,9 @@ class RecordedSession:
         return self._record_response(call)
 
     async def multi(self, parts: Sequence[MultiOp]) -> Call:
-        """Run `parts` atomically. For a check, `version` is the expected version. For a set, it receives the new
-        version.
+        """Run `parts` atomically.
+
+        For a check, `version` is the expected version. For a set, it receives the new version.
         """
         call = Call(self.number, CallType.MULTI, "", self.recorder.now_s(), process=self.process, parts=tuple(parts))
         self._record_invocation(call)

@@ -1,5 +1,6 @@
-"""Tests that store snapshots are exact and that corrupt ones are rejected. test_store_properties.py has randomized
-tests.
+"""Tests that store snapshots are exact and that corrupt ones are rejected.
+
+test_store_properties.py has randomized tests.
 """
 
 from __future__ import annotations

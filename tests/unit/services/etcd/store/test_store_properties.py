@@ -291,8 +291,9 @@ class StoreMachine(RuleBasedStateMachine):
 
     @rule(count=st.integers(1, 4), abandon=st.sampled_from([False] * 9 + [True]))
     def take_chunks(self, count: int, abandon: bool) -> None:
-        """Read snapshot chunks. Once the snapshot is complete, restore the second replica from it and let it catch
-        up.
+        """Read snapshot chunks.
+
+        Once the snapshot is complete, restore the second replica from it and let it catch up.
         """
         if self.snapshot is None:
             return

@@ -166,8 +166,9 @@ class WatchModel:
         return [client.stream for client in self.clients]
 
     def replace_client(self, number: int) -> None:
-        """Close the client's stream and open a new one. The old watches need only have received a prefix of their
-        events.
+        """Close the client's stream and open a new one.
+
+        The old watches need only have received a prefix of their events.
         """
         self.collect_responses()
         self.clients[number].close()

@@ -166,8 +166,9 @@ def has_sequential_order(results: Sequence[Result], final: dict[str, tuple[Seen,
 async def send_random_request(
     frontend: ObjectsFrontend, random: Random, id: str, keys: Sequence[str], mixed: bool
 ) -> Result:
-    """Send one random request. Unless `mixed` is set, it is a call that reads no revision, so that batches stay
-    long.
+    """Send one random request.
+
+    Unless `mixed` is set, it is a call that reads no revision, so that batches stay long.
     """
 
     def random_step(key: str, actions: Sequence[Action]) -> Step:
