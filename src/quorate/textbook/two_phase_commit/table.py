@@ -80,7 +80,7 @@ class Table:
     def apply(self, writes: Mapping[str, bytes | None]) -> None:
         for key, data in writes.items():
             if data is None:
-                del self.values[key]
+                self.values.pop(key, None)  # The key is absent if the same operation created it.
             else:
                 self.values[key] = msgspec.msgpack.decode(data, type=int)
 
