@@ -147,7 +147,10 @@ class StatusStream:
         return events[-1].at_ms if events else 0
 
     def _store_report(self, node: NodeId, report: StatusResponse) -> None:
-        self._reports[node] = self._encode(from_legacy(msgspec.json.decode(report.status)))
+        try:
+            self._reports[node] = self._encode(from_legacy(msgspec.json.decode(report.status)))
+        except (msgspec.DecodeError, RecursionError):
+            return  # A faulty peer must not stop this node. The console treats it like a peer that did not respond.
         if report.samples:
             self._samples[node] = report.samples
         if report.events:

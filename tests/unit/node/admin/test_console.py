@@ -274,3 +274,14 @@ def test_every_translation_key_is_defined_and_used() -> None:
     assert unused <= {"remove", "remove.do", "remove.text"}, (
         "only the keys that are built from a membership change's name may appear unused"
     )
+
+
+@pytest.mark.parametrize("status", [b"{", b"[" * 100_000], ids=["truncated", "too deep"])
+def test_malformed_status_from_a_peer_is_ignored(status: bytes) -> None:
+    cluster = ZooKeeperCluster(3)
+    cluster.start_all()
+    page = ConsolePage(cluster, 0)
+    page.next_event("now")
+    cluster.nodes[0].status_stream.on_message(1, StatusResponse(status, [], b""))
+    page.next_event("now")
+    page.close()
