@@ -393,3 +393,15 @@ def test_openapi_has_every_method_with_its_parameters() -> None:
     assert (arguments["required"], arguments["additionalProperties"]) == (["line"], False)
     returned = api["paths"]["/check_out"]["post"]["responses"]["200"]["content"]["application/json"]["schema"]
     assert returned == {"$ref": "#/components/schemas/Basket"}
+
+
+def test_private_field_does_not_collide_with_the_scheduled_tasks() -> None:
+    class Board(quorate.Object):
+        _pending_tasks: tuple[str, ...] = ()
+
+    board_type = object_type_of(Board)
+    board = board_type.create("a", {})
+    assert isinstance(board, Board)
+    board._pending_tasks = ("paint",)
+    loaded = board_type.decode_state("a", 1, board_type.encode_state(board))
+    assert isinstance(loaded, Board) and loaded._pending_tasks == ("paint",)

@@ -57,11 +57,12 @@ class PendingTask:
 class ObjectBase:
     """The bookkeeping attributes of a replicated object.  `quorate.Object` is the only direct subclass."""
 
-    __slots__ = ("__dict__", "__weakref__", "_key", "_pending_tasks", "_revision")
+    __slots__ = ("__dict__", "__weakref__", "_key", "_quorate_tasks", "_revision")
 
     _key: str
     _revision: int | PendingRevision
-    _pending_tasks: list[PendingTask]
+    _quorate_tasks: list[PendingTask]
+    """The tasks that the current call has scheduled. The prefix avoids a collision with a field of a subclass."""
     _quorate_version: ClassVar[int] = 1
     _quorate_disabled: ClassVar[frozenset[str]] = frozenset()
     """The built-in operations ("read", "list" and "delete") that callers may not use."""
@@ -76,14 +77,14 @@ def init_metadata(instance: ObjectBase, key: str, revision: int) -> None:
     """Initialize the bookkeeping attributes, which are not part of the object's state."""
     instance._key = key
     instance._revision = revision
-    instance._pending_tasks = []
+    instance._quorate_tasks = []
 
 
 def take_pending_tasks(instance: ObjectBase) -> list[PendingTask]:
     """Remove and return the tasks that the object's methods have scheduled since the last call of this function."""
-    tasks = instance._pending_tasks
+    tasks = instance._quorate_tasks
     if tasks:
-        instance._pending_tasks = []
+        instance._quorate_tasks = []
     return tasks
 
 

@@ -149,7 +149,7 @@ class Object(ObjectBase):
             self.later(60, name="restock").call(Stock.add, "apples", 3)
             ```
         """
-        return TaskBuilder(self._pending_tasks, delay, name)
+        return TaskBuilder(self._quorate_tasks, delay, name)
 
     @classmethod
     def upgrade(cls, state: dict[str, Any], version: int) -> None:
