@@ -34,7 +34,7 @@ Result: TypeAlias = Any
 
 
 class Store(Protocol):
-    """A deterministic state machine that a group replicates to every node.
+    """The interface of a deterministic state machine that applies commands, and provides snapshots and checksums.
 
     The effect of `apply` must depend only on the store's state, the commands and the timestamp that it is given.
 
@@ -141,7 +141,7 @@ class Store(Protocol):
 
 
 class RestorableStore(Store, Protocol):
-    """A store that `quorate snapshot restore` and `quorate recover` prepare for a new cluster."""
+    """The interface of a store that `quorate snapshot restore` and `quorate recover` can prepare for a new cluster."""
 
     def prepare_restore(self, revision_bump: int) -> None:
         """Account for the writes that clients may have seen but this state lacks.
@@ -173,7 +173,7 @@ class SnapshotChunks(Protocol):
 
 
 class SnapshotLoader(Protocol):
-    """Loads a snapshot into a store, one chunk at a time.
+    """The interface for loading a snapshot into a store, one chunk at a time.
 
     The chunks must have the order and the boundaries with which `Store.snapshot` produced them.
 
@@ -388,7 +388,7 @@ class Group(Protocol):
 
 
 class Frontend(Protocol):
-    """The client-facing side of a service on one node: it accepts connections and speaks the service's protocol.
+    """The interface of a service's client-facing server on one node, which receives the outcomes of its commands.
 
     The node calls `start`, `open` and `stop`, in that order. The group reports events through the `on_...` methods.
 
@@ -460,8 +460,9 @@ class Frontend(Protocol):
         ...
 
     def on_drain(self) -> None:
-        """Resume submitting commands, because `Group.is_overloaded` became false or `Group.followers_caught_up` became
-        true.
+        """Resume submitting commands after backpressure.
+
+        Called when `Group.is_overloaded` becomes false or `Group.followers_caught_up` becomes true.
         """
         ...
 
@@ -503,7 +504,10 @@ class Frontend(Protocol):
 
 @runtime_checkable
 class OutboundSender(Protocol):
-    """A frontend whose service sends requests to other systems. A restore pauses these requests."""
+    """The interface for resuming a frontend's requests to other systems, which a restore pauses.
+
+    A restore pauses these requests.
+    """
 
     async def enable_outbound(self) -> bool:
         """Resume outbound requests on all nodes.
@@ -544,7 +548,7 @@ class NodeMetricsView(Protocol):
 
 
 class AuditSink(Protocol):
-    """Records client requests and access denials in the audit log.
+    """The interface through which a frontend records client requests and access denials in the audit log.
 
     Example:
         ```python

@@ -1,4 +1,4 @@
-"""Definitions shared by `Object`, `Transaction`, class reflection and task scheduling.
+"""The bookkeeping base class of `Object`, and the placeholders for uncommitted revisions and tasks.
 
 `Object` imports `reflection` and `deferred_calls`, so those modules refer to its base class to avoid an import cycle.
 """

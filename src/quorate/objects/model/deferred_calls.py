@@ -1,4 +1,4 @@
-"""Schedules tasks from user code, and encodes calls as a URL path with JSON arguments for tasks and clients."""
+"""Implements `later`, which schedules durable calls and HTTP posts, and encodes calls as a URL path and JSON."""
 
 from __future__ import annotations
 
@@ -103,7 +103,9 @@ _cached_signature = lru_cache(maxsize=1024)(inspect.signature)
 
 
 class TaskBuilder:
-    """Schedules or cancels a task. Returned by `Object.later` and `Transaction.later`.
+    """Schedules or cancels a durable task: a later method call, transaction or HTTP POST.
+
+    Returned by `Object.later` and `Transaction.later`.
 
     A task is committed atomically with the changes of the method or transaction that schedules it, and it survives
     restarts and leader changes. One method or transaction can schedule up to 1,000 tasks.

@@ -103,8 +103,9 @@ def load(file: Path, source: bytes | None = None) -> UserCode:
 
 
 def _imported_sources(file: Path) -> bytes:
-    """Return the source of the imported user modules in or below the file's directory, which may differ between
-    nodes.
+    """Return the source of the imported user modules in or below the file's directory.
+
+    These modules may differ between nodes.
     """
     files = {getattr(module, "__file__", None) or "" for module in [*sys.modules.values()]}
     user_files = [

@@ -1,4 +1,4 @@
-"""Inspects and validates user classes and functions, and encodes their states, arguments and results.
+"""Validates user classes and functions, and encodes states as versioned MessagePack and calls as JSON.
 
 An `ObjectType` describes one subclass of `quorate.Object`, and a `RemoteFunction` describes one method or transaction.
 Both reject definitions that are valid Python but would lose state or could not be called over HTTP. States are stored

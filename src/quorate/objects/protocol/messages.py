@@ -51,8 +51,9 @@ class Problem(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def without_shared_positions(state: bytes) -> bytes:
-    """Return an object's state as cluster format 3 stores it: the class version and the fields, without the positions
-    of shared values.
+    """Return an object's state as cluster format 3 stores it.
+
+    That format has the class version and the fields, but not the positions of shared values.
     """
     if not state.startswith(b"\x93"):  # a MessagePack array of three items
         return state

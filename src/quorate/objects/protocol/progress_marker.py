@@ -1,4 +1,4 @@
-"""Lets a node see which call its worker is running, even if user code blocks or crashes the worker."""
+"""Shared memory through which a node sees which call its worker is running, even if the worker hangs or crashes."""
 
 from __future__ import annotations
 

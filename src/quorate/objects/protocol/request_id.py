@@ -1,4 +1,4 @@
-"""Creates and parses request ids, which HTTP clients send as `Idempotency-Key` and repeat when they retry.
+"""Creates and parses idempotency keys, which may carry a timestamp so that nodes can reject old requests.
 
 A *timestamped* id contains its creation time, so a node can reject an old one without remembering it:
 

@@ -9,7 +9,7 @@ from quorate.objects.protocol.messages import FromWorker, ToWorker
 
 
 class Worker(Protocol):
-    """Runs user code on behalf of one node, and communicates with it through messages."""
+    """The interface through which a node starts, stops and sends messages to the worker that runs its user code."""
 
     async def start(self, on_message: Callable[[FromWorker], None]) -> None:
         """Start the worker.

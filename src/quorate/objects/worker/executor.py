@@ -96,7 +96,10 @@ class _CachedObject:
 
 
 class Executor:
-    """Executes a node's requests against user code. It blocks the event loop while a method runs."""
+    """Runs a node's call batches, transactions and outbound HTTP requests, and returns the results uncommitted.
+
+    It blocks the event loop while a method runs.
+    """
 
     def __init__(self, code: UserCode, environment: Environment, send: Callable[[FromWorker], None]) -> None:
         self._code = code

@@ -128,9 +128,7 @@ class SessionOverview(msgspec.Struct):
 
 
 class DataBrowser(Protocol):
-    """Lets the web console inspect a service's keys, locks and sessions on one node, and delete keys or release
-    locks.
-    """
+    """The interface through which the web console inspects a service's data, deletes keys and releases locks."""
 
     async def entries(self, directory: bytes, start: bytes, search: bytes) -> EntryPage:
         """Return one page of the direct children of `directory`, beginning at `start`.

@@ -100,9 +100,7 @@ class KeepAliveBatcher:
         return active
 
     def build_report(self) -> tuple[int, bytes] | None:
-        """Return the sequence number and the encoded bytes of the next report, or `None` if there is nothing to
-        report.
-        """
+        """Return the next report's sequence number and encoded bytes, or `None` if there is nothing to report."""
         ids = self.take_ids()
         if not ids:
             return None
@@ -123,9 +121,7 @@ class KeepAliveBatcher:
         )
 
     def confirm_locally(self, renewed: Iterable[int]) -> list[int]:
-        """Return the ids whose pings can be answered on the leader itself, given the ids that its expiry queue
-        renewed.
-        """
+        """Return the ids whose pings the leader can answer itself, given the ids that its expiry queue renewed."""
         return self._release(id_ for id_ in renewed if id_ in self._pending_pings)
 
     def _release(self, ids: Iterable[int]) -> list[int]:

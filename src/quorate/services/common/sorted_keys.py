@@ -122,9 +122,7 @@ class SortedKeys:
         self._count -= len(keys)
 
     def _next_run(self, keys: list[bytes], start: int) -> tuple[int, int]:
-        """Return the index of the chunk for `keys[start]`, and the index of the first key that belongs to a later
-        chunk.
-        """
+        """Return the index of the chunk for `keys[start]`, and the index of the first key for a later chunk."""
         chunk_index = bisect_right(self._lower_bounds, keys[start]) - 1
         if chunk_index + 1 == len(self._lower_bounds):
             return chunk_index, len(keys)

@@ -1,4 +1,4 @@
-"""The console's view of etcd data: keys, leases, watches, and the locks and queues built on them.
+"""Lets the web console browse and delete etcd keys, inspect leases, watches and queues, and release locks.
 
 Quorate's own recipes keep their keys under `quorate/`. All other locks and elections follow the layout of Go's
 `concurrency` package, which `etcdctl lock` and the server's Lock and Election services also use. Each holder or waiter

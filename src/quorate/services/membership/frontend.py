@@ -1,4 +1,6 @@
-"""The frontend of the cluster group. It has no sockets, because its only client is the local node.
+"""Submits the local node's membership commands to the cluster group, and notifies the node of changes.
+
+This frontend has no sockets, because its only client is the local node.
 
 The node submits commands with `submit` and observes changes through `change_listeners`. The listeners run before the
 command's future completes, so the node is already up to date when the caller receives the result.

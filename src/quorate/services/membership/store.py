@@ -1,4 +1,4 @@
-"""The deterministic state machine that holds the cluster's membership, in a few hundred bytes.
+"""The replicated state machine that validates membership changes and tracks each until all groups have adopted it.
 
 The store records the *target* membership. Each group moves to it one version at a time (see docs/membership.md) and
 reports its progress with `VersionReached`. A change is *pending* until every group has reached its version.
@@ -148,8 +148,9 @@ class ClusterStore:
         )
 
     def removal_reason(self, incarnation: str) -> str | None:
-        """Return why this incarnation is permanently rejected, or None if it is not retired or its member is still
-        leaving.
+        """Return why this incarnation is permanently rejected.
+
+        Return None if it is not retired or its member is still leaving.
         """
         node = self.removed.get(incarnation)
         if node is None or any(member.incarnation == incarnation for member in self.leaving.values()):
@@ -550,8 +551,9 @@ class ClusterStore:
                 raise InvalidChangeError(f"{address} is already the address of node {other.node}")
 
     def _check_previous_incarnation(self, command: BindIncarnation | Resync, member: Member) -> None:
-        """Reject a command that was based on an outdated incarnation, because the directory that it proposes may be
-        gone too.
+        """Reject a command that was based on an outdated incarnation.
+
+        The directory that such a command proposes may be gone too.
         """
         if command.incarnation != member.incarnation and command.previous_incarnation not in (None, member.incarnation):
             raise InvalidChangeError(

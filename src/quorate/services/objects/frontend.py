@@ -1,4 +1,4 @@
-"""The frontend of the objects service, which accepts client requests and connects the execution components.
+"""The objects frontend of one node, which routes method calls to the leader and starts reads and transactions locally.
 
 It offers four operations:
 
@@ -354,9 +354,7 @@ class ObjectsFrontend:
             task.result()
 
     def _execute_as_leader(self, queued: QueuedCall) -> None:
-        """Execute a request that was sent to this node as the leader: a method call, or a transaction that had a
-        conflict.
-        """
+        """Execute a request sent to this node as the leader: a method call, or a transaction that had a conflict."""
         if queued.target.type_name:
             self._call_queues.submit(queued)
         elif (existing := self._forwarded_transactions.get(queued.call.request_id)) is not None:

@@ -258,9 +258,7 @@ class ZooKeeperFrontend:
         self._abort_after_lost_writes(to_close, f"the outcome of {len(waiters)} requests is unknown")
 
     def _abort_after_lost_writes(self, connections: dict[Connection, None], reason: str) -> None:
-        """Abort connections that lost a write, and discard their later writes, even if the client has already
-        disconnected.
-        """
+        """Abort connections that lost a write, and discard their later writes, even if the client has disconnected."""
         self._submitter.discard_writes(connections)
         self.connections.abort(connections, reason)
 

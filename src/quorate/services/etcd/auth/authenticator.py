@@ -178,9 +178,7 @@ class Authenticator:
         raise EtcdRequestError(EtcdError.INVALID_TOKEN)
 
     def principal(self, call: Call) -> Principal:
-        """Return the principal to attribute `call` to: the token's user if valid, or else the connection's
-        principal.
-        """
+        """Return the principal of `call`: the token's user if valid, or else the connection's principal."""
         try:
             user = self._authenticate(call) if self.auth_store.enabled else None
         except (EtcdRequestError, AuthRevisionAhead):

@@ -1,4 +1,6 @@
-"""Hashes and verifies passwords with bcrypt in worker threads, since each call deliberately takes about 50 ms.
+"""Runs bcrypt in a thread pool, with fair queuing by connection and a cache of verified passwords.
+
+Each bcrypt call deliberately takes about 50 ms.
 
 The pool uses half of the CPU cores, which leaves capacity for the event loop. Connections are served round-robin, and
 jobs whose call has already ended are skipped.

@@ -1,4 +1,4 @@
-"""The interface for auth tokens, and a stateless implementation of etcd's "simple" tokens.
+"""The auth token interface, and etcd's "simple" tokens, signed with the user's password hash instead of stored.
 
 etcd generates random tokens, replicates them and stores them on every member. These tokens need no stored state. They
 are signed with the user's password hash, a secret that only the members know. A token therefore becomes invalid as soon

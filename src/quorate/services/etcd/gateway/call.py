@@ -83,9 +83,7 @@ class HttpCall:
         return self._unsent_bytes
 
     def defer_if_backlogged(self, resume: Callable[[Call], None]) -> bool:
-        """Return False: an HTTP connection starts its next call only after the client has read the previous
-        response.
-        """
+        """Return False: an HTTP connection starts its next call only after the client has read the last response."""
         return False
 
     def _end(self) -> None:

@@ -1,4 +1,6 @@
-"""Grants, renews and expires leases. Only the leader tracks their deadlines.
+"""Serves etcd's Lease RPCs: the leader alone tracks deadlines, confirms renewals and expires leases through the log.
+
+Only the leader tracks their deadlines.
 
 The guarantees are those of docs/internals/design.md section 7, and the mechanism is shared with ZooKeeper sessions.
 

@@ -1,4 +1,4 @@
-"""Executes a RangeRequest and encodes its response, with the semantics of etcd 3.4.
+"""Executes a RangeRequest in short steps: filters, sorts, limits and encodes the keys as etcd 3.4 does.
 
 `count` is the number of keys in the range at the requested revision, regardless of the limit and filters. `more` is set
 if the limit truncated the result. When sorting by a target other than the key, ties stay in key order.

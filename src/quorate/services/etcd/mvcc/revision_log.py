@@ -100,8 +100,9 @@ class RevisionLog:
             chunk_index, offset = chunk_index + 1, 0
 
     def replace(self, chunk_index: int, start: int, stop: int, retained: list[KeyVersion]) -> None:
-        """Replace `[start:stop]` of a chunk with `retained`, and merge the chunk into the previous one if both are
-        small.
+        """Replace `[start:stop]` of a chunk with `retained`.
+
+        The chunk is then merged into the previous one if both are small.
         """
         chunk = self.chunks[chunk_index]
         self.count -= stop - start - len(retained)

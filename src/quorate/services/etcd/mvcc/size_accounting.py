@@ -1,4 +1,4 @@
-"""Tracks the store's size for the quota, so that a compaction's effect is known before memory is freed.
+"""Tracks the store's size for the quota, so that a compaction releases quota before the memory is freed.
 
 Each change determines which bytes a compaction can later reclaim. A put or deletion makes the key's previous version
 reclaimable, and a deletion also makes its own tombstone reclaimable. A running total per revision therefore gives the

@@ -53,7 +53,7 @@ Waiter: TypeAlias = Call | Proposal
 
 
 class Proposer(Protocol):
-    """Replicates commands through the consensus group and reports each outcome to a waiter."""
+    """The interface through which handlers submit commands to the consensus group and receive each outcome once."""
 
     def propose(self, command: bytes, waiter: Waiter, cost: TxnCost | None = None) -> None:
         """Propose a validated command.

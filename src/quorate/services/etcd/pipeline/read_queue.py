@@ -129,9 +129,7 @@ class ReadQueue:
         self._incoming.append((call, request, read_fn, charged_bytes))
 
     def add_serializable(self, call: Call, request: Any, read_fn: ReadFunction, size_bytes: int) -> None:
-        """Serve a read from the local state, without a read index unless the caller's token is newer than that
-        state.
-        """
+        """Serve a read from the local state, with a read index only if the caller's token is newer than the state."""
         if self._auth_store.enabled and self._authenticator.is_token_ahead(call):
             self.add_linearizable(call, request, read_fn, size_bytes)
         elif not self._reject_if_full(call):

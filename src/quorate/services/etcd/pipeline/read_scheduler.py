@@ -1,4 +1,4 @@
-"""Schedules the reads that are too large for one step, so that they share the event loop fairly.
+"""Runs large reads incrementally, cheapest first, with limits per connection and on buffered response memory.
 
 There are two queues. A read starts in the short queue, where the read that has cost the least so far runs first. Most
 reads finish there. A read that exceeds `MAX_SHORT_READ_COST`, or is expected to, moves to the long queue, where only

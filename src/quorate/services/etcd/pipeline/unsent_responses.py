@@ -1,4 +1,4 @@
-"""Bounds the memory of compacted versions that only unsent responses still refer to."""
+"""Aborts unread responses when they keep too many compacted versions in memory."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from quorate.wire.etcd.errors import EtcdError
 
 
 class UnsentResponses:
-    """Tracks responses that refer to stored versions until the client has read them."""
+    """Tracks unread responses that refer to stored versions, and aborts those that retain too much compacted data."""
 
     def __init__(self, store: Store) -> None:
         self._store = store

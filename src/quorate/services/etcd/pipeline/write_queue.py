@@ -182,8 +182,9 @@ class WriteQueue:
             _fail(waiter, EtcdError.TOO_MANY_REQUESTS)
 
     def _attach_user(self, command: bytes, waiter: Waiter, cost: TxnCost | None) -> bytes | None:
-        """Return `command` tagged with the caller's user, or None if it was rejected or will be retried after a read
-        index.
+        """Return `command` tagged with the caller's user.
+
+        Return None if the command was rejected or will be retried after a read index.
         """
         call = waiter.caller if isinstance(waiter, Proposal) else waiter
         if call is None:

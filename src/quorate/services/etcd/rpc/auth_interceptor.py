@@ -1,4 +1,4 @@
-"""Authorizes the Cluster and Maintenance RPCs and the lease queries before they reach their handlers.
+"""Requires a user, the root role or an operator for etcd's Cluster and Maintenance RPCs and lease queries.
 
 Other requests are authorized when the store applies them, or when this node serves the read.
 

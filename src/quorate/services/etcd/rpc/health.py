@@ -1,4 +1,4 @@
-"""The gRPC health checking protocol, which Kubernetes and load balancers use as a liveness probe.
+"""The gRPC health checking protocol, which always reports SERVING, even if the cluster has no leader.
 
 Source: github.com/grpc/grpc, doc/health-checking.md. As in etcd 3.4, any node that responds is SERVING. The status does
 not depend on whether there is a leader, because a missing leader is no reason to restart a node.

@@ -89,7 +89,7 @@ class LocalWatch:
 
 
 class _LocalCall:
-    """Base class for in-process gRPC calls, which copies the caller's credentials and discards the response."""
+    """Base class for in-process gRPC calls with a remote client's credentials, whose response methods do nothing."""
 
     def __init__(self, caller: Call) -> None:
         self.metadata: Mapping[str, str] = caller.metadata

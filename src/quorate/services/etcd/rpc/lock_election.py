@@ -1,4 +1,4 @@
-"""etcd's server-side Lock and Election services (v3lock and v3election).
+"""etcd's server-side Lock and Election services, which queue clients in FIFO order with one leased key each.
 
 A client that wants a lock creates a key NAME/LEASE, called its claim. The oldest claim holds the lock, and every other
 claim waits for the deletion of its predecessor. An election works the same way, but its claims have values. Client-side

@@ -1,4 +1,4 @@
-"""The encoding of the commands that the etcd frontend proposes and the store applies.
+"""Encodes etcd commands for the log: a type byte, then the client's unmodified request or fixed lease fields.
 
 The first byte identifies the kind of command. The rest is the client's request exactly as it arrived, which avoids
 encoding it again. Lease commands have a fixed layout instead, because the frontend may have to choose a random lease ID

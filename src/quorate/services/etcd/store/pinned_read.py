@@ -1,4 +1,4 @@
-"""Reads that build their response in short steps, so that heartbeats, writes and other reads can run in between.
+"""Incremental reads that pin their revision, so that compaction cannot free it while they build their response.
 
 Such a read sees a single revision, and pins it until the response is complete. The compactor keeps the versions of a
 pinned revision even if a compaction has passed it.

@@ -249,9 +249,7 @@ class TxnPlanner:
         return has_keys or _evaluate_absent(compare, predicate)
 
     def _version_batches(self, key: bytes, range_end: bytes) -> Iterator[list[KeyVersion]]:
-        """Lazily yield batches of the current versions of a range in key order, or of one key if `range_end` is
-        empty.
-        """
+        """Lazily yield batches of a range's current versions in key order, or of one key if `range_end` is empty."""
         keyspace = self._keyspace
         if range_end:
             for keys in batches(keyspace.live_keys.iter_range(key, parse_range_end(range_end)), COMPARE_BATCH_SIZE):

@@ -187,8 +187,7 @@ class BulkFanout:
     def _deliver_response(
         self, group: WatcherGroup, topic: Topic, versions: list[KeyVersion], revision: int, cursor: int
     ) -> Generator[None, None, int]:
-        """Send one response with the leading `versions`, and return how many it holds, or 0 if no client could accept
-        it.
+        """Send one response with the leading `versions`, and return their count, or 0 if no client could accept it.
 
         Clients that keep reading are waited for, up to a limited number of rounds. The other watchers leave the group
         and later resume at `cursor`.

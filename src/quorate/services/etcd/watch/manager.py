@@ -1,4 +1,4 @@
-"""Delivers each change to the watchers of its key exactly once, in revision order.
+"""Delivers watch events exactly once and in revision order, reading from the history instead of per-watcher queues.
 
 Watchers have no event queues. All synced watchers form one group. After a batch is applied, its changes are read from
 the history once, encoded once per topic, and sent within the same call (`on_applied`). A watcher that starts in the
@@ -469,8 +469,9 @@ class WatchManager:
                 asyncio.get_running_loop().call_soon(self._step)
 
     def _step(self) -> None:
-        """Do a bounded amount of each kind of pending work, once per event loop iteration, so that other requests can
-        run.
+        """Do a bounded amount of each kind of pending work.
+
+        This runs once per event loop iteration, so that other requests can run in between.
         """
         self._step_scheduled = False
         self._cleanup_budget = self._step_budget

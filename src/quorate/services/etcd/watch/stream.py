@@ -1,4 +1,6 @@
-"""Handles the requests of one Watch call, which can carry many watchers of one client.
+"""Decodes and validates the create, cancel and progress requests of one Watch call, and assigns watch IDs.
+
+One call can carry many watchers of one client.
 
 The responses follow `etcdserver/api/v3rpc/watch.go` and `mvcc/watcher.go` in etcd 3.4.
 """

@@ -1,4 +1,4 @@
-"""Schedules the watcher groups that are behind the current revision, which etcd calls unsynced."""
+"""Schedules lagging (unsynced) watcher groups round-robin, and merges those that reach the same revision."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Watchers, and the groups in which they share a position in the revision history.
+"""Groups watchers by their position in the history and by filter, so that they share reads and encoded events.
 
 A group holds the watchers that have received the same revisions. One group is synced, and each of the others is behind
 it at a different cursor. Within a group, watchers with the same filter (key range, event types and `prev_kv`) form a

@@ -1,4 +1,4 @@
-"""Queues method calls per object on the leader, and executes and commits them in batches.
+"""Queues method calls and transaction locks per object on the leader, and commits each batch of calls as one write.
 
 The calls at the front of a queue run as one batch, each on the state that the previous call produced. Their combined
 effect is one commit. While that commit is in flight, new calls accumulate for the next batch. No caller gets a response
@@ -330,9 +330,7 @@ class CallQueues:
             self._schedule(queue)
 
     def is_busy(self, target: ObjectName) -> bool:
-        """Return whether a transaction holds the object or has a write to it in flight, so that a reader would
-        conflict.
-        """
+        """Return whether a reader would conflict with a transaction's lock on the object or its write in flight."""
         queue = self._queues.get(target)
         return (queue is not None and isinstance(queue.active, TransactionLock)) or self._speculative.has_pending_write(
             object_key(target)
@@ -507,9 +505,7 @@ class CallQueues:
     # --- completion ------------------------------------------------------------------------------------
 
     def _on_read_index(self, batch: _Batch, is_confirmed: bool) -> None:
-        """Respond to a batch that changed nothing if the state that it read is still current, and otherwise retry
-        it.
-        """
+        """Respond to a batch that changed nothing if the state that it read is still current, or else retry it."""
         if not self._is_current(batch):
             return
         row = self._store.objects.get(batch.queue.key)

@@ -1,4 +1,4 @@
-"""Enforces the storage quota for objects and tasks, and the size limit of the idempotency cache.
+"""Rejects commits before they are proposed if the storage quota is reached, and limits the idempotency cache.
 
 A node checks the quota before it proposes a commit. The store cannot do so, because the quota is a setting that may
 differ between nodes.

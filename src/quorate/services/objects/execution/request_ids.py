@@ -1,4 +1,4 @@
-"""Generates request ids for clients that do not supply an idempotency key."""
+"""Generates timestamped request ids for calls without an idempotency key, correcting for this node's clock error."""
 
 from __future__ import annotations
 

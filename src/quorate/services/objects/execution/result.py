@@ -47,9 +47,7 @@ class RequestResult(msgspec.Struct, frozen=True, gc=False):
 
 
 def is_retryable(problem: Problem) -> bool:
-    """Return whether a task that failed with this problem should be retried, because fixed or newer code may
-    succeed.
-    """
+    """Return whether to retry a task that failed with this problem, because fixed or newer code may succeed."""
     return problem.code in ("failed", "too_long", "too_large", "invalid") or problem.name == UNKNOWN_TARGET
 
 

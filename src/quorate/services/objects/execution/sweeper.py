@@ -1,4 +1,4 @@
-"""Proposes the store's periodic maintenance command while this node is the leader."""
+"""Proposes `Sweep` commands on the leader, which delete expired request results and correct the store's clock."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ MAX_BEHIND_MS: Final = STRICT_CLOCK_SKEW_MS // 2
 
 
 class Sweeper:
-    """Proposes a `Sweep` whenever the store needs maintenance, with at most one in flight."""
+    """Proposes one `Sweep` at a time on the leader, when the store has data to clean up or its clock has drifted."""
 
     def __init__(self, store: Store, group: Group, is_leader: Callable[[], bool], retention_ms: int) -> None:
         """`retention_ms` is how long the results of requests with opaque idempotency keys are kept."""

@@ -1,4 +1,4 @@
-"""Runs transactions with optimistic concurrency control, starting on the node that received the request.
+"""Runs transactions optimistically on the receiving node, and after a conflict reruns them on the leader with locks.
 
 The function runs on this node's replica, which may be slightly stale. It takes no locks, and the revision of each
 object that it reads is recorded. All of its writes form one commit, which the store accepts only if those revisions are

@@ -57,7 +57,7 @@ class _ThrottledCommit(NamedTuple):
 
 
 class WriteThrottle:
-    """Submits small commits immediately, and queues large ones until there is capacity for them."""
+    """Lets small commits overtake large ones, which wait for an in-flight byte limit and for followers to catch up."""
 
     def __init__(self, group: Group, on_drain: Callable[[], None]) -> None:
         """`on_drain` is called when `is_overloaded` becomes false."""

@@ -1,4 +1,4 @@
-"""The commands that the objects store applies, and the encodings of its row keys."""
+"""The objects store's commands (commit, postpone a task, sweep, enable outbound HTTP) and its row key encodings."""
 
 from __future__ import annotations
 
@@ -125,7 +125,10 @@ class Postpone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 
 
 class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
-    """Performs a bounded amount of cleanup in the store. It does not increment the revision."""
+    """Deletes a bounded amount of obsolete data, such as expired request results, and may correct the store's time.
+
+    It does not increment the revision.
+    """
 
     expire_before_ms: int
     """Results with opaque ids that were stored before this Unix time are deleted."""

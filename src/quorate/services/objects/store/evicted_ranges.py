@@ -1,4 +1,4 @@
-"""Records which request timestamps had a cached result that has since been deleted."""
+"""Records the time ranges of evicted request results, so that the store rejects retries that could execute twice."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The deterministic state machine that stores objects, cached request results and scheduled tasks.
+"""The state machine for objects, request results and tasks, which applies a commit only if its reads are current.
 
 No user code runs here. The node that executed a call or transaction proposes its effects as a `Commit`, along with the
 revisions that it read. The store applies the commit only if those revisions are still current, so concurrent executions
@@ -319,16 +319,12 @@ class Store:
     # --- reads -------------------------------------------------------------------------------
 
     def revision_of(self, commit_id: bytes) -> int:
-        """Return the revision of the commit with this id, or -1 if it was not applied or its result has been
-        evicted.
-        """
+        """Return the revision of the commit with this id, or -1 if it was not applied or its result was evicted."""
         revision, encoded_result = self.results.get(commit_id[:-CHECKSUM_BYTES]) or (-1, b"")
         return revision if crc32(encoded_result).to_bytes(CHECKSUM_BYTES, "big") == commit_id[-CHECKSUM_BYTES:] else -1
 
     def is_in_window(self, result_key: bytes) -> bool:
-        """Return whether the request is recent enough that, if it had been executed, its result would still be
-        cached.
-        """
+        """Return whether the request is so recent that its result, if it had one, would still be cached."""
         if self.evicted is not None and self.evicted.end_ms > self.horizon_ms:
             time_ms = key_timestamp_ms(result_key)
             if self.evicted.next_free_ms(time_ms) != time_ms:

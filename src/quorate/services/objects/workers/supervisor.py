@@ -75,7 +75,10 @@ class WorkerOptions:
 
 
 class ChildProcess(Protocol):
-    """One running worker process, as its supervisor sees it.  The simulator has its own implementation."""
+    """The interface through which a supervisor awaits, kills and monitors a real or simulated worker.
+
+    The simulator has its own implementation.
+    """
 
     async def wait(self) -> int:
         """Wait until the process ends.  Return its exit code, or the negated number of the signal that killed it."""

@@ -98,8 +98,9 @@ class ZnodeBrowser:
         return smallest
 
     async def _search(self, parent: bytes, start: bytes, search: bytes) -> list[bytes]:
-        """Return the sorted relative paths below `parent` that contain `search`, stopping once more than a page is
-        found.
+        """Return the sorted relative paths below `parent` that contain `search`.
+
+        The search stops once it has found more than a page.
         """
         matches: list[bytes] = []
         stack, scanned = [b""], 0

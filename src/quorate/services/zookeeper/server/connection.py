@@ -1,4 +1,4 @@
-"""Handles one ZooKeeper client connection: parses its requests and sends the replies in request order.
+"""Serves one ZooKeeper connection in request order, without a reply queue: a read pauses parsing until writes finish.
 
 A connection parses a request only when it can act on it. Writes are submitted to the group as they arrive, and many can
 be in flight. A read is answered immediately from the local store, unless the connection has writes in flight. In that
@@ -129,7 +129,7 @@ class ConnectionHost(Protocol):
 
 
 class Connection(asyncio.Protocol):
-    """The server side of one ZooKeeper client connection, which parses requests and sends replies in order.
+    """The server side of one ZooKeeper connection, which pipelines writes and pauses parsing to keep replies in order.
 
     The frontend owns all connections. See the module docstring for the ordering rules.
     """
@@ -497,9 +497,7 @@ class Connection(asyncio.Protocol):
         self.scheduler.schedule(self)
 
     def _reject_next_request(self, data: bytes) -> int:
-        """After the session has moved, wait for the writes in flight, fail the next request with SESSION_MOVED and
-        close.
-        """
+        """Wait for the writes in flight of a moved session, fail the next request with SESSION_MOVED and close."""
         if self.in_flight:
             self.pause_reasons |= PauseReason.PENDING_WRITES
             return 0

@@ -1,4 +1,4 @@
-"""Tracks the open client connections of a ZooKeeper frontend and closes those that miss a deadline."""
+"""Enforces the ZooKeeper frontend's connection limit and its handshake and close timeouts."""
 
 from __future__ import annotations
 

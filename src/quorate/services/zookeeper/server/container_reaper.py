@@ -22,9 +22,7 @@ SCAN_BATCH_SIZE: Final = 200
 
 
 class ContainerReaper:
-    """Periodically scans the container znodes, a batch at a time, for those that have stayed empty and can be
-    deleted.
-    """
+    """Periodically scans the container znodes in batches for those that have stayed empty and can be deleted."""
 
     __slots__ = ("_next_scan_ms", "_previous_scan_zxid", "_remaining", "_scan_zxid", "scan_interval_ms")
 

@@ -1,4 +1,4 @@
-"""The state that all connections of one ZooKeeper frontend share."""
+"""The store, settings, watches and limits that all connections of one ZooKeeper frontend share."""
 
 from __future__ import annotations
 

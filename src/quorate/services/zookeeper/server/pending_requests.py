@@ -1,4 +1,4 @@
-"""The waiters that the ZooKeeper frontend submits with its commands and gets back with their results."""
+"""Records that match a command's result to the ZooKeeper connect request or session expiry that is waiting for it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Limits the number of ZooKeeper sessions that clients can open on one node.
+"""Limits the ZooKeeper sessions opened on one node, and keeps a reserve for client hosts that have few.
 
 A session outlives its connection until it times out. It must not be ended earlier, because it may hold a lock. A client
 that keeps opening sessions could therefore use up the whole limit, so a reserve is kept for hosts that have few
@@ -54,8 +54,9 @@ class SessionLimit:
                 del self._count_by_host[host]
 
     def on_restored(self) -> None:
-        """Discard the sessions that no longer exist after a snapshot replaced the store, which emits no session
-        events.
+        """Discard the sessions that no longer exist after a snapshot replaced the store.
+
+        Restoring a snapshot emits no session events.
         """
         for session in [session for session in self._host_by_session if session not in self._store.sessions]:
             self.on_ended(session)

@@ -1,4 +1,4 @@
-"""Opens, attaches, keeps alive and expires the ZooKeeper sessions of one node.
+"""Opens and reattaches ZooKeeper sessions, and reports their keep-alives to the leader, which alone expires them.
 
 Each node records which sessions were active and reports these keep-alives to the leader. The leader tracks the
 deadlines in an `ExpiryQueue` and proposes expiries. It confirms keep-alives only if a quorum has acknowledged its
@@ -332,9 +332,7 @@ class SessionManager:
                 connection.reply_pings()
 
     def _abort_unconfirmed(self, now_ms: int) -> None:
-        """Abort the connections whose sessions may have expired, because no leader has confirmed them for a full
-        timeout.
-        """
+        """Abort the connections whose sessions may have expired: no leader has confirmed them for a full timeout."""
         if not self._by_session:
             self._unconfirmed_since_ms = None  # Future connections were not part of the unconfirmed reports.
         if self._unconfirmed_since_ms is None:

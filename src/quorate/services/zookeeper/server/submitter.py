@@ -1,4 +1,4 @@
-"""Submits the pending commands of a ZooKeeper frontend to the replication group.
+"""Submits a ZooKeeper frontend's commands in batches, enforcing the quota and throttling large writes.
 
 Large writes are throttled so that the small writes of other clients can run between them. A connection stops parsing
 after a large write until that write is answered, which preserves the connection's order.

@@ -1,4 +1,4 @@
-"""Validates and interns the access control lists (ACLs) of znodes. ACLs are stored but not enforced.
+"""Validates and deduplicates the access control lists (ACLs) of znodes, which are stored but not enforced.
 
 A znode stores its ACL as an encoded Jute vector, ready for a getACL reply. Many znodes use the same few ACLs, so equal
 ACLs share one object. The table of shared objects is only a cache, and clearing it does not change the replicated

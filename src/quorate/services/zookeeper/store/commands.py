@@ -1,4 +1,4 @@
-"""Encodes the commands that the ZooKeeper frontend proposes and the store applies.
+"""Encodes ZooKeeper commands for the log: a header with the session and its fencing epoch, then the raw request.
 
 A command consists of a header and a body. The header contains the session id, the session epoch and the operation. The
 epoch fences off commands that were still in flight when the session moved to another connection. The body of a client's

@@ -319,9 +319,7 @@ class SnapshotLoader:
         )
 
     def _find_or_create(self, path: bytes) -> Znode:
-        """Return the znode at `path` (empty for the root), creating placeholders for it and its ancestors if
-        necessary.
-        """
+        """Return the znode at `path` (empty for the root), creating placeholders for it and any missing ancestors."""
         node = self._sentinel
         for name in path.split(b"/"):
             child = node.children.get(name)

@@ -264,9 +264,7 @@ class Store:
         return (yield from self._finish_with_events(zxid, body, events))
 
     def _finish_with_events(self, zxid: int, body: bytes, events: list[EventBatch]) -> Steps[Result]:
-        """Emit all but the last batch of a finished command's events, and return a result that contains the last
-        batch.
-        """
+        """Emit all but the last batch of a finished command's events, and return a result with the last batch."""
         batch: list[Iterable[EventItem]] = []
         size = 0
         for count, group in events:
@@ -278,9 +276,7 @@ class Store:
         return (0, zxid, body, tuple(chain.from_iterable(batch)))
 
     def _emit_events(self, events: Iterable[EventItem]) -> Steps[None]:
-        """Pass events to `on_events` in a later call of `apply`, so that the frontend handles the earlier results
-        first.
-        """
+        """Pass events to `on_events` in a later `apply` call, so that the frontend handles earlier results first."""
         yield WORK_PER_APPLY
         assert self.tree.undo is not None
         self.tree.undo.events_sent = True

@@ -1,4 +1,4 @@
-"""The in-memory tree of znodes, with the create, delete, setData, setACL and check operations.
+"""The in-memory tree of znodes and its write operations, with an undo log and preimages for snapshots.
 
 Layout. Each znode has its own dict of children, because resizing one dict for the whole tree would stall the event
 loop. The stat is stored in its 68-byte wire encoding and the data as a Jute buffer, so a getData reply is the
