@@ -1,7 +1,6 @@
-"""The exceptions raised by Quorate's clients, recipes, replicated state machines and objects.
+"""Quorate's public exceptions, which distinguish requests that had no effect from those with an unknown outcome.
 
-The most important distinction is whether a failed request took effect. `Refused` means that it did not, so a retry is
-safe. `OutcomeUnknown` means that it may have.
+`Refused` means that a failed request did not take effect, so a retry is safe. `OutcomeUnknown` means that it may have.
 
 ```text
 QuorateError

@@ -574,8 +574,9 @@ class Node:
         return sent
 
     def quarantine_data(self, reason: str) -> None:
-        """Fail the node and schedule a quarantine, if possible, because its data diverges (see
-        `GroupHost.on_diverged`).
+        """Fail the node and schedule a quarantine, if possible, because its data diverges.
+
+        See `GroupHost.on_diverged`.
         """
         if schedule_quarantine(self._environment.disk, self._identity.protocol, reason):
             self._fail(CorruptDataError(reason))

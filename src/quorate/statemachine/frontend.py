@@ -1,4 +1,4 @@
-"""A `quorate.services.api.Frontend` for callers in the same process, without any network listener."""
+"""Submits a state machine's commands and reads from callers in the same process to its group, with backpressure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Queries a state machine at a chosen consistency level, and reports staleness (see docs/consistency.md)."""
+"""A reader that queries one node at a fixed consistency level, and tracks its session token and each result's age.
+
+See docs/consistency.md for the levels.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Adapts a user's `StateMachine` to the `quorate.services.api.Store` interface, deterministically and without I/O."""
+"""The `Store` for a user's `StateMachine`: applies commands, verifies snapshots and copies query results."""
 
 from __future__ import annotations
 
@@ -298,8 +298,7 @@ class StateMachineStore(Generic[M]):
 
 
 class VerifiedChunks:
-    """A `quorate.services.api.SnapshotChunks` that splits an encoded state into chunks and verifies each before
-    yielding it.
+    """A `SnapshotChunks` that splits an encoded state into chunks and verifies each before yielding it.
 
     The log is compacted once all chunks have been written, so the snapshot must be known to be restorable by then.
     """

@@ -21,7 +21,7 @@ READ_CHUNK_BYTES = 1 << 16
 
 
 class PartitionProxy:
-    """Proxies the peer connections of a test cluster, with one listener per node, and can isolate nodes."""
+    """A TCP proxy between a test cluster's nodes that isolates a node by pausing its traffic instead of dropping it."""
 
     def __init__(self) -> None:
         self._isolated: frozenset[int] = frozenset()

@@ -1,4 +1,4 @@
-"""`quorate.Server`, a single-node server that runs inside the current process."""
+"""`quorate.Server`, an in-process, single-node server for tests, which serves etcd, ZooKeeper and object clients."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""HTTP client for a node's admin API: status, membership, changes and backups.
+"""HTTP client for a node's admin API (status, membership, changes, backups), which it can find from a client port.
 
 The admin listener uses HTTP/1.1. A user can also give a client port, from which `discover_admin_address` finds the
 admin address. It uses ZooKeeper's four-letter word `conf`, or a gRPC method that Quorate adds to the etcd API.

@@ -1,4 +1,4 @@
-"""Queries every node for its status and combines the responses into one view of the cluster."""
+"""Queries all nodes concurrently to find the leaders that a quorum follows, and diagnoses partitions and divergence."""
 
 from __future__ import annotations
 

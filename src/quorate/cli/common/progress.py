@@ -1,4 +1,4 @@
-"""Progress reporting for long-running commands."""
+"""A progress line for long-running commands, redrawn in place on a terminal and printed periodically otherwise."""
 
 from __future__ import annotations
 

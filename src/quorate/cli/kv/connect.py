@@ -1,4 +1,4 @@
-"""Connection options and error handling for the client commands, such as `get`, `put` and `lock`.
+"""Connects client commands such as `get` and `lock` through the etcd or ZooKeeper API, and maps errors to exit codes.
 
     @click.command()
     @cluster_options

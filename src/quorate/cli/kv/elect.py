@@ -1,4 +1,4 @@
-"""`quorate elect`: runs a command while this process is the leader of an election."""
+"""`quorate elect`: waits to win an election, runs a command as the leader, and terminates it if leadership is lost."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`quorate get`: prints the value of a key."""
+"""`quorate get`: prints the current or an earlier value of a key, optionally as JSON with its metadata."""
 
 from __future__ import annotations
 

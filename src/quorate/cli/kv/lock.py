@@ -1,4 +1,4 @@
-"""`quorate lock`: runs a command while holding a distributed lock."""
+"""`quorate lock`: runs a command while holding a distributed lock, and terminates the command if the lock is lost."""
 
 from __future__ import annotations
 

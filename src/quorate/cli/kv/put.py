@@ -1,4 +1,4 @@
-"""`quorate put`: writes a key, optionally only if a condition holds."""
+"""`quorate put`: writes a key from an argument or stdin, optionally only if it is missing or at a given revision."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Acquires a lock, runs a command and releases the lock, for both `quorate lock` and `quorate elect`."""
+"""Runs the command of `quorate lock` or `quorate elect` under a lock, with a watchdog that kills it before expiry."""
 
 from __future__ import annotations
 

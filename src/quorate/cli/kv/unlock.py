@@ -1,4 +1,4 @@
-"""`quorate unlock`: forcibly releases a lock that another client holds."""
+"""`quorate unlock`: forcibly releases one holder's lock, permit or leadership, identified by its fencing token."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`quorate watch`: prints changes to keys as they happen."""
+"""`quorate watch`: prints each change under a key prefix or znode subtree as a line of text or JSON."""
 
 from __future__ import annotations
 

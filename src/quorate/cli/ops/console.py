@@ -1,4 +1,4 @@
-"""`quorate console`: prints a login link for the cluster's web console."""
+"""`quorate console`: prints a single-use login link for the web console, signed locally with the user's token."""
 
 from __future__ import annotations
 

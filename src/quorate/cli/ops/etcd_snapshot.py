@@ -1,4 +1,4 @@
-"""Reads etcd's own snapshot files for `quorate snapshot`.
+"""Loads and describes etcd's own snapshot files, so that `quorate snapshot` can inspect and import them.
 
 A file can be the output of `etcdctl snapshot save` or the `db` file from an etcd data directory.
 """

@@ -130,8 +130,9 @@ class MembershipWaiter:
         """The version at which each group was last reported as up to date."""
 
     async def wait(self, is_complete: Callable[[MemberList], bool], timeout_s: float) -> MemberList | None:
-        """Return the member list once all groups have applied the change and `is_complete` is true, or `None` on
-        timeout.
+        """Return the member list once all groups have applied the change and `is_complete` is true.
+
+        Return `None` on timeout.
         """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s

@@ -1,4 +1,4 @@
-"""The `--bump-revision` option of `snapshot restore` and `recover`, and the message that explains its effect."""
+"""The `--bump-revision` option of `snapshot restore` and `recover`, which advances revisions past any lost writes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`quorate status`: shows the state of every node in a running cluster and reports problems."""
+"""`quorate status`: shows every node's state, and fails on a missing leader, partition, divergence or weak security."""
 
 from __future__ import annotations
 

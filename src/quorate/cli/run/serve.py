@@ -230,8 +230,9 @@ def _check_schema_compatibility(file: Path, data: Path, schema: Schema, alternat
 
 
 def _find_unreadable_classes(file: Path, data: Path, type_names: Collection[str]) -> dict[str, str] | None:
-    """Return the classes that cannot read one of their stored objects, with the reason, or `None` if the check
-    failed.
+    """Return the classes that cannot read one of their stored objects, with the reason.
+
+    Return `None` if the check failed.
     """
     objects = _newest_objects(data)
     if objects is None:

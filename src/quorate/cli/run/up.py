@@ -1,4 +1,4 @@
-"""`quorate up`: runs a complete, supervised cluster on this machine."""
+"""`quorate up`: runs a local cluster with one process per node, and restarts nodes that crash."""
 
 from __future__ import annotations
 

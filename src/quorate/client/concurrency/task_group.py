@@ -1,4 +1,4 @@
-"""Helpers for background tasks that are cancelled with their owner, and for validating user callbacks."""
+"""Background tasks that are cancelled with their owner, and a check that user callbacks are synchronous."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A low-level asyncio client for the etcd v3 API, which works with both Quorate and etcd.
+"""A low-level asyncio etcd v3 client that fails over, resumes watches and never resends a write that may have run.
 
 The client is connected to one member at a time. It fails over to the next member when the connection is lost, or when
 the member stops responding or reports that it is unavailable. Watches resume automatically without losing events. A

@@ -1,4 +1,4 @@
-"""The exceptions of the etcd client, and the mapping from gRPC errors to them.
+"""Maps gRPC errors to the etcd client's exceptions, which tell whether the request may have been executed.
 
 ```text
 EtcdClientError
@@ -35,9 +35,7 @@ class EtcdClientError(errors.QuorateError):
 
     @property
     def is_transient(self) -> bool:
-        """Whether a retry may succeed, because no member was reachable or the member was temporarily unable to
-        serve.
-        """
+        """Whether a retry may succeed, because no member was reachable or the member was temporarily unavailable."""
         return self.error is None or self.error is EtcdError.TOO_MANY_REQUESTS or self.error.value[0] in _FAILOVER_CODES
 
 

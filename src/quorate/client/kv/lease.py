@@ -1,4 +1,4 @@
-"""Leases, which delete their keys automatically when the client that holds them stops."""
+"""Leases that the client renews in the background, and whose keys are deleted when they are closed or expire."""
 
 from __future__ import annotations
 

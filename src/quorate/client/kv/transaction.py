@@ -1,4 +1,4 @@
-"""Optimistic transactions, which read and write several keys atomically."""
+"""Optimistic transactions, which buffer their writes and commit them only if the keys that they read are unchanged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Watches, which report the changes of a key or prefix as an iterator."""
+"""Blocking and asyncio iterators over the changes of a key or prefix, in revision order and without gaps."""
 
 from __future__ import annotations
 

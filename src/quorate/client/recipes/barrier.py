@@ -1,4 +1,4 @@
-"""A distributed barrier, which blocks its waiters while it is closed.
+"""A distributed gate that any client can close or open, and that blocks its waiters while it is closed.
 
 Guarantees:
 

@@ -1,4 +1,4 @@
-"""A distributed counter that many clients can increment concurrently.
+"""A distributed counter that batches concurrent increments and counts each exactly once, even if responses are lost.
 
 Guarantees:
 

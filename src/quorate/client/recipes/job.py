@@ -196,9 +196,7 @@ class AsyncJob:
 
     @property
     def held(self) -> bool:
-        """Whether this client still holds the job and its lease is guaranteed not to have expired, by the local
-        clock.
-        """
+        """Whether this client still holds the job and, by the local clock, its lease cannot have expired."""
         return not self._is_finished and not self._is_deleted and self._session.is_live
 
     @property

@@ -45,9 +45,7 @@ TakeResult: TypeAlias = AsyncJob | int
 
 
 class NewJob(NamedTuple):
-    """A job that has not been written yet: its key prefix, its priority encoded as a sortable rank, and its encoded
-    value.
-    """
+    """A job that has not been written yet: its key prefix, its priority as a sortable rank, and its encoded value."""
 
     prefix: bytes
     rank: bytes

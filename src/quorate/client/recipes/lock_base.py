@@ -57,8 +57,9 @@ class AsyncBaseLock:
         conflict_tag: bytes = b"",
         value: bytes = b"",
     ) -> None:
-        """Claim keys start with `prefix + claim_tag`, and wait for older keys that start with
-        `prefix + conflict_tag`.
+        """Initialize a lock that has not been acquired yet.
+
+        Claim keys start with `prefix + claim_tag`, and wait for older keys that start with `prefix + conflict_tag`.
         """
         self._context = context
         self._description = description

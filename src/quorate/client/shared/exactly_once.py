@@ -1,4 +1,4 @@
-"""Exactly-once transactions, which can be resent safely when a response is lost.
+"""Makes etcd transactions safe to resend, by guarding each with the version of a key that belongs to the session.
 
 A transaction whose response was lost may have been applied, or may still be applied later. To make a resend harmless,
 each transaction also writes a *slot*, a key that belongs to this session, and requires the slot's version to be

@@ -1,4 +1,4 @@
-"""Client sessions: leases that are kept alive in the background and own a client's locks and jobs.
+"""Client sessions: background-renewed leases that own locks and jobs, and expire on the client before the server.
 
 A session always expires on the client before it expires on the server. Each keep-alive response extends it by the
 lease's TTL, counted from when the keep-alive was *sent* and reduced by a margin for clock drift. A client that cannot

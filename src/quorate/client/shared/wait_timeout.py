@@ -1,4 +1,4 @@
-"""Timeouts for operations that wait for other clients, such as acquiring a lock or taking a job.
+"""Deadlines for waits on locks and jobs, which distinguish a resource that is still unavailable from an outage.
 
 A timer alone cannot distinguish an empty queue from a cluster that did not respond. So when the caller's timeout
 expires, a recipe reads the state once more, and reports `NotAcquired` or `QueueEmpty` only if the cluster confirms it.

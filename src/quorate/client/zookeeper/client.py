@@ -1,4 +1,4 @@
-"""A low-level asyncio client for the ZooKeeper protocol, which works with both Quorate and ZooKeeper.
+"""A low-level asyncio ZooKeeper client that keeps its session and watches on failover, but never resends a request.
 
 The client keeps one session across reconnections. When a connection is lost, it tries its servers in round-robin order,
 resumes the session and restores its watches. Requests are pipelined, and their replies arrive in order.

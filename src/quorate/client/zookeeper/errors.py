@@ -1,4 +1,4 @@
-"""The exceptions of the ZooKeeper client, and their translation to those of `quorate.errors`.
+"""The ZooKeeper client's exceptions for protocol error codes, and their translation to those of `quorate.errors`.
 
 All of them derive from `ZooKeeperError`, and most correspond to one ZooKeeper error code.
 """

@@ -1,4 +1,4 @@
-"""The interface through which administrative operations access a node."""
+"""The interface through which membership changes, leadership transfers and backups access a node."""
 
 from __future__ import annotations
 

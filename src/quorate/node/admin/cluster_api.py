@@ -32,7 +32,7 @@ _log = logging.getLogger(__name__)
 
 
 class ClusterApi:
-    """Implements `ClusterAdmin` for one service's frontend, using the same operations as the admin API."""
+    """Performs membership changes and leadership transfers requested on a client port, using the admin operations."""
 
     def __init__(self, node: NodeApi, service: str, authorizer: Authorizer) -> None:
         self._node = node

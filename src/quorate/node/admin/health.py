@@ -66,9 +66,7 @@ def _not_ready_reasons(status: Mapping[str, Any]) -> list[str]:
 
 
 def health(status: Mapping[str, Any]) -> CheckResult:
-    """Check that the node is a working member with free disk space, and that every group has a leader and consistent
-    data.
-    """
+    """Check that the node is a working member with disk space, and every group has a leader and consistent data."""
     leaderless = [group["service"] for group in status["groups"] if group["leader"] is None]
     divergent = {group["service"]: group["divergent_voters"] for group in status["groups"] if group["divergent_voters"]}
     is_data_healthy = not leaderless and not divergent and not status["disk_full"]

@@ -183,9 +183,7 @@ class AdminRouter:
         return FORBIDDEN_RESPONSE if caller.permission < Permission.WRITE else self._authorizer.check_origin(request)
 
     def _anonymous_probe(self, path: str) -> Response:
-        """Respond to an unauthenticated probe with only the status, because the reasons reveal details of the
-        cluster.
-        """
+        """Respond to an unauthenticated probe with only the status, because the reasons reveal cluster details."""
         result = self._routes["GET", path](None)
         assert isinstance(result, Response)
         return text_response(f"{result.status.phrase}\n", result.status)

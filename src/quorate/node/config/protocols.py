@@ -118,9 +118,7 @@ def fixed_membership_reason(spec: str) -> str | None:
 
 
 def strip_quorum_sizes(spec: str) -> str:
-    """Return the canonical spec with majority quorums instead of explicit sizes, for a cluster with different
-    voters.
-    """
+    """Return the canonical spec with majorities instead of explicit quorum sizes, for a cluster with other voters."""
     spec = _FLEXIBLE_PAXOS_PATTERN.sub("paxos", spec)
     # Groups that differed only in their sizes may now share one protocol, so normalize the spec again.
     return format_protocols(dict(part.split("=", 1) for part in spec.split(","))) if "=" in spec else spec

@@ -1,4 +1,4 @@
-"""Schedules Python's cyclic garbage collector so that a node frees every reference cycle without long pauses.
+"""Keeps garbage collection pauses short by freezing old objects, and transfers leadership before a long collection.
 
 A collection takes about 0.2 microseconds per object, and a node may hold millions.  So there are three levels:
 

@@ -72,8 +72,7 @@ class JoinRequest:
 
 
 class PeerAdmission:
-    """Decides during the handshake which peers to admit, and tracks this node's progress in forming or joining a
-    cluster.
+    """Decides during the handshake which peers to admit, and tracks progress in forming or joining a cluster.
 
     It implements the admission interface of `quorate.net.peer.handshake`.
     """
@@ -135,8 +134,9 @@ class PeerAdmission:
             self._form_if_all_met()
 
     def _is_certainly_new(self) -> bool:
-        """Return whether this node cannot be part of a larger cluster: the configuration says so, or it has no admin
-        listener for adding members.
+        """Return whether this node cannot be part of a larger cluster.
+
+        This is the case if the configuration says so, or if the node has no admin listener for adding members.
         """
         return self._config.join is False or self._config.listen.admin == NO_ADDRESS
 
@@ -147,9 +147,7 @@ class PeerAdmission:
         return self._config.node
 
     def initial_configuration(self) -> Configuration:
-        """Return the initial configuration of every group, or `NO_CONFIGURATION` if this node is not a founding
-        member.
-        """
+        """Return every group's initial configuration, or `NO_CONFIGURATION` if this node is not a founding member."""
         founders = self._identity.founders
         return Configuration.make(1, founders) if founders else NO_CONFIGURATION
 
@@ -179,9 +177,7 @@ class PeerAdmission:
         return dict(sorted(addresses.items()))
 
     def other_members(self) -> list[NodeId] | None:
-        """Return the other members that have joined at least once, or None if this node does not have the membership
-        yet.
-        """
+        """Return the other members that have joined at least once, or None if the membership is not known yet."""
         store = self._store
         if not store.version:
             return None

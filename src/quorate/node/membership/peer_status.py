@@ -74,9 +74,7 @@ class PeerStatus:
         return [self._admission.node, *(peer for peer, link in self._links.links.items() if link.is_connected)]
 
     def lags(self) -> dict[NodeId, int]:
-        """Return the lag in entries of this node and each connected peer, in the group where that node is furthest
-        behind.
-        """
+        """Return the lag in entries of this node and each connected peer, in the group where it is furthest behind."""
         applied_by_node = {**self._applied_indexes, self._admission.node: self._local_indexes()}
         highest = {group: max(applied.get(group, 0) for applied in applied_by_node.values()) for group in self._groups}
         return {

@@ -213,9 +213,7 @@ class MembershipReconciler:
     # --- this node's own record --------------------------------------------------------------
 
     def _publish_addresses(self, now_ms: int) -> None:
-        """Update this node's addresses and name in the membership, so that the members know them even while it is
-        down.
-        """
+        """Update this node's addresses and name in the membership, so that they are known even while it is down."""
         member = self._store.member(self._config.node)
         if member is None or member.incarnation != self._identity.incarnation:
             return

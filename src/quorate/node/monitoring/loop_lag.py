@@ -1,4 +1,4 @@
-"""Measures event loop lag, the most direct sign that a node cannot meet its timing guarantees."""
+"""Measures event loop lag with a short periodic timer, and reports each stall to a callback."""
 
 from __future__ import annotations
 
@@ -22,9 +22,7 @@ class LoopLagMonitor:
     """Detects event loop stalls by measuring how late a short periodic timer fires."""
 
     def __init__(self, on_stall: Callable[[float], None]) -> None:
-        """Create a monitor that calls `on_stall(lag_ms)` on the loop after each stall of at least
-        `STALL_THRESHOLD_MS`.
-        """
+        """Create a monitor that calls `on_stall(lag_ms)` on the loop after a stall of `STALL_THRESHOLD_MS` or more."""
         self.max_stall_ms = 0.0
         self._on_stall = on_stall
         self._cpu_time_s = 0.0

@@ -1,5 +1,4 @@
-"""Backpressure for large commands: a node delays each large command until the other voters have applied the previous
-one.
+"""Delays a node's next large command until the other voters have applied its previous one.
 
 A client gets its response as soon as its own node has applied the command. If it could send the next large command
 immediately, slower nodes would build up a growing backlog, and the writes of their clients would queue behind all of
@@ -49,9 +48,7 @@ class ApplyLagGate:
             self._host.send_applied_indexes(origin)
 
     def followers_caught_up(self) -> bool:
-        """Return whether all connected voters have applied this node's last large command, or the wait has timed
-        out.
-        """
+        """Return whether all connected voters have applied this node's last large command, or the wait timed out."""
         if self._awaited_index:
             voters = self._replica.configuration().voters
             timed_out = self._host.now_ms() >= self._deadline_ms

@@ -1,4 +1,4 @@
-"""Detects diverged replicas by comparing checksums of the voters' stores.
+"""Compares the voters' store checksums, so that a voter that disagrees with a quorum discards its data and resyncs.
 
 Nothing else would reveal a divergence, because each node trusts its own data.
 
@@ -123,9 +123,7 @@ class CorruptionChecker:
         self._checksums.pop(node, None)
 
     def _current_values(self) -> dict[NodeId, int]:
-        """Return each voter's checksum for the current request, ignoring those from an incarnation that does not
-        vote.
-        """
+        """Return each voter's checksum for the current request, ignoring those from non-voting incarnations."""
         voters = self._replica.configuration().voters
         request_key = self._request.index, crc32(self._request.part)
         return {

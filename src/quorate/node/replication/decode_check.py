@@ -1,4 +1,4 @@
-"""Checks that stored log entries and snapshots decode, before anything is written.
+"""Checks that stored entries and snapshots decode, and treats a failure as an unknown format instead of corruption.
 
 This data has passed its checksums. If it does not decode, another release wrote it, so every failure here is an
 `UnknownFormatError`. It must never be reported as corruption: all nodes would then quarantine the same healthy data.

@@ -1,4 +1,4 @@
-"""Tracks which nodes have a full disk, and whether the cluster can still accept writes.
+"""Tracks which nodes have a full disk, so that the leader rejects writes that no quorum can store.
 
 A node whose disk is full notifies its peers. A leader must not accept a write that no quorum can store, because the
 client would wait for as long as the disks stay full.

@@ -1,4 +1,4 @@
-"""One consensus group on one node, which connects a replica to a service's store and frontend.
+"""One consensus group on one node: applies committed entries to a service's store and completes linearizable reads.
 
 The driver steps the replica and passes the effects to the group. The group applies committed entries to the store
 within a time budget, reports the results to the frontend, and completes each linearizable read once its read index has
@@ -299,9 +299,7 @@ class ReplicatedGroup:
             self.corruption_checker.compute_checksum()
 
     def flush(self) -> None:
-        """Propose or forward the commands submitted since the last flush, and request one read index for all queued
-        reads.
-        """
+        """Propose or forward the newly submitted commands, and request one read index for all queued reads."""
         self.proposals.flush(self.leadership, self.replica.uncommitted_bytes)
         if self._queued_reads:
             callbacks, self._queued_reads = self._queued_reads, []
@@ -311,9 +309,7 @@ class ReplicatedGroup:
             self._host.step(self.group_id, ReadIndex(read_id))
 
     def handle_effects(self, effects: Effects) -> None:
-        """Handle the effects that concern this group: snapshot installation, committed entries, reads and leadership
-        changes.
-        """
+        """Handle this group's effects: snapshot installation, committed entries, reads and leadership changes."""
         if effects.install is not None:
             self._installing_index = effects.install.index
             self._unapplied_entries.clear()
@@ -370,9 +366,7 @@ class ReplicatedGroup:
             self._host.schedule()
 
     def on_disk_full(self) -> None:
-        """Report forwarded commands as having an unknown outcome, because this node can no longer receive their
-        entries.
-        """
+        """Report an unknown outcome for forwarded commands, because this node can no longer receive their entries."""
         if self.leadership.role is not Role.LEADER:
             self.proposals.abandon_in_flight()
 
@@ -441,9 +435,7 @@ class ReplicatedGroup:
         return self._awaited_format > 0
 
     def _apply_entry(self, entry: Entry) -> Iterator[None]:
-        """Apply an entry incrementally, yielding whenever a batch has commands left or the format must be raised
-        first.
-        """
+        """Apply an entry in steps, yielding whenever a batch has commands left or the format must be raised first."""
         assert entry.index == self.applied_index + 1, (entry.index, self.applied_index)
         large_origins: list[NodeId] = []
         if entry.payload and entry.payload[:1] != CONFIG_PREFIX:

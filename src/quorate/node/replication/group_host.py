@@ -10,9 +10,7 @@ from quorate.node.replication.messages import PayloadCodec
 
 
 class GroupHost(Protocol):
-    """The facilities that a node provides to its consensus groups: clocks, flush scheduling, messaging and disk
-    status.
-    """
+    """The interface through which a consensus group uses its node's clocks, flushes, messaging and disk status."""
 
     payload_codec: PayloadCodec
     """Decodes entry payloads, and caches those that recently arrived from peers."""

@@ -1,4 +1,4 @@
-"""Transfers a group's leadership to another node without failing any client request.
+"""Transfers a group's leadership after pausing and draining all nodes' commands, so that no client request fails.
 
     leader      sends `PauseForwarding` to every connected peer, and holds back its own new commands
     followers   stop forwarding, and send `ForwardingPaused` once none of their commands is in flight

@@ -112,9 +112,7 @@ class FrontendCallbacks:
 
 
 class ProposalQueue:
-    """Queues one group's commands on a node, proposes or forwards them in batches, and tracks them until they are
-    applied.
-    """
+    """Queues one group's commands, proposes or forwards them in batches, and tracks them until they are applied."""
 
     def __init__(
         self,
@@ -335,9 +333,7 @@ class ProposalQueue:
             self._next_large_ms = self._last_sent_ms + size_bytes // PACING_BYTES_PER_MS
 
     def _should_delay(self, next_bytes: int, in_flight_bytes: int) -> bool:
-        """Return whether a batch of `next_bytes` should wait for those in flight, whose completion triggers another
-        flush.
-        """
+        """Return whether a batch of `next_bytes` should wait for those in flight, whose completion triggers a flush."""
         if next_bytes >= LARGE_BATCH_BYTES:
             until_ms = self._next_large_ms
         elif in_flight_bytes >= MAX_IN_FLIGHT_BYTES:
@@ -502,9 +498,7 @@ class ProposalQueue:
             self.abandon_in_flight()
 
     def abandon_in_flight(self) -> None:
-        """Report all batches in flight as having an unknown outcome, and reject the pending commands that follow
-        them.
-        """
+        """Report an unknown outcome for all batches in flight, and reject the pending commands that follow them."""
         if not self._in_flight:
             return
         in_flight, self._in_flight = self._in_flight, {}

@@ -1,4 +1,4 @@
-"""The first chunk of every snapshot, which holds the group's state that is not part of the store."""
+"""The first chunk of every snapshot, which holds the group's timestamp, configuration and format version."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The audit log, which records who made each request and its outcome, as one JSON object per line.
+"""Writes who made each request and its outcome as JSON lines from a thread, dropping records instead of blocking.
 
 It never contains values or secrets. A thread writes the file, and records are dropped if it falls behind, so requests
 never wait for it. Denials are rate-limited to one per second after a burst of 1,000, so that unauthenticated clients

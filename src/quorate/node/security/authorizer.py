@@ -1,4 +1,4 @@
-"""Authenticates and authorizes requests to the admin API.
+"""Grants admin requests operator or observer access by certificate, token or session, and blocks cross-site requests.
 
 An operator may change the cluster, and an observer may only inspect it. The role comes from a certificate of the
 cluster (`quorate.security.certificate_identity`) or from the header `Authorization: Bearer TOKEN`. A browser that has

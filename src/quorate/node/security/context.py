@@ -1,4 +1,4 @@
-"""Builds a node's security components from its configuration and keeps certificates and tokens up to date."""
+"""Builds a node's authorizer, TLS contexts, cluster secret and audit log, and reloads certificates and tokens."""
 
 from __future__ import annotations
 
