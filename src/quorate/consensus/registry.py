@@ -1,4 +1,7 @@
-"""Maps protocol names to consensus implementations. Every service can run on any of them."""
+"""Maps protocol names to the Raft, Multi-Paxos and ZAB implementations.
+
+Every service can run on any of them.
+"""
 
 from __future__ import annotations
 

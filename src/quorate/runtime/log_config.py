@@ -1,4 +1,4 @@
-"""Configures how a node and its helper processes log to standard error."""
+"""Configures a node or helper process to log text or JSON lines to standard error, labeled with the node ID."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The source of randomness that callers inject, so that a simulation can replay a run from its seed."""
+"""The interface of an injected random number generator, so that a simulation can replay a run from its seed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers for splitting a long computation into steps, so that other work can run between them.
+"""Helpers for long computations, such as sorting, that run as generators so that other work can run between steps.
 
 A computation is written as a generator that its caller advances. Each yielded value is the amount of work done since
 the previous yield. Work is counted and never timed, so that inside `Store.apply` every replica pauses at the same

@@ -1,4 +1,4 @@
-"""Represents the identity of the client or peer at the other end of a connection."""
+"""The authenticated identity of a connection's client or peer, and its extraction from a TLS certificate."""
 
 from __future__ import annotations
 

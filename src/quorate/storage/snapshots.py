@@ -63,7 +63,7 @@ class SnapshotInfo:
 
 
 class SnapshotStore:
-    """Manages the snapshot files of all groups in a node's snapshot directory."""
+    """Creates, lists, opens and prunes the snapshot files of all groups in a node's snapshot directory."""
 
     def __init__(self, disk: Disk, directory: str = "snapshots") -> None:
         self._disk = disk

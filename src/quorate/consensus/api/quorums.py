@@ -1,4 +1,4 @@
-"""Quorum rules, which decide whether a set of node IDs is sufficient to elect a leader or commit an entry.
+"""Majority, joint and flexible quorum rules, which decide whether a set of nodes can elect a leader or commit.
 
 The rules take node IDs instead of vote counts. A count cannot distinguish a duplicate message from a second voter, and
 a single total is meaningless during joint consensus.

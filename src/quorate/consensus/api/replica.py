@@ -354,7 +354,7 @@ class ReplicaConfig:
 
 
 class Replica(Protocol):
-    """One node's consensus state machine for one group, driven by events and free of I/O.
+    """The sans-I/O interface of one node's Raft, Multi-Paxos or ZAB replica, which turns events into effects.
 
     Example:
         ```python

@@ -62,9 +62,7 @@ class BaseFollower(Generic[StateT]):
         self.election_deadline_ms = min(self.election_deadline_ms, self.state.now_ms + delay_ms)
 
     def randomize_election_timeout(self) -> None:
-        """Pick a new random timeout and restart the timer, after the leader's round-trip estimate changed the base
-        timeout.
-        """
+        """Restart the timer with a new random timeout, after the leader's round-trip estimate changed the base."""
         self.election_timeout_ms = self.state.random_election_timeout_ms()
         self.reset_election_timer()
 

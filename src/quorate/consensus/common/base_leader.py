@@ -143,9 +143,7 @@ class BaseLeader(Generic[StateT, ProgressT]):
         return self.state.commit_index >= self.noop_index
 
     def _maybe_begin_read_round(self) -> None:
-        """Start a heartbeat round for waiting reads, if the no-op entry is committed and no other reads are in
-        flight.
-        """
+        """Start a heartbeat round for waiting reads, if the no-op is committed and no other reads are in flight."""
         if self._is_noop_committed() and self.rounds.needs_round():
             self._begin_round()
             self._send_heartbeats()

@@ -42,7 +42,7 @@ MAX_READ_NONCE: Final = 1 << 31
 
 
 class ElectionRole(Protocol):
-    """The interface of a role that takes part in an election, such as a Raft candidate."""
+    """The timer interface through which a replica drives a role that takes part in an election, such as a candidate."""
 
     def deadline_ms(self) -> int: ...
 

@@ -1,4 +1,4 @@
-"""Adapts the election timeout to the measured round-trip time, within configured bounds.
+"""Adapts the election timeout to the measured round-trip and disk sync times, and backs off after failed elections.
 
 The time that a leader may be silent does not depend on disks, because heartbeats do not wait for them. The duration of
 an election does. The candidate syncs its own vote, then the voters sync theirs, and each may first have to wait for a

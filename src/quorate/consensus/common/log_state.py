@@ -1,4 +1,4 @@
-"""Replica state for the protocols whose log has no gaps (Raft and ZAB)."""
+"""Replica state for Raft and ZAB that turns appends and truncations into WAL records and tracks their durability."""
 
 from __future__ import annotations
 

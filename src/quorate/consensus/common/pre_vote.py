@@ -142,9 +142,7 @@ class PreVoteReplica(BaseReplica[StateT]):
         self._check_election_result()
 
     def _campaign(self, transfer: bool = False) -> None:
-        """Start an election in a new term, after winning a pre-vote or, if `transfer` is set, at the leader's
-        request.
-        """
+        """Start an election in a new term, after winning a pre-vote or at the leader's request (`transfer`)."""
         self._exit_role()
         self._start_new_term()
         self._role = self._new_candidate(pre_vote=False, transfer=transfer)

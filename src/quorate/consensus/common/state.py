@@ -207,16 +207,15 @@ class ReplicaState:
 
     @abstractmethod
     def _replace_through(self, index: int, term: int, configuration: Configuration) -> None:
-        """Replace the log up to `index` with a snapshot, decide which later entries to keep, and update
-        `durable_index`.
+        """Replace the log up to `index` with a snapshot.
+
+        Also decide which later entries to keep, and update `durable_index`.
         """
 
     # --- Randomized timeouts -------------------------------------------------------------
 
     def random_election_timeout_ms(self) -> int:
-        """Return a random duration of one to two election timeouts, so that servers rarely campaign at the same
-        time.
-        """
+        """Return a random duration of one to two election timeouts, so that servers rarely campaign at once."""
         timeout_ms = self.timing.election_timeout_ms
         return self.random.randrange(timeout_ms, 2 * timeout_ms)
 

@@ -1,4 +1,4 @@
-"""The Multi-Paxos candidate role, which runs a pre-vote or phase 1 for a new ballot."""
+"""The Multi-Paxos candidate role, which runs a pre-vote or phase 1 and recovers previously accepted values."""
 
 from __future__ import annotations
 

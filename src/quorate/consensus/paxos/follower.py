@@ -1,4 +1,6 @@
-"""The Multi-Paxos follower role, which accepts the leader's proposals and campaigns if the leader goes silent.
+"""The Multi-Paxos follower role, which accepts slots in any order, reports gaps and answers `Prepare` with promises.
+
+A follower campaigns if the leader goes silent.
 
 Learners and non-members are followers that do not campaign (see `ReplicaState.can_campaign` for an exception). They
 still promise when asked, because a server that has not yet learned of its promotion may be needed to elect a server
@@ -24,7 +26,7 @@ from quorate.consensus.paxos.state import PaxosState
 
 
 class Follower(PreVoteFollower[PaxosState]):
-    """A Multi-Paxos follower, which accepts the values that the owner of the promised ballot proposes."""
+    """A Multi-Paxos follower, which accepts and acknowledges the leader's values and reports missing slots."""
 
     # --- Phase 2 -------------------------------------------------------------------------
 

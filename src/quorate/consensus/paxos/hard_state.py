@@ -88,7 +88,5 @@ def term_of(state: bytes | None) -> int:
 
 
 def hard_state_for_term(term: int) -> bytes:
-    """Return the encoded hard state of an acceptor that has promised the ballot `term` and has no reaccepted
-    entries.
-    """
+    """Return the encoded hard state of an acceptor that promised the ballot `term` and reaccepted no entries."""
     return encode_hard_state(term, 0, {})

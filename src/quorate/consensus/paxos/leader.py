@@ -1,4 +1,4 @@
-"""The Multi-Paxos leader role, which proposes values in phase 2 and determines which slots are chosen."""
+"""The Multi-Paxos leader role, which proposes recovered and new values in phase 2 and determines which are chosen."""
 
 from __future__ import annotations
 
@@ -75,9 +75,7 @@ class Leader(BaseLeader[PaxosState, SlotProgress]):
         assert accepted, entry
 
     def _send_next(self, progress: SlotProgress) -> None:
-        """Send one `Accept` with the next slots that the peer lacks, or request a snapshot if they have been
-        compacted.
-        """
+        """Send one `Accept` with the next slots that the peer lacks, or request a snapshot if they are compacted."""
         state = self.state
         if progress.next_index <= state.log.base_index:
             self._request_snapshot(progress)

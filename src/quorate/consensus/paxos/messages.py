@@ -238,8 +238,9 @@ def _is_valid_accept(message: Accept) -> bool:
 
 
 def _is_valid_promise(message: Promise) -> bool:
-    """Check that the entries are in order and in range, and that each has
-    `term <= accepted ballot < promised ballot`.
+    """Check that the entries are in order and in range, and have consistent ballots.
+
+    Each entry must have `term <= accepted ballot < promised ballot`.
     """
     first, last = message.first_index, message.last_index
     if not (1 <= first <= last + 1 <= MAX_TERM_OR_INDEX and 0 <= message.commit_index <= MAX_TERM_OR_INDEX):

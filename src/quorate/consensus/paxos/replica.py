@@ -46,7 +46,7 @@ from quorate.runtime.random_source import RandomSource
 
 
 class PaxosReplica(PreVoteReplica[PaxosState]):
-    """One server's Multi-Paxos state machine for one group."""
+    """One server's sans-I/O Multi-Paxos replica for one group, which routes messages and switches between roles."""
 
     _role: Follower | Candidate | Leader
     _MIN_SNAPSHOT_TERM = 0  # A snapshot can end at a void entry, which has term 0.

@@ -68,9 +68,7 @@ class Slots:
         self._void_indexes.add(index)
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of the entry at `index`, which is 0 if it was delivered as void, or `None` if it is not in
-        memory.
-        """
+        """Return the term of the entry at `index`: 0 if it was delivered as void, `None` if it is not in memory."""
         if index == self.base_index:
             return self.base_term
         entry = self.get(index)

@@ -1,4 +1,4 @@
-"""The Paxos acceptor and learner, and the rule that their state must be durable before a message reveals it.
+"""The Paxos acceptor and learner state, which holds back each message until the state that it reveals is durable.
 
 This module alone orders disk writes and messages. Roles change the state through `promise`, `accept`, `commit` and the
 snapshot methods. They send all messages through `send`, which delays a message until the state that it reveals is

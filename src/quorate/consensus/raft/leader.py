@@ -35,9 +35,7 @@ class Leader(BaseLeader[RaftState, Progress]):
         state.append(Entry(state.log.last_index + 1, state.term, payload))
 
     def _send_next(self, progress: Progress, heartbeat: bool = False) -> None:
-        """Send one `AppendEntries` that starts at `next_index`, or request a snapshot if that entry has been
-        compacted.
-        """
+        """Send one `AppendEntries` that starts at `next_index`, or request a snapshot if that entry is compacted."""
         state = self.state
         previous_index = progress.next_index - 1
         previous_term = state.log.term_at(previous_index)
@@ -107,8 +105,9 @@ class Leader(BaseLeader[RaftState, Progress]):
             self._send_next(progress)
 
     def _advance_commit(self) -> None:
-        """Commit the highest entry that a quorum has stored, if it is from this term (Raft paper, section 5.4.2 and
-        figure 8).
+        """Commit the highest entry that a quorum has stored, if it is from this term.
+
+        See the Raft paper, section 5.4.2 and figure 8.
         """
         state = self.state
         quorum_index = state.quorum.highest_quorum_value(self._match_indexes)

@@ -40,7 +40,7 @@ from quorate.runtime.random_source import RandomSource
 
 
 class RaftReplica(PreVoteReplica[RaftState]):
-    """One server's Raft state machine for one group."""
+    """One server's sans-I/O Raft replica for one group, which routes messages and switches between roles."""
 
     _role: Follower | Candidate | Leader
 

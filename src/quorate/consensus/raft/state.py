@@ -1,4 +1,4 @@
-"""The state that all Raft roles share, and the rule that it must be durable before a message reveals it.
+"""The term, vote and log that all Raft roles share, with messages held back until the state they reveal is durable.
 
 This module alone orders disk writes and messages. Roles change the hard state through `enter_term` and `vote_for`, and
 the log through the methods of `LogState`. They send all messages through `send`, which delays a message until the state

@@ -100,8 +100,9 @@ class Discovery:
             state.send(follower, NewEpoch(self.epoch, False))
 
     def receive_ack_epoch(self, sender: NodeId, message: AckEpoch) -> bool:
-        """Handle ACK-E. Return `False` if so many voters have a more recent history that the rest cannot form a
-        quorum.
+        """Handle the ACK-E of a follower.
+
+        Return `False` if so many voters have a more recent history that the rest cannot form a quorum.
         """
         state = self.state
         if message.epoch != self.epoch or sender not in state.peers:

@@ -114,9 +114,7 @@ class Follower(BaseFollower[ZabState]):
         self._acknowledge(message.round, index, sync_completed, appended)
 
     def _acknowledge(self, round: int, index: int, sync_completed: bool, appended: bool) -> None:
-        """Acknowledge the log up to `index`, with ACK-LD if synchronization has just completed and with ACK
-        otherwise.
-        """
+        """Acknowledge the log up to `index`, with ACK-LD if synchronization has just completed, or else with ACK."""
         state = self.state
         assert self.leader is not None
         if sync_completed:

@@ -94,8 +94,9 @@ class Leader(BaseLeader[ZabState, Progress]):
         state.append(Entry(state.log.last_index + 1, state.accepted_epoch, payload))
 
     def _broadcast_configuration(self, added: Collection[NodeId]) -> None:
-        """Send the new configuration to the existing followers, and ping the `added` members, which must accept the
-        epoch first.
+        """Send the new configuration to the existing followers, and ping the `added` members.
+
+        The added members must accept the epoch first.
         """
         for progress in self._progress_by_id.values():
             self._send_entries(progress)
@@ -154,8 +155,9 @@ class Leader(BaseLeader[ZabState, Progress]):
         state.send(peer, Ping(epoch, round, index, term, commit_index, round_trip_ms))
 
     def _send_commit(self, progress: Progress) -> None:
-        """Send COMMIT, or UPTODATE the first time, so that the peer's clients need not wait for the next entry or
-        ping.
+        """Send COMMIT, or UPTODATE the first time.
+
+        The peer's clients then need not wait for the next entry or ping.
         """
         state = self.state
         commit_index = min(state.commit_index, progress.match_index)

@@ -100,9 +100,7 @@ class Looking:
             self.send_vote(sender)
 
     def winning_vote(self) -> Vote | None:
-        """Return this server's vote if it has won, through a quorum or the winner's own announcement, or else
-        `None`.
-        """
+        """Return this server's vote if it has won, by quorum or by the winner's announcement, or else `None`."""
         if self.vote == self._announced_winner:
             return self.vote
         if self._votes.get(self.vote.node, self.vote) != self.vote:
@@ -119,8 +117,9 @@ class Looking:
         state.send(to, Notification(state.accepted_epoch, state.election_round, self.vote, True))
 
     def broadcast_vote(self) -> None:
-        """Send the vote to all known voters, and to the chosen server, which may not be in the local configuration
-        yet.
+        """Send the vote to all known voters and to the chosen server.
+
+        The chosen server may not be in the local configuration yet.
         """
         self.resend_deadline_ms = self.state.now_ms + max(self.state.timing.election_timeout_ms // 4, 1)
         voters = self.state.voters

@@ -189,9 +189,7 @@ class Ack(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Ack"):
 
 
 class AckLeader(Ack, frozen=True, array_like=True, gc=False, tag="zab.AckLeader"):
-    """A follower's acknowledgement that it has durably stored the initial history and the new current epoch
-    (ACK-LD).
-    """
+    """A follower's acknowledgement that the initial history and the new current epoch are durable (ACK-LD)."""
 
 
 class OutOfSync(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.OutOfSync"):

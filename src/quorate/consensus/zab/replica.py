@@ -48,7 +48,7 @@ from quorate.runtime.random_source import RandomSource
 
 
 class ZabReplica(BaseReplica[ZabState]):
-    """One server's ZAB state machine for one group."""
+    """One server's sans-I/O ZAB replica for one group, which routes messages and switches between roles."""
 
     _role: Follower | Looking | Discovery | Leader
 
@@ -292,8 +292,9 @@ class ZabReplica(BaseReplica[ZabState]):
             self._begin_discovery(state.make_self_vote(), transfer=True)
 
     def _receive_take_over(self, sender: NodeId, message: TakeOver) -> None:
-        """Follow the target of a leadership transfer, if this server is the transferring leader or an established
-        follower.
+        """Follow the target of a leadership transfer.
+
+        This applies only if this server is the transferring leader or an established follower.
         """
         state, role = self._state, self._role
         if message.epoch != state.accepted_epoch:

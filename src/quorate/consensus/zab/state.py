@@ -1,4 +1,4 @@
-"""The state that all ZAB roles share, and the rule that it must be durable before a message reveals it.
+"""The epochs and log that all ZAB roles share, with messages held back until the state they reveal is durable.
 
 This module alone orders disk writes and messages. Roles change the hard state through `promise` and `accept_history`,
 and the log through the methods of `LogState`. They send all messages through `send`, which delays a message until the
@@ -103,9 +103,7 @@ class ZabState(LogState):
         self.effects.records.append(SaveState(encode_hard_state(hard_state)))
 
     def is_synchronized(self) -> bool:
-        """Return whether the log is a prefix of the accepted epoch's history and contains that epoch's NEWLEADER
-        entry.
-        """
+        """Return whether the log is a prefix of the accepted epoch's history and contains its NEWLEADER entry."""
         return self.current_epoch == self.accepted_epoch
 
     def deprioritize(self) -> None:

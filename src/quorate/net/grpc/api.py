@@ -1,4 +1,4 @@
-"""The interface between the gRPC server and the services that it hosts.
+"""The callback-based interface between the gRPC server and its services: calls, stream handlers and server options.
 
 Handlers are plain callbacks, not coroutines. A handler receives the serialized request and responds through its `Call`,
 either before it returns or later, but always on the event loop's thread. A batch of requests therefore creates no
@@ -27,7 +27,7 @@ from quorate.security.principal import Principal
 
 
 class Call(Protocol):
-    """One RPC, through which a service reads the request metadata and sends its response.
+    """The interface through which a service reads one RPC's metadata and sends its response or error.
 
     Responses are discarded once the call has ended, for example because it was cancelled or the connection was lost.
     The server automatically ends a call with DEADLINE_EXCEEDED when its deadline passes.
@@ -106,7 +106,7 @@ class Call(Protocol):
 
 
 class StreamHandler(Protocol):
-    """Receives the events of one streaming call on behalf of the service."""
+    """The callbacks that a service implements to receive the messages and state changes of one streaming call."""
 
     def on_message(self, message: bytes) -> None:
         """Handle one request message from the client."""

@@ -1,4 +1,4 @@
-"""An HTTP/1.1 server that listens on its own port or adopts connections accepted by another listener.
+"""An HTTP/1.1 server with memory and time limits, which listens on a port or adopts another listener's connections.
 
 Each client can make the server hold only one request, which is limited in size and in time. Pipelined requests wait in
 the socket until the client has read the previous response. `HttpServer.output_budget` limits the total memory held for
@@ -644,8 +644,9 @@ class HttpConnection(asyncio.Protocol):
             report_contained_error(error)
 
     def _close(self) -> None:
-        """Close after flushing the output, or abort after a timeout so that a client that never reads cannot stay
-        connected.
+        """Close after flushing the output, or abort after a timeout.
+
+        The timeout keeps a client that never reads from staying connected.
         """
         assert self._transport is not None
         self._transport.close()

@@ -31,7 +31,7 @@ class FrameHandler(Protocol):
 
 
 class FrameReader:
-    """Buffers HTTP/2 input until a frame or header block is complete, and enforces their size limits."""
+    """Splits HTTP/2 input into frames and complete header blocks for a `FrameHandler`, enforcing size limits."""
 
     def __init__(self, limits: Limits, is_server: bool) -> None:
         self._limits = limits
@@ -107,9 +107,7 @@ class FrameReader:
         return offset
 
     def _check_expected(self, frame_type: int, flags: int, stream_id: int) -> None:
-        """Check that the first frame is SETTINGS, and that only CONTINUATION frames follow an incomplete header
-        block.
-        """
+        """Check that the first frame is SETTINGS, and that only CONTINUATION follows an incomplete header block."""
         if self._expects_settings:
             if frame_type != frames.SETTINGS or flags & frames.ACK:
                 raise ProtocolError(ErrorCode.PROTOCOL_ERROR, "the first frame must be SETTINGS")

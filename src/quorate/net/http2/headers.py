@@ -223,8 +223,9 @@ class HeaderBlockDecoder:
         return headers
 
     def _from_fields_with_timeout(self, fields: list[Field], index: int) -> Headers:
-        """Return the `Headers` for a list with `grpc-timeout` at `index`, reusing the cached result for the other
-        fields.
+        """Return the `Headers` for a list with `grpc-timeout` at `index`.
+
+        The cached result for the other fields is reused.
         """
         timeout = fields.pop(index)[1]
         base = self._from_fields(fields)
@@ -236,8 +237,9 @@ class HeaderBlockDecoder:
 
 
 def encode_headers(pairs: Iterable[tuple[str, str]]) -> bytes:
-    """Encode a header block using only the static table and literals without indexing, so that it can be reused
-    anywhere.
+    """Encode a header block that can be reused on any connection.
+
+    It uses only the static table and literals without indexing.
 
     Values are encoded as ISO 8859-1. Pseudo-header fields must come first.
     """

@@ -61,8 +61,7 @@ class HpackDecoder:
         return self._table.additions + self._resizes
 
     def decode(self, block: bytes) -> tuple[list[Field], int]:
-        """Return the fields and the index of the last literal among them, which is -1 if there is none or it is
-        unknown.
+        """Return the fields and the index of the last literal among them, or -1 if it is absent or unknown.
 
         Raises:
             HPACKError: The block is invalid.

@@ -1,4 +1,4 @@
-"""The framing protocol and event callbacks shared by incoming and outgoing peer connections."""
+"""The base class and event callbacks of incoming and outgoing peer connections, which carry length-prefixed frames."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Opens a connection to another node, using TLS and shared-secret authentication if they are configured."""
+"""Connects to another node and runs the dialing side of the handshake, with TLS and a shared secret if configured."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The peer handshake, in which two nodes exchange their identities and decide whether they may communicate.
+"""The peer handshake, in which two nodes check each other's identity, cluster, versions and membership.
 
     dialing node                       accepting node
     Hello(purpose=messages)      ->
@@ -111,7 +111,7 @@ class PeerIdentity:
 
 
 class PeerAuthorizer(Protocol):
-    """Supplies the local node's identity to the handshake and decides which peers are admitted."""
+    """The interface through which the handshake gets the local identity and asks the node whether to admit a peer."""
 
     def local_identity(self) -> LocalIdentity:
         """Return this node's current identity.
@@ -134,7 +134,7 @@ class PeerAuthorizer(Protocol):
 
 
 class NodeTls(Protocol):
-    """The TLS configuration for connections between nodes, which may change at any time."""
+    """The interface that supplies the current server credentials and client TLS context for peer connections."""
 
     @property
     def credentials(self) -> Credentials:
@@ -190,9 +190,7 @@ def parse_probe_reply(body: bytes) -> NodeInfo:
 
 @dataclass(frozen=True, slots=True)
 class Handshake:
-    """Builds and validates the messages of the peer handshake, for both the dialing and the accepting side, without
-    I/O.
-    """
+    """Builds and validates the peer handshake's messages for the dialing and the accepting side, without I/O."""
 
     authorizer: PeerAuthorizer
     secret: SharedSecret | None = None
@@ -200,8 +198,9 @@ class Handshake:
     tls: NodeTls | None = None
 
     def verify_certificate(self, principal: Principal, node: int = ANY_NODE) -> None:
-        """Raise `HandshakeError` unless the peer's certificate names `node` of this cluster, or any node for
-        `ANY_NODE`.
+        """Raise `HandshakeError` unless the peer's certificate names `node` of this cluster.
+
+        For `ANY_NODE`, any node of this cluster is accepted.
 
         A plaintext peer has no certificate and passes, because the caller has already decided whether to allow
         plaintext.

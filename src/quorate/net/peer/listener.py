@@ -45,9 +45,7 @@ read in the event loop iteration after it was accepted, so it is never evicted.
 
 
 class _IncomingConnection(FramedConnection):
-    """An accepted connection on the peer port, which runs the handshake and then delivers messages or snapshot
-    frames.
-    """
+    """An accepted peer connection, which runs the handshake and then delivers messages or snapshot frames."""
 
     def __init__(self, listener: PeerListener) -> None:
         super().__init__(listener.max_frame_bytes)
@@ -171,7 +169,7 @@ class _IncomingConnection(FramedConnection):
 
 
 class TransferHandler(Protocol):
-    """Receives the frames of incoming snapshot connections from the peer listener."""
+    """The callbacks through which the peer listener delivers the frames of incoming snapshot connections."""
 
     def on_frame(self, connection: IncomingTransfer, peer: int, body: bytes) -> None: ...
 

@@ -1,4 +1,4 @@
-"""Identifies the node at an address without being admitted, before adding it or joining its cluster."""
+"""Asks the node at a peer address for its identity without being admitted, before adding it or joining its cluster."""
 
 from __future__ import annotations
 

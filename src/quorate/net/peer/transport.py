@@ -1,4 +1,4 @@
-"""Sends messages to the other nodes, maintaining one outgoing connection per peer.
+"""Sends messages to each peer over one outgoing connection that is redialed when lost, dropping unsendable messages.
 
 Each node dials every other node, so a pair of nodes has two connections that each carry messages in one direction.
 Messages that cannot be sent are dropped, because the consensus protocols tolerate loss. Delivery is ordered and
@@ -179,9 +179,7 @@ class PeerLink:
             await asyncio.wait([replacement_task])
 
     def _on_replacement_done(self, replacement_task: asyncio.Task[_OutgoingConnection | None]) -> None:
-        """Close the old connection if its replacement is ready, or if dialing failed and the old one is no longer
-        trusted.
-        """
+        """Close the old connection if its replacement is ready, or if dialing failed and it is no longer trusted."""
         connection = self._connection
         if connection is None or replacement_task is not self._replacement_task or replacement_task.cancelled():
             return  # The old connection has already ended, and `run` uses the result.
@@ -421,8 +419,9 @@ class PeerTransport:
             task.result()
 
     async def _run_link(self, link: PeerLink, previous_tasks: list[asyncio.Task[None]]) -> None:
-        """Run `link` after the peer's earlier tasks have ended, so that a disconnect is reported before the next
-        connect.
+        """Run `link` after the peer's earlier tasks have ended.
+
+        This ensures that a disconnect is reported before the next connect.
         """
         if previous_tasks:
             await asyncio.wait(previous_tasks)

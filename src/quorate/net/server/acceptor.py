@@ -107,8 +107,9 @@ def _borrow_socket(listener: Any) -> socket.socket:
 
 
 def _set_inherited_options(listener: socket.socket, receive_buffer_bytes: int | None) -> None:
-    """Set TCP keep-alive and the receive buffer size, which accepted connections inherit, and then detach
-    `listener`.
+    """Set TCP keep-alive and the receive buffer size, and then detach `listener`.
+
+    Accepted connections inherit both settings.
     """
     try:
         if receive_buffer_bytes is not None:

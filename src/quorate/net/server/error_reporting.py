@@ -1,4 +1,4 @@
-"""Reports an internal error that affected only one connection."""
+"""Passes an internal error that closed one connection to the event loop's exception handler as a `ContainedError`."""
 
 import asyncio
 

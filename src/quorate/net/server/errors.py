@@ -1,4 +1,4 @@
-"""Exceptions that the servers report to their event loop."""
+"""Defines `ContainedError`, which reports an internal error in one connection so that the node keeps running."""
 
 
 class ContainedError(Exception):

@@ -47,7 +47,7 @@ class Closeable(Protocol):
 
 
 class ScheduledConnection(Protocol):
-    """A connection whose input is processed when the `InputScheduler` allows it.
+    """The interface through which the `InputScheduler` feeds input to a connection, pauses it or aborts it.
 
     The connection initializes `has_queued_input` to False. After that, only the scheduler changes it.
     """

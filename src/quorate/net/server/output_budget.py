@@ -1,4 +1,4 @@
-"""Limits the total memory that a listener holds for unread responses and incomplete requests.
+"""Caps a listener's total memory for unread responses and incomplete requests by closing the slowest connections.
 
 Each client may hold a few megabytes. Thousands of slow clients would exhaust the machine's memory, so they also share a
 limit.
@@ -29,9 +29,7 @@ class BufferBudget:
         """Ordered by when each connection's buffer last shrank, oldest first."""
 
     def update(self, connection: BudgetedConnection, buffered_bytes: int) -> None:
-        """Set the number of bytes buffered for `connection`, and close connections until the total is within the
-        limit.
-        """
+        """Record the bytes buffered for `connection`, and close connections until the total is within the limit."""
         previous_bytes = self._bytes_by_connection.get(connection, 0)
         if buffered_bytes < previous_bytes:
             del self._bytes_by_connection[connection]

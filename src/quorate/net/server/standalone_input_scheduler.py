@@ -1,4 +1,4 @@
-"""Default input scheduler for a server that runs without a node."""
+"""Creates an `InputScheduler` from the running event loop and its clock, for a server that runs without a node."""
 
 from __future__ import annotations
 

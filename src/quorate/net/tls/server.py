@@ -1,4 +1,4 @@
-"""Server-side TLS for any asyncio protocol, with limits that apply from the moment a connection is accepted.
+"""Server-side TLS for any asyncio protocol, which limits and schedules handshakes and can also admit plaintext.
 
 The event loop's built-in TLS exposes a connection only after its handshake. Until then the connection cannot be
 counted, and a thousand simultaneous handshakes all run in one event loop iteration. Listeners therefore create their

@@ -1,4 +1,4 @@
-"""Manages `identity.json`, which records the node and the cluster that a data directory belongs to.
+"""Manages `identity.json`, which records a data directory's node, incarnation, cluster and format version.
 
 A member is bound to its data directory by an *incarnation*, a random number generated when the directory is first used.
 A node that returns under its old ID with an empty directory has a different incarnation. It has lost the record of its

@@ -1,4 +1,4 @@
-"""Moves a data directory's corrupt state into a subdirectory, where it is preserved but never used by accident.
+"""Moves a corrupt data directory's WAL, snapshots and identity into `damaged-N/`, so that the node restarts empty.
 
 ```python
 archive_dir = quarantine(disk, "log/0000000000000002.segment at offset 4096: ...")  # "damaged-1"
@@ -86,8 +86,9 @@ def _was_never_member(disk: Disk, archive_dir: str) -> bool:
 
 
 def archive_renames(disk: Disk, directories: tuple[str, ...], archive_dir: str) -> tuple[tuple[str, str], ...]:
-    """Return the (source, target) pairs that move all files in `directories`, and the identity file, to
-    `archive_dir`.
+    """Return the (source, target) pairs that move the identity file and `directories` to `archive_dir`.
+
+    There is one pair for each file.
     """
     paths = [f"{directory}/{name}" for directory in directories for name in disk.list(directory)]
     if disk.exists(IDENTITY_FILE_NAME):

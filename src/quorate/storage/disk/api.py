@@ -18,7 +18,10 @@ class DiskFullError(OSError):
 
 
 class File(Protocol):
-    """An open file that supports reads and writes at explicit offsets. All offsets and sizes are in bytes."""
+    """The interface of a real or simulated open file, with reads and writes at explicit offsets, and syncs.
+
+    All offsets and sizes are in bytes.
+    """
 
     def read_at(self, offset: int, size: int) -> bytes:
         """Read `size` bytes at `offset`. The result is shorter only at the end of the file."""
@@ -65,7 +68,7 @@ class File(Protocol):
 
 
 class Disk(Protocol):
-    """The file system operations on a node's data directory.
+    """The interface of the real or simulated file system that holds a node's data directory.
 
     Paths are relative to the data directory and use `/` as the separator.
 

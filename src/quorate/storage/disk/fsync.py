@@ -65,8 +65,9 @@ def sync_directory(directory: Path) -> None:
 
 
 def has_fallocate() -> bool:
-    """Return whether `preallocate` works without writing zeros, and so can run in a thread while the file is
-    written.
+    """Return whether `preallocate` works without writing zeros.
+
+    If so, it can run in a thread while the file is written.
     """
     return hasattr(os, "posix_fallocate")
 

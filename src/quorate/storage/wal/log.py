@@ -1,4 +1,4 @@
-"""Writes the node's write-ahead log (WAL), which all of its groups share.
+"""Appends the records of all of a node's groups to one write-ahead log (WAL) of preallocated segment files.
 
 ```python
 wal, recovery = WriteAheadLog.open(disk)
@@ -333,8 +333,7 @@ class WriteAheadLog:
         return segments
 
     def pinning_group(self) -> int | None:
-        """Return the group that retains the oldest segment, or `None` if no group needs a segment before the active
-        one.
+        """Return the group that retains the oldest segment, or `None` if none needs one before the active segment.
 
         Taking a snapshot of that group lets it release the segment.
         """
@@ -477,8 +476,9 @@ class WriteAheadLog:
             del self._sealed_sizes[sequence]
 
     def _write_closing_block(self) -> None:
-        """Sync the WAL, then append and sync a closing block, if it fits, to confirm that all earlier blocks are
-        durable.
+        """Sync the WAL, then append and sync a closing block if it fits.
+
+        The closing block confirms that all earlier blocks are durable.
         """
         self.sync()
         active = self._active

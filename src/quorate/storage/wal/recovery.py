@@ -1,4 +1,4 @@
-"""Replays the WAL at startup to recover each group's state, and detects the loss of acknowledged data.
+"""Replays the WAL at startup to recover each group's state, distinguishing a torn tail from lost acknowledged data.
 
 A write is acknowledged only after it has been synced. Every block records how much of its segment was durable when the
 block was written. Every segment header confirms that the whole previous segment was durable, and records where it

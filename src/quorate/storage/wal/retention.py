@@ -1,4 +1,4 @@
-"""Tracks the per-group state that the WAL needs in order to start new segments and delete old ones."""
+"""Tracks each group's hard state, which new WAL segments repeat, and the oldest segment that the group still needs."""
 
 from __future__ import annotations
 

@@ -126,9 +126,7 @@ class Proposer:
         return Effects()
 
     def _value_to_propose(self) -> bytes:
-        """Return the value of the highest-numbered reported proposal, or this proposer's value if there is none
-        (P2c).
-        """
+        """Return the value of the highest-numbered reported proposal, or else this proposer's own value (P2c)."""
         reported: list[Proposal] = [promise.accepted for promise in self._promises.values() if promise.accepted]
         if reported:
             return max(reported, key=lambda proposal: proposal.ballot).value

@@ -1,4 +1,4 @@
-"""The two-phase commit coordinator, which collects votes, decides and distributes the decision."""
+"""The sans-I/O two-phase commit coordinator, which collects votes and logs only commits (presumed abort)."""
 
 from __future__ import annotations
 

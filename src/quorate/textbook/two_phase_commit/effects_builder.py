@@ -1,4 +1,4 @@
-"""Effect handling shared by the coordinator and participants, which enforces the rule to persist before sending."""
+"""Collects the effects of a two-phase commit step, and holds back messages until the records they need are durable."""
 
 from __future__ import annotations
 

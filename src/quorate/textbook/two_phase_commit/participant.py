@@ -1,4 +1,4 @@
-"""The two-phase commit participant, which acquires locks, votes and applies the decision."""
+"""The sans-I/O two-phase commit participant, which locks keys, votes, and asks for the decision when in doubt."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ class OperationPlan:
 
 
 class Resource(Protocol):
-    """A key-value store that can plan an operation and later apply its writes if the transaction commits.
+    """The interface of a key-value store that plans an operation and applies its writes if the transaction commits.
 
     It must be deterministic: the same operation on the same data must produce the same plan.
     """

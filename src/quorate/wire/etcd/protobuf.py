@@ -1,4 +1,4 @@
-"""A small protobuf encoder and decoder that does not depend on the `protobuf` package.
+"""A small declarative protobuf encoder and decoder for etcd's messages that does not need the `protobuf` package.
 
 An application may pin any version of protobuf, or none, and the client must work in either case. A message is a class
 whose fields declare their type and number, as in a .proto file:

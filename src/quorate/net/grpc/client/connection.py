@@ -390,9 +390,7 @@ class ClientConnection(asyncio.Protocol):
         self.schedule_flush()
 
     async def wait_for_free_stream(self) -> None:
-        """Wait until the server's limit on concurrent streams allows another call, or the connection becomes
-        unusable.
-        """
+        """Wait until the server's concurrent stream limit allows another call, or the connection is unusable."""
         while self.is_usable and not self.http2.streams_available:
             waiter: asyncio.Future[None] = self._loop.create_future()
             self._stream_waiters[waiter] = None

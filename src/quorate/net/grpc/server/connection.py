@@ -1,4 +1,4 @@
-"""The server side of one gRPC connection: it turns HTTP/2 events into calls and writes their responses.
+"""The server side of one gRPC connection, which turns HTTP/2 events into calls and bounds the client's memory use.
 
 Responses accumulate in the HTTP/2 output buffer. The server flushes the connection once at the end of each event loop
 iteration that produced output, so a batch of responses takes one write.
@@ -738,8 +738,9 @@ class ServerConnection(asyncio.Protocol):
         self._schedule_flush()
 
     def _end_streaming_calls(self) -> None:
-        """Fail all streaming calls once no unary call remains during shutdown, because a stream may never end on its
-        own.
+        """Fail all streaming calls once no unary call remains during shutdown.
+
+        A stream may never end on its own.
         """
         calls = list(self._calls.values())
         if not any(isinstance(call.request_info.method, Unary) for call in calls):

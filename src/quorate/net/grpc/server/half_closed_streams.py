@@ -1,4 +1,4 @@
-"""Tracks streams on which the server has finished its response while the client is still sending.
+"""Keeps a bounded number of streams open after their response is complete, until the client finishes sending.
 
 RFC 9113, section 8.1, allows the server to reset such a stream, but some clients, including curl, then discard the
 response. The server therefore lets the client close the stream. It no longer replenishes the stream's flow-control
