@@ -111,8 +111,9 @@ def etcd_mode(endpoint: str) -> str | None:
 
 
 class EtcdCluster:
-    """An etcd cluster on loopback, run from Debian's package with default settings, so it syncs before
-    acknowledging.
+    """An etcd cluster on loopback, run from Debian's package.
+
+    It has the default settings, so it syncs before acknowledging.
     """
 
     def __init__(self, directory: Path, nodes: int = 3, certificates: Path | None = None) -> None:

@@ -19,8 +19,9 @@ from tests.mutation.mutant import Mutant
 
 
 class NotApplicableError(Exception):
-    """A mutant cannot be applied: a snippet does not occur exactly once, or a module was imported too early or
-    never.
+    """A mutant cannot be applied.
+
+    A snippet does not occur exactly once, or a module was imported too early or never.
     """
 
 

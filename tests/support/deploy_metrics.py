@@ -10,9 +10,7 @@ DEPLOY = ROOT / "deploy"
 
 
 def missing_metrics(metrics_page: str) -> set[str]:
-    """Return the metrics and `quorate_service_value` names that the alerts or dashboard use but `metrics_page`
-    lacks.
-    """
+    """Return the metrics and `quorate_service_value` names in the alerts or dashboard that `metrics_page` lacks."""
     deploy_text = "".join((DEPLOY / name).read_text(encoding="utf-8") for name in ("alerts.yml", "grafana.json"))
     metrics = {*re.findall(r"\b(?:quorate|process)_[a-z_]+", deploy_text)}
     values = {name for names in re.findall(r'\bname=~?\\?"([a-z_|]+)', deploy_text) for name in names.split("|")}

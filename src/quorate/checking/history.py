@@ -1,4 +1,4 @@
-"""Client histories for consistency checking: the `Operation` type and the JSON Lines file format.
+"""Pairs clients' invocation and completion events into operations, and reads and writes histories as JSON Lines.
 
 A history is recorded as events. A client invokes an operation, which later completes as `ok`, `fail` (it definitely had
 no effect) or `info` (the outcome is unknown). `HistoryBuilder` pairs these events into operations. The readers of all

@@ -1,4 +1,6 @@
-"""Reader for Jepsen's `history.edn` files (https://github.com/jepsen-io/history).
+"""Reads Jepsen's `history.edn` files as operations for the linearizability checker.
+
+The format is defined by https://github.com/jepsen-io/history.
 
 The file has one map per event, either at the top level or inside one vector. Events are ordered as they appear in the
 file. `:time` is ignored because Jepsen takes it before appending the event, so it can go backwards slightly. Events

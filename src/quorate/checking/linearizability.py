@@ -1,4 +1,4 @@
-"""Linearizability checker: decides whether a history is equivalent to some sequential execution.
+"""Checks a history for linearizability key by key, within a step limit, and shrinks a failure to a counterexample.
 
 A history is linearizable if each operation appears to take effect at one instant between its invocation and its return
 (M. Herlihy, J. Wing, *Linearizability: A Correctness Condition for Concurrent Objects*, 1990). The property is local,

@@ -1,4 +1,4 @@
-"""Strict serializability checker for transactions that record which object versions they read and wrote.
+"""Checks strict serializability by looking for a cycle in the transactions' version and real-time dependencies.
 
 Transactions are strictly serializable if there is a total order in which each one sees the effects of those before it,
 and which respects real time: a transaction that returned before another was invoked comes first.

@@ -1,4 +1,4 @@
-"""Benchmark of the messages, bytes and latency per write, both sequentially and under load, and of read latency."""
+"""Simulated benchmark of a protocol's messages and bytes per write, write and read latency, and throughput."""
 
 from __future__ import annotations
 

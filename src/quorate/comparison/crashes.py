@@ -1,4 +1,4 @@
-"""Benchmark of the failover time and the number of failed elections after the leader crashes."""
+"""Simulated benchmark of the failover time and the number of failed elections after the leader crashes."""
 
 from __future__ import annotations
 

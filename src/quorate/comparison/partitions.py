@@ -1,4 +1,4 @@
-"""Benchmark of which nodes can serve writes and reads during a network partition (the CAP trade-off).
+"""Simulated benchmark of which nodes can serve writes and reads during a network partition (the CAP trade-off).
 
 Each client can reach only the node next to it. The benchmark waits for the elections that the partition triggers, and
 then sends these requests to every node:

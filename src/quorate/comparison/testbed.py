@@ -1,4 +1,4 @@
-"""A simulated cluster of complete nodes on a given network profile, with client helpers for benchmarks.
+"""A simulated etcd cluster for protocol benchmarks, with traffic counters, leader placement and client helpers.
 
 All times are the simulator's true time, in seconds.
 """
@@ -228,9 +228,7 @@ def running_testbed(config: BenchmarkConfig) -> Iterator[ClusterTestbed]:
 
 
 def deterministic(measure: Callable[P, T]) -> Callable[P, T]:
-    """Decorate a benchmark so that its result depends only on its arguments, not on garbage collection in the
-    process.
-    """
+    """Decorate a benchmark so that its result depends only on its arguments, not on garbage collection."""
 
     @wraps(measure)
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:

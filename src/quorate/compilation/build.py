@@ -1,4 +1,4 @@
-"""Builds the compiled modules and installs them in the directory from which nodes import them."""
+"""Compiles a temporary copy of the package with mypyc, and installs the extension modules unless they are current."""
 
 from __future__ import annotations
 

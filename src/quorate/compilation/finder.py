@@ -1,4 +1,4 @@
-"""An import hook that loads the compiled modules if they were built from the current source."""
+"""An import hook that loads the mypyc-compiled modules only if their source digest matches the current source."""
 
 from __future__ import annotations
 

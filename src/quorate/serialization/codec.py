@@ -1,4 +1,4 @@
-"""Converts the arguments of a call and the state of a class to bytes and back, using their annotations."""
+"""Serializes a call's arguments by position and an object's attributes by name, as their type annotations specify."""
 
 from __future__ import annotations
 

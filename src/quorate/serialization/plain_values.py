@@ -1,4 +1,4 @@
-"""Converts encoded state to plain values and back, for code that migrates it without the old declarations.
+"""Exposes encoded state to migrations as plain lists and dicts, and restores the classes of the values they keep.
 
 The values that a migration sees are None, bool, int, float, str, bytes, list and dict. Unlike `Plain` values, they
 contain no markers and share no containers. The markers are stored separately, so a value that the migration keeps or

@@ -1,5 +1,6 @@
-"""Tests for unmodified kazoo against the ZooKeeper frontend over real sockets, including recipes and session
-resumption.
+"""Tests for unmodified kazoo against the ZooKeeper frontend over real sockets.
+
+They include recipes and session resumption.
 """
 
 from __future__ import annotations
@@ -29,9 +30,7 @@ def cluster_thread() -> Iterator[ClusterThread]:
 
 @pytest.fixture
 def connect(cluster_thread: ClusterThread) -> Iterator[Connect]:
-    """Yield a function that starts a `KazooClient`, given a node index (None for all nodes) and a timeout in
-    seconds.
-    """
+    """Yield a function that starts a `KazooClient`, given a node index (None for all) and a timeout in seconds."""
     with ExitStack() as stack:
 
         def start(node: int | None = None, timeout: float = 4.0) -> Any:

@@ -48,9 +48,7 @@ def active_segment(node: Node) -> Path:
 
 
 def restart_and_resync(cluster: Cluster, node: Node) -> str:
-    """Start a node that must quarantine its data, wait until it is a voter again, and return the quarantine log
-    line.
-    """
+    """Start a node that must quarantine its data, wait until it votes again, and return the quarantine log line."""
     since = len(node.log_text())
     cluster.start_node(node)
     line = node.wait_for_log("it was quarantined in damaged-", since)

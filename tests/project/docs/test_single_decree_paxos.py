@@ -19,9 +19,7 @@ PAGE = DOCS / "protocols" / "single_decree_paxos.md"
 
 
 class AcceptReachesOnlyNodeThree:
-    """A network in which node 1's `Accept` messages reach only node 3, and node 5 has a higher latency than the
-    others.
-    """
+    """A network in which node 1's `Accept` messages reach only node 3, and node 5 has the highest latency."""
 
     def delivery_delays_ms(self, sender: NodeId, to: NodeId, message: Message) -> list[int]:
         if sender == 1 and isinstance(message, Accept) and to != 3:

@@ -43,8 +43,9 @@ def make_cluster(
 
 
 def settle(cluster: SimCluster, should_deliver: Callable[[Envelope], bool] = lambda envelope: True) -> None:
-    """Persist records and deliver messages until the cluster is idle, dropping messages that `should_deliver`
-    rejects.
+    """Persist records and deliver the messages that `should_deliver` accepts until the cluster is idle.
+
+    Other messages are dropped.
     """
     while cluster.network or any(cluster.servers[node].unsynced for node in cluster.live_nodes()):
         for node in cluster.live_nodes():

@@ -62,8 +62,9 @@ class InvariantChecker:
         return sum(is_configuration(entry.payload) for entry in self.committed)
 
     def _check_configuration(self, server: Server, effects: Effects, commit_index: int) -> None:
-        """Check that membership changes happen one at a time, and that consecutive quorums intersect (Raft thesis,
-        section 4.3).
+        """Check that membership changes happen one at a time, and that consecutive quorums intersect.
+
+        See the Raft thesis, section 4.3.
         """
         node, replica = server.config.node_id, server.running()
         view = self.group.views[node]

@@ -11,9 +11,7 @@ from tests.support.consensus.sim_cluster import Server, SimCluster
 
 
 class RaftChecker:
-    """Checks Raft's invariants after each step, and checks each message when it is sent, even if it waited for the
-    disk.
-    """
+    """Checks Raft's invariants after each step, and each message when it is sent, even if it waited for the disk."""
 
     def __init__(self, cluster: SimCluster, invariants: InvariantChecker) -> None:
         self.group = invariants.group

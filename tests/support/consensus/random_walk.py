@@ -188,8 +188,9 @@ class RandomWalk:
             action()
 
     def make_voter_miss_change(self) -> None:
-        """Keep a voter down while new voters join, then restart it when one of them has lost its data and there is no
-        leader.
+        """Keep a voter down while new voters join.
+
+        Restart it when one of them has lost its data and there is no leader.
         """
         cluster, members = self.cluster, self.target.members
         self._reach_target()
@@ -258,9 +259,7 @@ class RandomWalk:
         return configuration.quorum().is_quorum(valid_voters)
 
     def recover(self) -> None:
-        """Restart all servers and heal the network, then require the cluster to converge on one log and the target
-        membership.
-        """
+        """Restart all servers, heal the network, and require convergence on one log and the target membership."""
         cluster = self.cluster
         self.cut_links.clear()
         self.full_disks.clear()
@@ -444,9 +443,7 @@ class RandomWalk:
         self._lose_data_dir(self.random.choice(list(self.cluster.servers)))
 
     def _lose_data_dir(self, victim: int) -> None:
-        """Erase a server's data directory, but only if the other servers form a quorum of every configuration that may
-        still apply.
-        """
+        """Erase a server's data directory if the others form a quorum of every configuration that may still apply."""
         cluster = self.cluster
         others = [node for node in cluster.servers if node != victim]
         group = self.invariants.group

@@ -11,9 +11,7 @@ from tests.support.consensus.sim_cluster import Server, SimCluster
 
 
 class ZabChecker:
-    """Checks ZAB's invariants after each step, and checks each message when it is sent, even if it waited for the
-    disk.
-    """
+    """Checks ZAB's invariants after each step, and each message when it is sent, even if it waited for the disk."""
 
     def __init__(self, cluster: SimCluster, invariants: InvariantChecker) -> None:
         self.protocol_invariants = ZabInvariants(invariants.group)

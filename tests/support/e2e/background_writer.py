@@ -127,9 +127,7 @@ class Writer:
         yield from self.creates.problems(children)
 
     def begin_phase(self, number: int) -> None:
-        """Switch to a new parent for creates, and delete the previous children so that reading the whole tree stays
-        fast.
-        """
+        """Switch to a new parent for creates, and delete the old children so that reading the tree stays fast."""
         previous = self.creates
         self._past_create_counts[0] += len(previous.acknowledged)
         self._past_create_counts[1] += previous.unknown()

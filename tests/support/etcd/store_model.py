@@ -258,8 +258,9 @@ class StoreModel:
     def _select_branches(
         self, request: pb.TxnRequest, branches: list[bool]
     ) -> Iterator[pb.PutRequest | pb.RangeRequest]:
-        """Yield the puts and ranges that will run, and append each comparison outcome to `branches`, outermost
-        first.
+        """Yield the puts and ranges that will run, and append the comparison outcomes to `branches`.
+
+        The outermost comparison comes first.
         """
         branches.append(all(self._evaluate_compare(compare) for compare in request.compare))
         for operation in request.success if branches[-1] else request.failure:

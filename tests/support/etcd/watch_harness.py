@@ -138,9 +138,7 @@ class WatchHarness:
         self._loop.run_until_complete(work())
 
     def run_iterations(self, count: int, measure: Callable[[], int] | None = None) -> list[int]:
-        """Run `count` iterations and return how much each increased `measure`, by default the number of versions
-        read.
-        """
+        """Run `count` iterations and return how much each increased `measure` (by default, versions read)."""
         deltas: list[int] = []
 
         async def work() -> None:

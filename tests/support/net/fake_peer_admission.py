@@ -24,9 +24,7 @@ def identity(node: int, /, **changes: Any) -> LocalIdentity:
 
 
 class FakePeerAdmission:
-    """Admits `members` (any node if `None`), pins each to its first incarnation, and records admissions and
-    rejections.
-    """
+    """Admits `members` (any node if `None`), pins each to its first incarnation, and records its decisions."""
 
     def __init__(
         self,

@@ -63,9 +63,7 @@ class EchoService:
         call.reply(call.principal.name.encode())
 
     def large(self, call: Call, message: bytes) -> None:
-        """Reply with 1 MB in the next event loop iteration, or later if the client has a backlog of unread
-        responses.
-        """
+        """Reply with 1 MB in the next event loop iteration, or later if the client has a backlog of responses."""
         asyncio.get_running_loop().call_soon(self._reply_large, call)
 
     def _reply_large(self, call: Call) -> None:

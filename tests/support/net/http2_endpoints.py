@@ -1,6 +1,4 @@
-"""HTTP/2 test helpers: frame builders, a connected client and server, and a manual peer that can violate the
-protocol.
-"""
+"""HTTP/2 test helpers: frame builders, a connected client and server, and a manual peer that can break the protocol."""
 
 from __future__ import annotations
 

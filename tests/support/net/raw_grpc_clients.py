@@ -43,9 +43,7 @@ class SimulatedServer:
         self.bad = self.simulation.boot(BAD_HOST)
 
     def run_bad_client(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run `work` on the bad client's machine, and check that a well-behaved client is served during and after
-        it.
-        """
+        """Run `work` on the bad client's machine, and check that a good client is served during and after it."""
 
         async def run_work() -> None:
             await work()

@@ -46,8 +46,9 @@ class WalModel:
 
 
 def random_records(random: Random, group: RecoveredState) -> list[Record]:
-    """Return a few random records that a protocol could write, including reordering, gaps, overwrites and
-    truncations.
+    """Return a few random records that a protocol could write.
+
+    They include reordering, gaps, overwrites and truncations.
     """
     records: list[Record] = []
     base = max([group.compacted.index, *(entry.index for entry in group.entries)])

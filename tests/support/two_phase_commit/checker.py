@@ -116,9 +116,7 @@ class TransactionChecker:
         )
 
     def _check_serializable(self) -> None:
-        """Check that a serial execution of the committed transactions gives the same results and the same final
-        values.
-        """
+        """Check that a serial execution of the committed transactions gives the same results and final values."""
         tables = {name: Table(self.env.hosts[name].initial_values) for name in self.tables()}
         results = {outcome.transaction.number: outcome.results for outcome in self.env.outcomes}
         for number in self._serial_order():
@@ -139,9 +137,7 @@ class TransactionChecker:
             )
 
     def _serial_order(self) -> list[int]:
-        """Sort the committed transactions topologically by their write-read, read-write and write-write
-        dependencies.
-        """
+        """Sort the committed transactions topologically by write-read, read-write and write-write dependencies."""
         committed = {number for number, is_committed in self.decisions.items() if is_committed}
         predecessors: dict[int, set[int]] = {number: set() for number in sorted(committed)}
         for history in self.versions.values():

@@ -174,9 +174,7 @@ class Environment:
     def deliver(
         self, packet: Packet, choose: Callable[[list[Instance]], Instance] = lambda instances: instances[-1]
     ) -> None:
-        """Deliver a packet to the instance that `choose` picks as the leader, or drop it if the host has no
-        instance.
-        """
+        """Deliver a packet to the instance that `choose` picks as the leader, or drop it if the host has none."""
         message = MESSAGE_DECODER.decode(packet.data)
         if packet.to == CLIENT:
             assert isinstance(message, Outcome)

@@ -173,9 +173,7 @@ class Cluster:
         self.held = True
 
     def hold_when(self, condition: Callable[[], bool]) -> None:
-        """Stop applying commands once `condition` is true after a call to a store, possibly in the middle of a
-        command.
-        """
+        """Stop applying commands once `condition` is true after a call to a store, possibly mid-command."""
         self._hold_when = condition
 
     def release(self) -> None:

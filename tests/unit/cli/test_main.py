@@ -63,9 +63,7 @@ def test_ctrl_c_during_startup_prints_no_traceback(
 
 
 def test_commands_import_only_what_they_need() -> None:
-    """`quorate --version` and `quorate status` start quickly because they do not import uvloop, storage or consensus
-    code.
-    """
+    """For fast startup, `quorate --version` and `quorate status` import no uvloop, storage or consensus code."""
     program = (
         "import sys; import quorate.cli.main; "
         "print('asyncio' in sys.modules); import quorate.cli.ops.status; "

@@ -49,8 +49,9 @@ def test_narrow_timeouts_cause_more_failed_elections_across_continents() -> None
 
 @pytest.mark.thorough
 def test_endless_split_votes_are_reported_as_the_maximum_failover_time() -> None:
-    """Two servers always campaign together, and their latency exceeds the difference in their timeouts, so each votes
-    for itself.
+    """Two servers always campaign together, and each votes for itself.
+
+    The reason is that their latency exceeds the difference in their timeouts.
     """
     result = run_crash_benchmark("raft", CrashType.POWER_LOSS_NARROW_TIMEOUTS, 1, "continents", seed="1")
     assert result.without_leader_s == (MAX_FAILOVER_S,)

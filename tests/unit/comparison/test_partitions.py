@@ -99,9 +99,7 @@ def test_node_that_reaches_only_a_follower_is_unavailable_in_a_cluster_of_three(
 
 @pytest.mark.thorough
 def test_flexible_quorums_keep_a_leader_in_a_minority_available() -> None:
-    """The majority on the other side cannot elect a leader, because an election quorum must intersect every write
-    quorum.
-    """
+    """The majority on the other side cannot elect a leader: an election quorum must intersect every write quorum."""
     leader, others = run_partition(VARIANTS["flexible"], "leader in a minority").sides
     assert is_fully_available(leader)
     assert serves_only_local_reads(others, stale=True)

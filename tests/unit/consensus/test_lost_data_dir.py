@@ -1,6 +1,4 @@
-"""Tests that a server that restarts with an empty data directory, and so has lost its votes, is not counted in
-quorums.
-"""
+"""Tests that quorums do not count a server that restarts with an empty data directory and so has lost its votes."""
 
 from __future__ import annotations
 

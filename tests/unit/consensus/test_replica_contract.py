@@ -1,5 +1,4 @@
-"""Tests for the replica contract that all protocols share: limits, timing, learners, membership and leadership
-transfer.
+"""Tests for the replica contract of all protocols: limits, timing, learners, membership and leadership transfer.
 
 The voter with the highest id is the leader in these tests, because ZAB elects that node when all logs are equal.
 """

@@ -1,6 +1,4 @@
-"""Tests for a recovered cluster: revisions keep increasing, clients must re-read, and new members reach the same
-state.
-"""
+"""Tests for a recovered cluster: revisions keep increasing, clients must re-read, and new members converge."""
 
 from __future__ import annotations
 

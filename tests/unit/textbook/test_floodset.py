@@ -111,8 +111,9 @@ def test_late_message_instead_of_a_crash_preserves_agreement(processes: int, fau
 
 
 def test_late_message_plus_a_crash_breaks_agreement_in_4_of_300_runs() -> None:
-    """Agreement fails if process 1 crashes in round 1 after reaching one peer, and that message or its relay is
-    late.
+    """Agreement fails if process 1 crashes in round 1 after reaching one peer, and a message is late.
+
+    The late message is either the one to that peer or its relay.
     """
     runs = list(product(late_messages(3, 2), schedules(3, 1, 2)))
     broken = [

@@ -1,4 +1,4 @@
-"""Entry point that runs all checks of etcd's API guarantees on a history."""
+"""Checks an etcd history's revision order, responses, watches, leases and locks against a reference model."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Helpers that classify etcd calls and format requests and events for violation reports."""
+"""Classifies etcd calls as writes or actual changes, and formats requests and events for violation reports."""
 
 from __future__ import annotations
 
@@ -27,8 +27,9 @@ def is_write(request: Request) -> bool:
 
 
 def is_change(call: Call) -> bool:
-    """Return whether the response shows that the call modified the keyspace, and so created the revision in its
-    header.
+    """Return whether the response shows that the call modified the keyspace.
+
+    Such a call created the revision in the response's header.
     """
     response = call.response
     if isinstance(response, TxnResponse):

@@ -1,4 +1,4 @@
-"""A simple reference model of etcd's keyspace that computes the expected response to each request.
+"""A multi-version reference model of etcd's keyspace that computes a request's expected response at any revision.
 
 The model keeps every version of every key and never compacts. `responses` checks which requests may fail because of a
 compaction. The model's responses have no headers, not even inside transactions.

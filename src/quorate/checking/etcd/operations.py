@@ -24,8 +24,9 @@ from quorate.wire.etcd.messages import (
 
 
 def to_kv_operations(history: History) -> list[Operation]:
-    """Return operations for the calls that have a `process`: single-key writes and linearizable reads of the current
-    value.
+    """Return key-value operations for the calls that have a `process`.
+
+    These are single-key writes and linearizable reads of the current value.
 
     Keys are checked independently, so each put in a transaction's success branch becomes an operation with its own
     process. If the transaction compares that key (with a value, or for absence), the put becomes a compare-and-set.

@@ -165,9 +165,7 @@ class _OrderBuilder:
         return events
 
     def _find_cause(self, revision: int, observed: tuple[Event, ...]) -> None:
-        """Attribute the observed events to writes with unknown outcomes or to the end of a lease, or report a
-        violation.
-        """
+        """Attribute the observed events to writes with unknown outcomes or a lease's end, or report a violation."""
         keyspace = self.order.keyspace
         puts = [event for event in observed if event.type == Event.PUT]
         writer = self._unknown_by_value.get(puts[0].kv.value) if puts else None
@@ -200,8 +198,9 @@ class _OrderBuilder:
         return [_event_identity(event) for event in events] == [_event_identity(event) for event in observed]
 
     def _find_ended_lease(self, revision: int, observed: tuple[Event, ...]) -> int:
-        """Return the lease whose keys are exactly those that `observed` deletes, or 0 if there is none or there are
-        puts.
+        """Return the lease whose keys are exactly those that `observed` deletes.
+
+        Return 0 if there is no such lease or if `observed` contains puts.
         """
         if any(event.type == Event.PUT for event in observed):
             return 0

@@ -1,4 +1,4 @@
-"""Entry point that runs all checks of ZooKeeper's guarantees on a history."""
+"""Checks a ZooKeeper history's ordering, sessions, replies, watches and locks, using the zxids that clients saw."""
 
 from __future__ import annotations
 

@@ -352,9 +352,7 @@ class TreeReplay:
             )
 
     def _check_failed_multi(self, call: Call) -> None:
-        """Check that some operation of a failed multi can return its error code after all earlier ones have
-        succeeded.
-        """
+        """Check that some operation of a failed multi can return its error code after the earlier ones succeed."""
         states: dict[str, _PossibleState] = {}
         for part in call.parts:
             state = states.get(part.path) or self._state_before(part.path, call.zxid)

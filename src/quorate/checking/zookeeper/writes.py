@@ -66,9 +66,7 @@ class ResolvedWrites:
     violations: list[ZooKeeperViolation] = field(default_factory=list)
 
     def find_uncertain(self, path: str, kinds: frozenset[CallType], after: int, until: int) -> UncertainWrite | None:
-        """Return an uncertain write of one of `kinds` that may have changed `path` with `after < zxid <= until`, if
-        any.
-        """
+        """Return any uncertain write of one of `kinds` that may have changed `path` with `after < zxid <= until`."""
         for write in self.uncertain.get(path) or self.uncertain.get(path[:-SEQUENCE_DIGITS]) or []:
             if write.kind in kinds and max(after, write.after) < min(until, write.until):
                 return write
@@ -189,9 +187,7 @@ def _match_reads(history: History, violations: list[ZooKeeperViolation]) -> dict
 
 
 def _check_write_reply(call: Call, read: Call | None, history: History) -> Iterator[ZooKeeperViolation]:
-    """Check that a successful write's reply is consistent with its request, with itself, and with a read of its
-    value.
-    """
+    """Check that a successful write's reply agrees with its request, itself, and a read of its value."""
     if read is not None and read.mzxid != call.zxid:
         yield _violation(
             "writes", call, f"was applied at zxid 0x{call.zxid:x}, but was read with mzxid 0x{read.mzxid:x}"

@@ -1,4 +1,4 @@
-"""The `Fault` interface, and helpers that the faults share.
+"""The `Fault` interface, and helpers that choose random targets, repeat actions and combine undo functions.
 
 Before a run, each fault generates injections, which specify a start time, a duration, a target and an amount. During
 the run, `Fault.inject` starts an injection and returns a function that undoes it.
@@ -79,7 +79,7 @@ class FaultSequence:
 
 
 class Fault(Protocol):
-    """A type of failure that the simulator can schedule at random and inject into a run."""
+    """The interface of a failure type, which generates random injections before a run and applies them during it."""
 
     @property
     def name(self) -> str: ...
@@ -91,9 +91,7 @@ class Fault(Protocol):
 
     @property
     def background_range(self) -> tuple[float, float] | None:
-        """The range of amounts at which the fault can last for a whole run, or None if it is too disruptive for
-        that.
-        """
+        """The range of amounts at which the fault can last for a whole run, or None if it is too disruptive."""
         ...
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:

@@ -1,4 +1,4 @@
-"""The `write-burst` fault, which puts many writes in flight to a leader that may then be cut off."""
+"""The `write-burst` fault, which makes half of the clients pipeline writes to a leader that may then be cut off."""
 
 from __future__ import annotations
 

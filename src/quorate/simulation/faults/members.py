@@ -1,4 +1,4 @@
-"""Faults that change the membership, transfer leadership or wipe data directories.
+"""Faults that change the membership, crash nodes during a change, transfer leadership or wipe data directories.
 
 Changes are requested through `simulation.harness.operator` as an administrator would, and are retried until they take
 effect or the fault ends. Once committed, a change completes on its own, as it does in production.

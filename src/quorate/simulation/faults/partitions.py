@@ -1,4 +1,4 @@
-"""Network partitions: faults that block traffic between some hosts for a while.
+"""Network partition faults: two halves, an isolated node, one-way, bridged, flapping, and client-to-node.
 
 During a partition between nodes, clients either reach both sides or are on one side only. A node that is cut off from
 its peers may therefore still serve some clients, or none.
@@ -174,9 +174,7 @@ class ClientPartition:
         return [context.random_injection(random, self.name, (0.5, 12.0), target, direction)]
 
     def inject(self, world: World, injection: Injection) -> Undo | None:
-        """Block both directions if `amount` is 0, traffic from the client if it is 1, and traffic to the client if it
-        is 2.
-        """
+        """Block traffic in both directions (`amount` is 0), from the client (1) or to the client (2)."""
         clients = world.target_clients(injection)
         nodes = [node_host(node) for node in world.target_nodes(injection)]
         pairs = []

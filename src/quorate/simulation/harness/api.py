@@ -15,7 +15,10 @@ from quorate.simulation.runtime.violation import Violation
 
 
 class Workload(Protocol):
-    """The clients of one run, which issue operations and check the results. They are unaware of faults."""
+    """The interface through which a run starts and stops its clients, and collects their progress and violations.
+
+    They are unaware of faults.
+    """
 
     @property
     def coverage(self) -> Counter[str]:
@@ -52,7 +55,7 @@ class Workload(Protocol):
 
 
 class ObservedService(Protocol):
-    """A service whose stores are instrumented so that the simulator can compare replicas."""
+    """The interface of a service whose stores are instrumented so that the simulator can compare replicas."""
 
     name: str
 
@@ -74,7 +77,7 @@ class ObservedService(Protocol):
 
 
 class ServiceUnderTest(ObservedService, Protocol):
-    """An observed service together with the workload that exercises it."""
+    """The interface of an observed service that also supplies the workload that exercises it."""
 
     clients_can_restart: bool
     """Whether clients can be killed and restarted."""
@@ -84,7 +87,7 @@ class ServiceUnderTest(ObservedService, Protocol):
 
 
 class CampaignService(ServiceUnderTest, Protocol):
-    """A service under test that supports campaigns, which run many seeds and require coverage."""
+    """The interface of a service under test that declares the coverage that a campaign of many seeds must reach."""
 
     supports_write_burst: bool
     """Whether the `write-burst` fault makes some clients write without waiting for responses."""

@@ -1,4 +1,4 @@
-"""Applies and undoes faults on the network, disks and clocks, and combines faults that overlap.
+"""Applies and undoes network, disk and clock faults, so that ending one does not cancel another that overlaps it.
 
 Each method starts a fault and returns a function that undoes it. While two faults affect the same setting, the more
 severe one applies, except that clock faults accumulate. The setting returns to normal when the last fault ends.

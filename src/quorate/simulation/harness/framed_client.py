@@ -1,7 +1,6 @@
-"""The simulated client for a user's replicated state machine.
+"""The simulated client for a user's state machine, which fails over between servers but never retries a command.
 
-It never retries a command, because only the caller knows whether a retry is safe. A call that may or may not have been
-applied raises `OutcomeUnknown`.
+Only the caller knows whether a retry is safe. A call that may or may not have been applied raises `OutcomeUnknown`.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ RETRY_DELAY_S: Final = 0.05
 
 
 class StateMachineClient:
-    """Sends commands to a replicated state machine, and fails over between servers.
+    """Sends each command to a replicated state machine at most once, and switches servers after a failure.
 
     Calls can run concurrently, and their commands are sent in the order of the calls. The client moves to the next
     server after a rejection, a lost connection or a timeout. It reads only the event loop's clock.

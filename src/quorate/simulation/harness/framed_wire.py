@@ -1,4 +1,4 @@
-"""The length-prefixed wire protocol between simulated clients and a state machine's frontend.
+"""The simulator's length-prefixed protocol for byte commands and their replies, which are matched by request ID.
 
 Each frame consists of a four-byte length and a body:
 

@@ -1,4 +1,4 @@
-"""A simulated administrator who changes the membership, transfers leadership and tracks data loss.
+"""A simulated administrator who changes the membership, transfers leadership and decides which nodes may lose data.
 
 Changes are requested in the same way as through `POST /members`: `services.membership.safety_check` assesses them on a
 running node, and they are then submitted there. The operator learns the result as a person would, from the membership
@@ -259,8 +259,9 @@ class Operator:
             self._coverage["transfers aborted"] += 1
 
     def voters(self, group_id: int) -> list[int]:
-        """Return the voters of a group's latest committed configuration, sorted by their applied index in the service
-        group.
+        """Return the voters of a group's latest committed configuration.
+
+        They are sorted by their applied index in the service group.
         """
         voters = self._observer.groups[group_id].history.latest.voters
         return sorted(voters, key=lambda node: self._cluster.applied_index(node))

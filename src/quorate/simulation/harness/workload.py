@@ -1,4 +1,4 @@
-"""The base class and helpers that the workloads of the built-in services share.
+"""The base class of the built-in workloads, which boots a machine per client and then inspects the final state.
 
 Each client runs on its own machine. After all of them have finished, one more client inspects the final state.
 `quorate.simulation.harness.api.Workload` defines the interface.
@@ -25,7 +25,7 @@ WRITE_BURST: Final = "write-burst"
 
 
 class Clients(Protocol):
-    """The service-specific behavior of all clients in a run, which are identified by number."""
+    """The interface through which `SimulatedWorkload` runs a service's numbered clients and its final inspection."""
 
     async def run_client(self, number: int) -> None:
         """Run one client on its own machine until it is stopped."""

@@ -1,4 +1,4 @@
-"""Injects faults into a simulated cluster and its clients, and supervises the nodes.
+"""Injects scheduled faults into a simulated cluster, restarts its nodes, and reports exits that no fault explains.
 
 `World` tracks which nodes are down and for how many reasons, so that the end of one fault does not undo another. It is
 also the supervisor, like `quorate up` in production. A node that exits for a reason that a fault explains is restarted,
@@ -95,9 +95,7 @@ class World:
         self._poll_members()
 
     def _poll_members(self) -> None:
-        """Periodically put all members into service, including those whose addition seemed lost but was committed
-        later.
-        """
+        """Periodically put all members into service, including those whose addition was committed late."""
         for node in members_of(self.operator.poll()):
             self.put_into_service(node)
         self.simulation.after(MEMBERSHIP_POLL_INTERVAL_S, self._poll_members)

@@ -185,8 +185,7 @@ class GroupInvariants:
         initial: Configuration | None = None,
         incarnation: str = "",
     ) -> None:
-        """Register a replica that is starting, either for the first time or after a crash, and check its recovered
-        state.
+        """Register a replica that is starting or restarting, and check its recovered state.
 
         If `initial` is None, the replica's first configuration consists of the initial voters, all with incarnation "".
         """
@@ -244,8 +243,9 @@ class GroupInvariants:
         self.views.pop(node, None)
 
     def active_configurations(self) -> list[Configuration]:
-        """Return the configurations that may still form a quorum: the latest committed one and any later one in a
-        log.
+        """Return the configurations that may still form a quorum.
+
+        These are the latest committed one and any later one in a log.
         """
         configurations = [self.history.latest] if self.history.latest.voters else []
         for view in self.views.values():
@@ -282,9 +282,7 @@ class GroupInvariants:
             self.counts.reads_failed += 1
 
     def learn_commit(self, node: NodeId, commit_index: int) -> None:
-        """Record that a replica considers all entries through `commit_index` committed, even if it has not delivered
-        them.
-        """
+        """Record that a replica considers all entries through `commit_index` committed, delivered or not."""
         view = self.views[node]
         while len(self.committed) < commit_index:
             entry = view.written.entries.get(len(self.committed) + 1)
@@ -413,9 +411,7 @@ class GroupInvariants:
             self._check_quorum(view, entry, "truncates")
 
     def _compact(self, view: NodeView, record: CompactedThrough) -> None:
-        """Set the base configuration to the one in effect at the snapshot, taken from the record or else from the
-        log.
-        """
+        """Set the base configuration to the one in effect at the snapshot, from the record or else the log."""
         while view.config_changes and view.config_changes[0][0] <= record.index:
             view.base_configuration = view.config_changes.pop(0)[1]
         if record.configuration:

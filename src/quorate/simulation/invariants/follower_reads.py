@@ -1,4 +1,4 @@
-"""Checks that a follower confirms a read only with a read index response addressed to its current process.
+"""Checks that a follower never confirms a read with a read index response to a request from before its restart.
 
 Read IDs start again when a process restarts. A response that was in flight to the previous process can therefore carry
 the ID of a later read, for which its index is stale. Violations are reported as "read index".

@@ -1,4 +1,4 @@
-"""Checks that a leader follows the read index protocol whenever it confirms a linearizable read.
+"""Checks that a leader confirms a read only with a current read index and after a quorum answers a new heartbeat.
 
 The rule is from section 6.4 of the Raft thesis, and the other protocols follow it too. The read index must be at least
 the index of the leader's no-op entry, and at least the leader's commit index when the read was requested. A quorum must

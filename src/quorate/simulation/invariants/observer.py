@@ -1,4 +1,4 @@
-"""Wraps every replica in a simulated run so that its steps are checked, without any change to the node.
+"""Wraps every simulated replica to check invariants after each step and to drop, delay or duplicate its messages.
 
 A node receives its protocols as an argument (`Node(..., protocols)`). Those returned by `Observer.protocols` build the
 real replicas and wrap each in an `ObservedReplica`. The wrapper passes every step to the group's checkers, and may

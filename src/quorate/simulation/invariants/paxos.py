@@ -1,4 +1,4 @@
-"""Safety invariants specific to Multi-Paxos, checked in the step that breaks them.
+"""Checks Multi-Paxos's rules for promises, accepted values and chosen values, in the step that breaks them.
 
 They add to the invariants in `common`. A value is identified by its slot and by the ballot in which it was first
 proposed, which is the entry's term.
@@ -302,9 +302,7 @@ class PaxosInvariants:
             )
 
     def _count_recovered_slots(self, acceptor: _Acceptor, ballot: int, effects: Effects) -> None:
-        """Update coverage for a leader's first step, in which it proposes a value for each open slot and then its
-        no-op.
-        """
+        """Update coverage for a leader's first step, which proposes a value for each open slot and then a no-op."""
         saved = [record.entry for record in effects.records if isinstance(record, SaveEntry)]
         gaps = sum(entry.term == ballot for entry in saved) - 1
         reproposed = sum(accepted_ballot == ballot for accepted_ballot in acceptor.state.reaccepted.values())
@@ -390,9 +388,7 @@ def _accepted_ballot(state: HardState, index: int, term: int) -> int:
 
 
 def _check_promise_contents(acceptor: _Acceptor, message: Promise) -> None:
-    """Check that one part of a promise reports every value that the acceptor has accepted in the slots that it
-    covers.
-    """
+    """Check that one part of a promise reports every accepted value in the slots that it covers."""
     reported = {value.entry.index: (value.entry.term, value.ballot) for value in message.accepted}
     first, last = message.first_index, message.last_index
     for index, term in acceptor.terms.items():

@@ -1,4 +1,4 @@
-"""Safety invariants specific to Raft, checked in the step that breaks them.
+"""Checks Raft's rules for voting, committing and persisting before sending, in the step that breaks them.
 
 They add to the invariants in `common`. Without them, a bug would show only if a crash or an unlucky election happened
 to expose it.
@@ -231,9 +231,7 @@ class RaftInvariants:
                 self._group.learn_commit(view.node, message.commit_index)
 
     def _check_commit_before_noop(self, view: NodeView, leader_term: _LeaderTerm, index: int) -> None:
-        """Check that a leader that is not ready yet has not advanced its commit index to an `index` before its no-op
-        entry.
-        """
+        """Check that a leader that is not ready has not advanced its commit index to an `index` before its no-op."""
         if leader_term.commit_index < index < leader_term.noop_index:
             raise Violation(
                 "commit from earlier term",
@@ -242,9 +240,7 @@ class RaftInvariants:
             )
 
     def _check_earlier_term_commit(self, view: NodeView, last: Entry) -> None:
-        """Check that a leader that is the first to deliver an entry of an earlier term has its no-op entry on a
-        quorum.
-        """
+        """Check that a leader that is the first to deliver an earlier term's entry has its no-op on a quorum."""
         leader_term = self._leader_terms[view.node]
         if last.index <= leader_term.commit_index:
             return

@@ -1,4 +1,4 @@
-"""Safety invariants specific to ZAB, from sections 3 and 5 of the ZAB paper.
+"""Checks ZAB's integrity and primary order, and the rules that establish them (ZAB paper, sections 3 and 5).
 
 They add to the invariants in `common`, whose "state machine safety" covers total order and agreement. The other
 properties from section 3 are:
@@ -390,7 +390,5 @@ def _check_notification_reply(
 
 
 def entry_acked_by(written: LogModel, message: object) -> Entry | None:
-    """Return the entry at the index that `message` acknowledges, or None if it is not an `Ack` or there is no such
-    entry.
-    """
+    """Return the entry that `message` acknowledges, or None if it is not an `Ack` or there is no such entry."""
     return written.entries.get(message.index) if isinstance(message, Ack) else None

@@ -1,4 +1,4 @@
-"""Runs a campaign, which is many simulated runs in parallel processes, and aggregates the results.
+"""Runs many simulation plans in parallel processes, reruns some to check determinism, and totals the results.
 
 ```python
 for summary in run_campaign((generate_plan(seed, options) for seed in range(100)), run, jobs=2):
@@ -85,8 +85,9 @@ def summarize_result(result: RunResult, real_s: float) -> Summary:
 
 
 def summarize_task_failure(plan: Plan, failure: TaskFailure) -> Summary:
-    """Return a failed summary for a run that hung or crashed, which is a bug in the simulator or in the code under
-    test.
+    """Return a failed summary for a run that hung or crashed.
+
+    That is a bug in the simulator or in the code under test.
     """
     return Summary(plan, failure.reason, failure.text)
 

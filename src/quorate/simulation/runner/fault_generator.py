@@ -1,4 +1,4 @@
-"""Generates the random fault schedule of a simulated run from its seed.
+"""Generates a run's fault schedule from its seed, as bursts and scripted sequences of a random subset of the faults.
 
 Runs differ in which faults they use, not only in timing (Groce et al., "Swarm Testing", ISSTA 2012), because omitting
 one fault lets the others reach states that it would prevent. Each seed therefore chooses its own subset of the faults
@@ -51,9 +51,7 @@ RARE_SCENARIO_MIN_NODES = 3
 
 
 def generate_injections(seed: int | str, context: FaultContext, names: Sequence[str]) -> tuple[Injection, ...]:
-    """Return the fault injections of a run, sorted by start time, using the faults in `names` within the time window of
-    `context`.
-    """
+    """Return a run's injections of the faults in `names` within the window of `context`, sorted by start time."""
     if context.end_s <= context.begin_s:
         return ()
     injections = _generate_slow_disks(Random(f"{seed}/lasting"), context, names) + _generate_transient(
@@ -69,8 +67,9 @@ def _generate_slow_disks(random: Random, context: FaultContext, names: Sequence[
 
 
 def _generate_transient(seed: int | str, context: FaultContext, names: Sequence[str]) -> list[Injection]:
-    """Return the injections that end before the healing phase: background faults, bursts and possibly a rare-path
-    scenario.
+    """Return the injections that end before the healing phase.
+
+    These are background faults, bursts and possibly a rare-path scenario.
     """
     random = Random(f"{seed}/faults")
     excluded = {*RARE_PATH_ONLY_FAULTS, PersistentSlowDisk.name}

@@ -1,4 +1,4 @@
-"""A process pool in which a worker can hang or crash without affecting the other tasks.
+"""A process pool that limits each task's CPU time and replaces hung or crashed workers without affecting other tasks.
 
 `concurrent.futures` is unsuitable because one dead process breaks its whole pool, and a hung task cannot be stopped.
 Here each process runs one task at a time with a time limit, and a process that exceeds the limit is killed and

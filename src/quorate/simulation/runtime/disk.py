@@ -1,4 +1,4 @@
-"""A simulated disk that gives only the guarantees of a real file system, and can inject faults.
+"""An in-memory disk that loses or tears unsynced writes on power loss, and can be slow, full or failing.
 
     disk = SimulatedDisk(seed)
     disk.attach(machine)        # operations take this machine's time, and fail once it is dead

@@ -1,4 +1,4 @@
-"""Isolates a simulated run from the garbage collector and the logging of the host process."""
+"""Disables garbage collection and logging during a run, so that finalizers cannot make it nondeterministic."""
 
 from __future__ import annotations
 

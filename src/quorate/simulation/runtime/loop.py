@@ -1,4 +1,4 @@
-"""The asyncio event loop of one simulated machine.
+"""The asyncio event loop of one simulated machine, which runs in virtual time when the scheduler tells it to.
 
 Like asyncio's own loop, it works in iterations. Callbacks that are ready at the start of an iteration run in it, and
 those that become ready meanwhile run in the next one. The scheduler decides when an iteration starts, and the machine

@@ -1,4 +1,4 @@
-"""The network between simulated machines, with delays, packet loss, partitions and TCP resets.
+"""The simulated TCP network, in which packet loss and partitions delay a connection's bytes but never reorder them.
 
 The model is TCP, not individual packets: within a connection, bytes arrive in order and exactly once, or the connection
 ends. A lost packet therefore appears as a retransmission delay that blocks everything after it, and a cut link holds

@@ -1,4 +1,4 @@
-"""The plan that fully describes a simulator run, and the result of running it.
+"""The plan that reproduces a simulator run (seed, cluster, workload and fault schedule), and the run's result.
 
 All faults are generated before a run starts and are listed in its plan. A failing run can therefore be shrunk by
 removing items from the plan, and a plan file is enough to reproduce it.

@@ -1,4 +1,4 @@
-"""The exception that all of the simulator's checks raise or report."""
+"""The `Violation` exception, which names the simulator check that failed and describes what was observed and where."""
 
 from __future__ import annotations
 

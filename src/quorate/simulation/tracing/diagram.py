@@ -1,4 +1,4 @@
-"""Computes the layout of a space-time diagram, independent of the output format.
+"""Lays out trace events, message arrows and downtimes as a space-time diagram, independent of the output format.
 
 There is one column per place (a node or client), and one row per event in recording order. Rows are not to scale,
 because a run consists of bursts with long gaps between them, and the bursts would be unreadable.

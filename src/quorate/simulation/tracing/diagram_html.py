@@ -177,9 +177,7 @@ class _Page:
         self._orders = {} if has_no_causal_past else orders
 
     def _relation(self, event: TraceEvent) -> str:
-        """Return the event's CSS class: "here" for the violation, "past" if it may have influenced it, or else
-        "apart".
-        """
+        """Return the event's CSS class: "here" for the violation, "past" for a possible cause, or else "apart"."""
         if self._violation is not None and event.number == self._violation.number:
             return "here"
         return "past" if self._orders.get(event.number, CausalOrder.BEFORE) is CausalOrder.BEFORE else "apart"

@@ -195,9 +195,7 @@ class Trace:
     # --- files -------------------------------------------------------------------------------
 
     def lines(self) -> Iterator[bytes]:
-        """Yield the retained events as newline-terminated JSON lines, in the format that the module docstring
-        describes.
-        """
+        """Yield the retained events as newline-terminated JSON lines, in the module docstring's format."""
         encode = msgspec.json.Encoder().encode
         for event in self._events:
             line = _TraceLine(

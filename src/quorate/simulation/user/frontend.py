@@ -1,4 +1,4 @@
-"""The frontend that serves a user's state machine in the simulator, sending every command through the log.
+"""The simulator's frontend for a user's state machine, which sends every framed byte command through the log.
 
 The commands of one connection are submitted in the order in which they arrive. A command whose outcome is unknown may
 still take effect later, after commands that were sent after it.

@@ -56,9 +56,7 @@ def as_byte_factory(factory: Callable[[], ByteStateMachine | StateMachine]) -> C
 
 
 class _ResultCodec:
-    """Encodes and decodes methods' return values, using their annotations if supported and plain MessagePack
-    otherwise.
-    """
+    """Encodes and decodes methods' return values by their annotations if supported, or else as plain MessagePack."""
 
     def __init__(self) -> None:
         self._codecs: dict[str, ArgumentsCodec | None] = {}

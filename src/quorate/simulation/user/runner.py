@@ -1,4 +1,4 @@
-"""Runs a user's scenario with a series of seeds, and fails the test with a report on the first violation.
+"""The `simulate` pytest fixture, which runs a user's scenario with many seeds, and shrinks and reports a failure.
 
 Unlike `quorate simulate`, it runs the seeds one by one in the current process, so the test's functions and classes do
 not have to be importable by worker processes.

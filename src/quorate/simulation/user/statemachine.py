@@ -1,4 +1,4 @@
-"""Runs a user's state machine as a simulated service, and checks that all replicas behave identically.
+"""Runs a user's state machine as a simulated service, and compares results and snapshots across replicas and restores.
 
 Two checks are made in addition to those on the clients' histories:
 

@@ -22,9 +22,7 @@ from quorate.simulation.workloads.zookeeper.workload import SimulatedZooKeeperWo
 
 
 class ZooKeeperUnderTest:
-    """Connects the ZooKeeper frontend and store to the simulator, with a workload that uses Quorate's asyncio
-    client.
-    """
+    """Connects the ZooKeeper frontend and store to the simulator, with a workload on Quorate's asyncio client."""
 
     name = "zookeeper"
     clients_can_restart = False

@@ -1,5 +1,6 @@
-"""Tests that generated and documented configurations are complete, and that `quorate status` flags less protected
-nodes.
+"""Tests that generated and documented configurations are complete.
+
+They also check that `quorate status` flags less protected nodes.
 """
 
 from __future__ import annotations

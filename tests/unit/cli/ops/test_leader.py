@@ -122,9 +122,7 @@ def test_transfer_of_one_service_to_one_node(groups: FakeGroups) -> None:
 
 @pytest.mark.parametrize("leaderless_count", range(1, 12))
 def test_transfer_waits_for_election_in_progress(groups: FakeGroups, leaderless_count: int) -> None:
-    """The command may notice the missing leader in a status response, or only when the former leader rejects the
-    request.
-    """
+    """The command may notice the missing leader in a status response, or only when its request is rejected."""
     groups.leaderless_responses["zookeeper"] = leaderless_count
     with fake_cluster(groups.status, post=groups.post) as admins:
         result = leader("transfer", "--service", "zookeeper", "--endpoint", admins[0])

@@ -27,9 +27,7 @@ data = "data"
 
 @pytest.fixture
 def started_configs(monkeypatch: pytest.MonkeyPatch) -> list[NodeConfig]:
-    """Replace the node with a stub that exits with code 5, and return the list of configurations it was started
-    with.
-    """
+    """Replace the node with a stub that exits with code 5, and return the configurations it was started with."""
     configs: list[NodeConfig] = []
 
     def run_node(config: NodeConfig) -> int:

@@ -1,6 +1,4 @@
-"""Tests for Multi-Paxos behavior that the golden traces do not cover: limits, bad messages, learners and flexible
-quorums.
-"""
+"""Tests for Multi-Paxos behavior beyond the golden traces: limits, bad messages, learners and flexible quorums."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Tests for Raft behavior that the golden traces do not cover: probing, bad messages, voting, learners and
-snapshots.
-"""
+"""Tests for Raft behavior beyond the golden traces: probing, bad messages, voting, learners and snapshots."""
 
 from __future__ import annotations
 

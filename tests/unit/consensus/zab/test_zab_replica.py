@@ -1,6 +1,4 @@
-"""Tests for ZAB behavior that the golden traces do not cover: bad messages, epochs, elections, learners and
-snapshots.
-"""
+"""Tests for ZAB behavior beyond the golden traces: bad messages, epochs, elections, learners and snapshots."""
 
 from __future__ import annotations
 
@@ -403,9 +401,7 @@ def test_snapshot_keeps_later_entries_only_if_its_epoch_matches_the_log(
 
 
 def test_new_member_learns_the_initial_configuration_from_a_snapshot() -> None:
-    """The snapshot is installed even if the server has every entry, because the initial membership is not in any
-    log.
-    """
+    """The snapshot is installed even if the server has every entry, because no log has the initial membership."""
     initial_config = Configuration.make(1, {1: ""})
     recovered = RecoveredState(PROTOCOL.hard_state_for_term(1), entries=(Entry(1, 1, b""), Entry(2, 1, b"a")))
     server = PROTOCOL.build(ReplicaConfig(2, NO_CONFIGURATION), recovered, Random(1), 0)

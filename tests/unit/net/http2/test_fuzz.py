@@ -1,6 +1,4 @@
-"""Fuzz tests for `Http2Connection`: for any input, it raises no exception, sends well-formed frames and uses bounded
-memory.
-"""
+"""Fuzz tests that `Http2Connection` never raises, sends only well-formed frames and uses bounded memory."""
 
 from __future__ import annotations
 

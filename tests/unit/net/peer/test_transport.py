@@ -1,6 +1,4 @@
-"""Tests for the peer transport between simulated machines: delivery, failure detection, rejection and membership
-changes.
-"""
+"""Tests for the peer transport in the simulator: delivery, failure detection, rejection and membership changes."""
 
 from __future__ import annotations
 

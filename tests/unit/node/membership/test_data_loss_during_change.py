@@ -1,6 +1,4 @@
-"""Tests that no write is lost when a voter with an outdated membership returns after another voter has lost its
-data.
-"""
+"""Tests that no write is lost when a voter with an outdated membership returns after another has lost its data."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Tests for the Prometheus metrics: the official parser reads them, and docs/operations.md lists exactly these
-metrics.
-"""
+"""Tests that the official Prometheus parser reads the metrics, and that docs/operations.md lists exactly these."""
 
 from __future__ import annotations
 

@@ -26,9 +26,7 @@ class CorruptibleCluster(ZooKeeperCluster):
             await client.create(path, b"100")
 
     def corrupt(self, node: int) -> None:
-        """Change the znode on one node, as a bug in `apply` or faulty memory would, and then make an unrelated
-        write.
-        """
+        """Change the znode on one node, as a bug in `apply` or faulty memory would, then make an unrelated write."""
         znode = self.stores[node].tree.get(b"/balance")
         assert znode is not None
         znode.data_buffer = znode.data_buffer.replace(b"100", b"900")

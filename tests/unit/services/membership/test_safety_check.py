@@ -1,6 +1,4 @@
-"""Tests for `assess_change`, the dry run that reports how a membership change affects the quorum and whether it is
-safe.
-"""
+"""Tests for `assess_change`, the dry run that reports a membership change's effect on the quorum and its safety."""
 
 from __future__ import annotations
 

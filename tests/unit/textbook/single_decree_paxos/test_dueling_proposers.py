@@ -1,6 +1,4 @@
-"""Tests for the livelock of two dueling proposers (Paxos Made Simple, section 2.4), and for the back-off that ends
-it.
-"""
+"""Tests for the livelock of dueling proposers (Paxos Made Simple, section 2.4), and for the back-off that ends it."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Seeded random tests that single-decree Paxos chooses exactly one value under faults, and that every mutant is
-detected.
-"""
+"""Seeded random tests that single-decree Paxos chooses exactly one value under faults, and that all mutants fail."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Seeded random tests of two-phase commit with the shop workload, and checks that the same seeds detect every
-mutant.
-"""
+"""Seeded random tests of two-phase commit with the shop workload, whose seeds must also detect every mutant."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fault scenarios for elections, crashes and snapshots, with timing that random schedules rarely produce."""
+"""Scripted fault sequences for elections, crashes and snapshots, with timing that random schedules rarely produce."""
 
 from __future__ import annotations
 
@@ -38,9 +38,7 @@ def _quorum_power_loss_during_writes(random: Random, window: FaultContext) -> li
 
 
 def _crash_while_catching_up(random: Random, window: FaultContext) -> list[Injection]:
-    """Crash or isolate a follower until the log is compacted past it, and then crash it while it receives the
-    snapshot.
-    """
+    """Crash or isolate a follower until it needs a snapshot, and then crash it while it receives the snapshot."""
     follower = window.random_node(random)
     return_at_s = window.end_s - random.uniform(2.0, 3.0)
     absence_fault = random.choice(["crash", "partition-isolation"])

@@ -21,9 +21,7 @@ def _shuffled_nodes(random: Random, window: FaultContext) -> list[str]:
 
 
 def _read_index_response_after_restart(random: Random, window: FaultContext) -> list[Injection]:
-    """Repeatedly restart a follower that the leader needs for its quorum, each time during its first read index
-    request.
-    """
+    """Repeatedly restart a follower that the quorum needs, each time during its first read index request."""
     down_node, reader, *_ = _shuffled_nodes(random, window)
     duration_s = window.end_s - window.begin_s
     return [
@@ -82,9 +80,7 @@ def _configuration_learned_from_promise(random: Random, window: FaultContext) ->
 
 
 def _stopped_with_a_backlog(random: Random, window: FaultContext) -> list[Injection]:
-    """Pause up to three nodes one after another under heavy load, and stop each gracefully while it applies the entries
-    it missed.
-    """
+    """Pause up to three nodes in turn under heavy load, and stop each gracefully while it applies missed entries."""
     injections = []
     slot_s = (window.end_s - window.begin_s) / STOPPED_NODES
     for slot, node in enumerate(_shuffled_nodes(random, window)[:STOPPED_NODES]):

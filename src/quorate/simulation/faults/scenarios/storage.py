@@ -36,8 +36,9 @@ def _power_loss_while_syncs_are_slow(random: Random, window: FaultContext) -> li
 
 
 def _leaders_lost_while_syncs_are_slow(random: Random, window: FaultContext) -> list[Injection]:
-    """Crash or isolate leaders while new requests queue behind a slow sync and earlier ones are in flight to the
-    leader.
+    """Crash or isolate leaders while new requests queue behind a slow sync.
+
+    Earlier requests are in flight to the leader at that time.
     """
     duration_s = window.end_s - window.begin_s
     injections = [Injection("slow-disk", window.begin_s, duration_s, "all", _log_uniform(random, 0.02, 0.15))]
@@ -64,9 +65,7 @@ def _snapshot_on_a_slow_disk(random: Random, window: FaultContext) -> list[Injec
 
 
 def _power_loss_during_snapshot_renames(random: Random, window: FaultContext) -> list[Injection]:
-    """Cut the power as a snapshot is created or renamed, or as the previous snapshot and old WAL segments are
-    removed.
-    """
+    """Cut the power as a snapshot is created or renamed, or as the old snapshot and WAL segments are removed."""
     target = random.choice([window.random_victim(random), "majority", "all"])
     for_s = random.uniform(0.5, window.end_s - window.begin_s)
     return [

@@ -1,4 +1,4 @@
-"""Options, shared state and per-client state of the etcd workload."""
+"""The etcd workload's options and shared state, and each client's connection, rate limit and random key choice."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Workload activities that disrupt an etcd client's connection by reconnecting or pausing."""
+"""Workload activities in which an etcd client switches members, pauses, or disconnects with a request in flight."""
 
 from __future__ import annotations
 

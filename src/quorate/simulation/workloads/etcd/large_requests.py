@@ -20,8 +20,9 @@ READS_PER_TXN: Final = 5
 
 
 async def use_many_keys(client: WorkloadClient) -> None:
-    """Put many keys, read them several times in one transaction, then remove them together by deletion or with their
-    lease.
+    """Put many keys, read them several times in one transaction, then remove them all at once.
+
+    They are either deleted or removed with their lease.
     """
     random = client.random
     lease = await grant_lease(client) if random.random() < 0.4 else None

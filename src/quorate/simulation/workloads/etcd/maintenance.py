@@ -48,8 +48,9 @@ T = TypeVar("T")
 
 
 async def check_snapshot(client: WorkloadClient) -> None:
-    """Download a snapshot from a random member and record it as a serializable read: it may be stale but must be
-    consistent.
+    """Download a snapshot from a random member and record it as a serializable read.
+
+    It may be stale but must be consistent.
     """
     recorder = client.shared.recorder
     request = RangeRequest(key=ALL_KEYS, range_end=ALL_KEYS, serializable=True)
@@ -79,9 +80,7 @@ async def check_snapshot(client: WorkloadClient) -> None:
 
 
 async def compare_hashes(client: WorkloadClient) -> None:
-    """Check that every change alters the hash, and that members with the same compacted revision report the same
-    hash.
-    """
+    """Check that every change alters the hash, and that members with the same compacted revision agree on it."""
 
     async def send(channel: Channel) -> tuple[int, list[pb.HashKVResponse]]:
         latest = await _fetch_hash(channel, 0)

@@ -236,8 +236,9 @@ class RecordedClient:
         self._start_new_process()
 
     def _start_new_process(self) -> None:
-        """Switch to a new logical process in the history, because an operation with an unknown outcome may still be in
-        flight.
+        """Switch to a new logical process in the history.
+
+        This is necessary because an operation with an unknown outcome may still be in flight.
         """
         self._process_count += 1
         self.process = f"{self.name}.{self._process_count}"

@@ -194,9 +194,7 @@ async def use_nested_txn(client: WorkloadClient) -> None:
 
 
 def _random_numeric_compare(client: WorkloadClient, key: bytes, target: int, range_end: bytes = b"") -> Compare:
-    """Return a comparison of a version or revision, with an operand that makes it true for some keys and false for
-    others.
-    """
+    """Return a version or revision comparison that is true for some keys and false for others."""
     compare = Compare(key=key, range_end=range_end, target=target, result=client.random.choice(COMPARE_RESULTS))
     number = client.random.randrange(4)
     if number == 3 and target != Compare.VERSION:

@@ -269,9 +269,7 @@ class SimulatedEtcdWorkload(SimulatedWorkload):
         return self._workload.history
 
     def violations(self) -> Iterator[Violation]:
-        """Yield violations of the etcd API's guarantees, then those of linearizability, including inconclusive
-        checks.
-        """
+        """Yield violations of etcd's API guarantees, then those of linearizability, including inconclusive checks."""
         for finding in self._workload.findings():
             yield Violation(finding.check, finding.message, finding.client, finding.at)
         yield from linearizability_violations(self._workload.operations(), KV)

@@ -1,4 +1,4 @@
-"""Checks the responses for cells that are repeatedly deleted and recreated.
+"""Checks the responses to writes and deletions of objects that the workload repeatedly deletes and recreates.
 
 The *leaf* cell is written like any other. The `bury` transaction moves its request ids to the *grave* cell and deletes
 it, so the grave followed by the leaf lists every request that changed the leaf, in order.

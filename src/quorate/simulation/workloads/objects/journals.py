@@ -44,9 +44,7 @@ def _checksum(log: Sequence[str]) -> int:
 
 @dataclass(frozen=True)
 class Receipt:
-    """The response to a journal write: the log's new length and checksum and, if requested, the revision before the
-    write.
-    """
+    """The response to a journal write: the log's new length and checksum and, if requested, the prior revision."""
 
     length: int
     checksum: int

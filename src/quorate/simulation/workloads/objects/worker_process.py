@@ -1,4 +1,4 @@
-"""Simulated operating system processes for the objects worker.
+"""Runs the production objects worker in a simulated process with its own CPU time, socket and progress marker.
 
 Everything above the operating system is production code: `WorkerPair`, the supervision in `WorkerProcess`, `Pipe`, the
 process's main loop `serve`, and `Executor`. This module replaces the process, its socket and its shared memory.

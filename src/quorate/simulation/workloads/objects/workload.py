@@ -1,4 +1,4 @@
-"""Connects the objects service and its client workload to the simulator's campaigns."""
+"""Runs the objects service in simulator campaigns, with observed stores, simulated workers and required coverage."""
 
 from __future__ import annotations
 

@@ -61,9 +61,7 @@ async def check_counter(history: CounterHistory, world: ClientWorld, client: Asy
 
 
 async def hit_limiter(actor: Actor) -> None:
-    """Hit the rate limiter, and check that the accepted hits that lie entirely within one window never exceed the
-    limit.
-    """
+    """Hit the rate limiter, and check that the accepted hits entirely within one window never exceed the limit."""
     history, world = actor.shared.history(CounterHistory), actor.world
     sent_s = world.now_s()
     if not await actor.client.limiter(LIMITER_NAME, limit=HITS_PER_WINDOW, per=WINDOW_S).hit():

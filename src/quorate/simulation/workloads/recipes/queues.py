@@ -91,9 +91,7 @@ async def process_job(actor: Actor) -> None:
 
 
 async def drain_and_check(jobs: JobHistory, world: ClientWorld, client: AsyncClient) -> None:
-    """Drain the queue after all workers have stopped, and check that every job was completed or became a dead
-    letter.
-    """
+    """Drain the queue after all workers have stopped, and check that every job was completed or dead-lettered."""
     with suppress(QueueEmpty):
         while True:
             async with client.queue(QUEUE_NAME).get(timeout=DRAIN_TIMEOUT_S) as job:

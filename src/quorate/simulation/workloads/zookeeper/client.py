@@ -1,4 +1,4 @@
-"""Options, shared state and per-client state of the ZooKeeper workload."""
+"""The ZooKeeper workload's options and shared state, and each client's session, rate limit and random key choice."""
 
 from __future__ import annotations
 
@@ -63,9 +63,7 @@ class WorkloadOptions:
 
 @dataclass(slots=True, eq=False)
 class TrackedEphemeral:
-    """An ephemeral znode that is known to have been created, tracked so that clients can check whether it still
-    exists.
-    """
+    """An ephemeral znode that is known to have been created, and whose existence clients keep checking."""
 
     path: str
     create_zxid: int

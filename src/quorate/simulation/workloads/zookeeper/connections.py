@@ -54,9 +54,7 @@ async def end_session(client: WorkloadClient, session: RecordedSession) -> None:
 
 
 async def close_during_creates(client: WorkloadClient, session: RecordedSession) -> None:
-    """Close the session through another server while creates are in flight, so that they may be ordered after the
-    close.
-    """
+    """Close the session through another server while creates are in flight, so that they may follow the close."""
     tasks = [
         asyncio.ensure_future(create_ephemeral(client, session))
         for _ in range(client.random.randrange(1, MAX_RACING_CREATES))

@@ -62,9 +62,7 @@ def mark_missing_from_listing(client: WorkloadClient, listing: Call) -> None:
 
 
 def mark_missing(client: WorkloadClient, missing: Collection[TrackedEphemeral]) -> None:
-    """Stop tracking znodes that disappeared although their creators did not delete them, and count them for
-    coverage.
-    """
+    """Stop tracking znodes that disappeared without their creators deleting them, and count them for coverage."""
     for ephemeral in missing:
         if not ephemeral.delete_attempted and not ephemeral.observed_missing:
             ephemeral.observed_missing = True

@@ -374,8 +374,9 @@ class RecordedSession:
         self._start_new_process()
 
     def _start_new_process(self) -> None:
-        """Switch to a new logical process in the history, because an operation with an unknown outcome may still be in
-        flight.
+        """Switch to a new logical process in the history.
+
+        This is necessary because an operation with an unknown outcome may still be in flight.
         """
         self._process_count += 1
         self.process = f"{self.record.client}.{self.number}.{self._process_count}"

@@ -86,9 +86,7 @@ def test_find_checks_bounded_number_of_prefix_lengths() -> None:
 
 
 def test_find_among_prefixes_of_many_lengths() -> None:
-    """There are more prefix lengths than the index tracks, so where it stores a prefix varies as lengths come and
-    go.
-    """
+    """There are more prefix lengths than the index tracks, so where it stores a prefix varies over time."""
     rng = random.Random(6)
     index: RangeIndex[int] = RangeIndex()
     expected: dict[int, tuple[bytes, bytes]] = {}

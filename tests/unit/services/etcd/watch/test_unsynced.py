@@ -104,9 +104,7 @@ class CountingField(bytes):
 
 
 def test_response_is_built_only_when_it_can_be_sent(harness: WatchHarness) -> None:
-    """Regression test: a 300 KB event was copied for all 20,000 watches of a stream in each iteration, taking 0.15
-    s.
-    """
+    """Regression test: each iteration took 0.15 s to copy a 300 KB event for all 20,000 watches of a stream."""
     client = open_stalled_client(harness, count=200)
     for watch in client.stream.watchers.values():
         watch.id_field = CountingField(watch.id_field)  # type: ignore[misc]
@@ -454,9 +452,7 @@ def test_watches_with_different_starts_share_history_scans(harness: WatchHarness
 
 
 def test_header_revision_covers_only_delivered_events(harness: WatchHarness) -> None:
-    """etcd's `grpc-proxy` treats the header revision as the watch's progress, and drops later events with a lower
-    revision.
-    """
+    """etcd's `grpc-proxy` treats the header revision as the watch's progress, and drops later events below it."""
     fill(harness, 10_000)
     client = harness.open()
     client.create(b"a", start_revision=2)

@@ -284,9 +284,7 @@ def test_node_disconnects_clients_when_no_leader_confirms_their_sessions(caplog:
 
 
 def test_new_client_is_not_disconnected_for_earlier_unconfirmed_keep_alives() -> None:
-    """The previous client disconnected while its node was waiting for a confirmation, as happens when the leader
-    fails.
-    """
+    """The previous client disconnected while its node awaited a confirmation, as happens when the leader fails."""
 
     async def work() -> None:
         async with Cluster(2) as cluster:
@@ -391,9 +389,7 @@ def test_new_leader_grants_sessions_full_timeout_plus_margin(margin_ms: int) -> 
 
 
 def test_new_leader_confirms_no_session_before_applying_earlier_entries() -> None:
-    """An expiry may be committed but not yet applied, so a ping reply would wrongly guarantee that the session is
-    alive.
-    """
+    """An expiry may be committed but not yet applied, so a ping reply would wrongly confirm the session."""
 
     async def work() -> None:
         async with Cluster(2) as cluster:

@@ -28,9 +28,7 @@ ZNODE_COUNT = 3 * WORK_PER_APPLY
 
 
 def mixed_operations(count: int) -> tuple[MultiItem, ...]:
-    """Return operations that create regular, ephemeral, container and nested znodes, and update or delete some of
-    them.
-    """
+    """Return operations that create regular, ephemeral, container and nested znodes, and update or delete some."""
     items: list[MultiItem] = [SetData(b"/old", b"new"), Delete(b"/old/box"), Delete(b"/old/mine")]
     for number in range(count):
         path = b"/old/%d" % number
