@@ -211,11 +211,11 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     replication_messages.ForwardingPaused(term=1),
     replication_messages.ResumeForwarding(term=1),
     replication_messages.ChecksumRequest(index=1, part=b"b2", format=3),
-    replication_messages.Checksum(index=1, part_crc=2, value=3),
+    replication_messages.Checksum(index=1, part_name_crc=2, value=3),
     replication_messages.AppliedIndexes(
         applied={1: 2},
         checksum_requests={3: replication_messages.ChecksumRequest(index=4, part=b"b5", format=6)},
-        checksums={7: replication_messages.Checksum(index=8, part_crc=9, value=10)},
+        checksums={7: replication_messages.Checksum(index=8, part_name_crc=9, value=10)},
         membership_version=11,
         format=12,
     ),

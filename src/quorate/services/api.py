@@ -503,7 +503,7 @@ class Frontend(Protocol):
 
 
 @runtime_checkable
-class OutboundSender(Protocol):
+class OutboundResumer(Protocol):
     """The interface for resuming a frontend's requests to other systems, which a restore pauses.
 
     A restore pauses these requests.

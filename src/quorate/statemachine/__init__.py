@@ -6,7 +6,7 @@ Users import the public names from `quorate` itself. Start with `base`, then rea
 - `replicated` defines `AsyncReplicated`, which runs one node of the cluster.
 - `sync_replicated` wraps it for programs without an event loop.
 - `embedded` runs several nodes in one process.
-- `reads` provides queries with weaker consistency levels.
+- `reader` provides queries with weaker consistency levels.
 - `store` adapts the class to `services.api.Store`. It is deterministic.
 - `frontend` implements `services.api.Frontend` for callers in the same process.
 - `commands` and `state_codec` serialize method calls and state.

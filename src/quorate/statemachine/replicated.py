@@ -46,7 +46,7 @@ from quorate.runtime.format_version import UnknownFormatError
 from quorate.services.api import FrontendConfig, Group, ReadInfo, ReadOptions, Service
 from quorate.statemachine.base import StateMachine
 from quorate.statemachine.frontend import InProcessFrontend
-from quorate.statemachine.reads import Consistency, StateMachineReader
+from quorate.statemachine.reader import Consistency, StateMachineReader
 from quorate.statemachine.store import MachineDefinition, StateMachineStore, run_query
 from quorate.storage.datadir.metadata import IdentityMismatchError
 from quorate.storage.disk.posix import PosixDisk

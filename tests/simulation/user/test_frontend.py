@@ -14,7 +14,6 @@ from quorate.consensus.api.replica import Leadership, Role
 from quorate.errors import OutcomeUnknown, Refused
 from quorate.runtime.random_source import RandomSource
 from quorate.services.api import FrontendConfig, RejectReason
-from quorate.simulation.harness.framed_client import StateMachineClient
 from quorate.simulation.harness.framed_wire import (
     REPLY_HEADER,
     REQUEST_HEADER,
@@ -24,6 +23,7 @@ from quorate.simulation.harness.framed_wire import (
     encode_reply,
     encode_request,
 )
+from quorate.simulation.harness.state_machine_client import StateMachineClient
 from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.runtime.violation import Violation

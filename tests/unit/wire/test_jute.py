@@ -89,7 +89,7 @@ def test_random_bytes_raise_only_jute_errors(data: bytes, decode: Callable[[Read
 
 
 def test_connect_request_without_read_only_flag() -> None:
-    request = ConnectRequest(5, 6000, 7, b"p" * 16, has_read_only=False)
+    request = ConnectRequest(5, 6000, 7, b"p" * 16, has_read_only_flag=False)
     assert len(request.encode()) == 44
     assert ConnectRequest.decode(Reader(request.encode())) == request
 

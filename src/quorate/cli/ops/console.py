@@ -12,7 +12,7 @@ import click
 from quorate.cli.common.admin_client import Endpoints
 from quorate.cli.common.endpoints import endpoint_option, find_node
 from quorate.node.config.address import Address
-from quorate.node.security.browser_sessions import LINK_TTL_S, create_login_link
+from quorate.node.security.browser_sessions import LINK_TTL_S, create_login_code
 
 EPILOG = f"""\b
 Examples:
@@ -46,4 +46,4 @@ def link_for_output(address: Address, token: str, output_fd: int = 1) -> str:
 
 def console_link(address: Address, token: str, scheme: str = "http") -> str:
     """Return the console's URL. The login code is in the fragment, which the browser only sends when it logs in."""
-    return f"{scheme}://{address}/" + (f"#{create_login_link(token, time.time())}" if token else "")
+    return f"{scheme}://{address}/" + (f"#{create_login_code(token, time.time())}" if token else "")

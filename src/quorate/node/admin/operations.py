@@ -34,7 +34,7 @@ from quorate.node.config.address import parse_address, unreachable_reason
 from quorate.node.config.protocols import fixed_membership_reason
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.snapshotter import SnapshotError
-from quorate.services.api import OutboundSender
+from quorate.services.api import OutboundResumer
 from quorate.services.membership.commands import NO_NODE, Add, Promote, Remove
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
 from quorate.services.membership.safety_check import Assessment, Transfer, assess_change
@@ -247,7 +247,7 @@ class AdminOperations:
 
     async def _handle_enable_outbound(self, body: Body) -> Response:
         _parse_body(body, _EmptyRequest)
-        senders = [frontend for group in self._node.groups() if isinstance(frontend := group.frontend, OutboundSender)]
+        senders = [frontend for group in self._node.groups() if isinstance(frontend := group.frontend, OutboundResumer)]
         if not senders:
             return _rejection_response("this node serves no objects, so it has no outbound requests")
         for sender in senders:

@@ -129,7 +129,7 @@ class CorruptionChecker:
         return {
             node: checksum.value
             for node, (incarnation, checksum) in sorted(self._checksums.items())
-            if (checksum.index, checksum.part_crc) == request_key and voters.get(node) == incarnation
+            if (checksum.index, checksum.part_name_crc) == request_key and voters.get(node) == incarnation
         }
 
     # --- evaluation --------------------------------------------------------------------------

@@ -113,7 +113,7 @@ class Checksum(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The response to a `ChecksumRequest`: the checksum of one part of the store at one log index."""
 
     index: int
-    part_crc: int
+    part_name_crc: int
     """The CRC-32 of the part's name."""
     value: int
 

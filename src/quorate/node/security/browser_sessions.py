@@ -49,7 +49,7 @@ class BrowserSession(NamedTuple):
     is_read_only: bool
 
 
-def create_login_link(token: str, now_s: float) -> str:
+def create_login_code(token: str, now_s: float) -> str:
     """Return a one-time login code for the owner of `token`, to be used as the fragment of the console's URL."""
     return _issue("link", token.encode(), now_s + LINK_TTL_S)
 
@@ -118,7 +118,7 @@ class BrowserSessions:
     def create_link(self, cookie: str, key: str) -> str:
         """Return a login link for another node, or an empty string unless `key` is a valid write key."""
         match = self._find_session(cookie, key)
-        return "" if match is None or match[0].is_read_only else create_login_link(match[1].decode(), self._clock())
+        return "" if match is None or match[0].is_read_only else create_login_code(match[1].decode(), self._clock())
 
     def _find_session(self, cookie: str, key: str) -> tuple[BrowserSession, bytes] | None:
         now_s, presented = self._clock(), key.encode("utf-8", "replace")

@@ -455,7 +455,7 @@ class ObjectsFrontend:
             self._group.transfer_leadership("the code for its objects is not loaded")
 
     async def enable_outbound(self) -> bool:
-        """Resume outbound requests after a restore. See `quorate.services.api.OutboundSender`."""
+        """Resume outbound requests after a restore. See `quorate.services.api.OutboundResumer`."""
         return await self._scheduler.enable_outbound()
 
     def row(self, key: bytes) -> Row | None:

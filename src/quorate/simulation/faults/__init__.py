@@ -11,7 +11,7 @@ from types import MappingProxyType
 
 from quorate.simulation.faults.base import Fault, FaultContext
 from quorate.simulation.faults.client_burst import WriteBurst
-from quorate.simulation.faults.clocks import ClockJump, ClockSkew
+from quorate.simulation.faults.clocks import ClockDrift, ClockJump
 from quorate.simulation.faults.crashes import Crash, CrashDuringRead, GracefulStop, Pause, PowerLoss, PowerLossDuringIo
 from quorate.simulation.faults.disks import (
     Corruption,
@@ -67,7 +67,7 @@ _ALL: tuple[Fault, ...] = (
     FullDisk(),
     FailingDisk(),
     Corruption(),
-    ClockSkew(),
+    ClockDrift(),
     ClockJump(),
     ForcedSnapshot(),
     *MEMBER_FAULTS,

@@ -11,7 +11,7 @@ from quorate.simulation.harness.world import World
 from quorate.simulation.runtime.plan import Injection
 
 
-class ClockSkew:
+class ClockDrift:
     """Makes each target's clocks run slightly fast or slow, by a fraction of up to `amount`."""
 
     name = "clock-skew"

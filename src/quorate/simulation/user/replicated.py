@@ -15,7 +15,7 @@ import msgspec
 from quorate.errors import CommandError, InvalidCommand, StateMachineFailed
 from quorate.serialization.codec import ArgumentsCodec
 from quorate.serialization.schema import resolve_hints
-from quorate.simulation.harness.framed_client import StateMachineClient
+from quorate.simulation.harness.state_machine_client import StateMachineClient
 from quorate.simulation.user.byte_statemachine import ByteStateMachine
 from quorate.statemachine.base import StateMachine, is_command
 from quorate.statemachine.commands import CommandCodec

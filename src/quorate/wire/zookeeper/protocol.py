@@ -104,12 +104,12 @@ class ConnectRequest(msgspec.Struct, frozen=True):
     session_id: int
     password: bytes
     read_only: bool = False
-    has_read_only: bool = True
+    has_read_only_flag: bool = True
     """Whether the `read_only` flag is present. Clients older than 3.4 neither send it nor expect it in the response."""
     protocol_version: int = 0
 
     def encode(self) -> bytes:
-        flag = bytes([self.read_only]) if self.has_read_only else b""
+        flag = bytes([self.read_only]) if self.has_read_only_flag else b""
         header = _CONNECT_REQUEST.pack(self.protocol_version, self.last_zxid_seen, self.timeout_ms, self.session_id)
         return header + pack_buffer(self.password) + flag
 
@@ -120,9 +120,9 @@ class ConnectRequest(msgspec.Struct, frozen=True):
         timeout_ms = reader.int32("timeOut")
         session_id = reader.int64("sessionId")
         password = reader.buffer("passwd") or b""
-        has_read_only = reader.remaining() > 0
-        read_only = has_read_only and reader.boolean("readOnly")
-        return cls(last_zxid_seen, timeout_ms, session_id, password, read_only, has_read_only, version)
+        has_read_only_flag = reader.remaining() > 0
+        read_only = has_read_only_flag and reader.boolean("readOnly")
+        return cls(last_zxid_seen, timeout_ms, session_id, password, read_only, has_read_only_flag, version)
 
 
 class ConnectResponse(msgspec.Struct, frozen=True):

@@ -16,7 +16,7 @@ from quorate.node.config.config import make_config
 from quorate.node.replication.messages import StatusRequest, StatusResponse
 from quorate.node.security.authorizer import Authorizer, Permission
 from quorate.node.security.bearer_tokens import TokenFile
-from quorate.node.security.browser_sessions import LINK_TTL_S, SESSION_TTL_S, BrowserSessions, create_login_link
+from quorate.node.security.browser_sessions import LINK_TTL_S, SESSION_TTL_S, BrowserSessions, create_login_code
 from quorate.simulation.harness.cluster import SERVICE_GROUP
 from quorate.web import CONTENT_SECURITY_POLICY, load_page
 from tests.support.node.simulated_cluster import ZooKeeperCluster
@@ -59,14 +59,14 @@ def make_sessions(token_dir: Path, clock: Clock) -> BrowserSessions:
 def test_login_link_is_single_use_and_expires(token_dir: Path) -> None:
     clock = Clock()
     sessions = make_sessions(token_dir, clock)
-    link = create_login_link("secret-of-ann-001", clock())
+    link = create_login_code("secret-of-ann-001", clock())
     login = sessions.log_in(link, "")
     assert login is not None
     assert [sessions.log_in(reused, "") for reused in (link, f"{link}!")] == [None, None]
     assert make_sessions(token_dir, clock).authenticate(login.cookie, login.write_key) == ("operator", "ann", False), (
         "the session must also be valid on another node"
     )
-    expired_link = create_login_link("secret-of-ann-001", clock())
+    expired_link = create_login_code("secret-of-ann-001", clock())
     clock.now_s += LINK_TTL_S + 1
     assert sessions.log_in(expired_link, "") is None
     clock.now_s += SESSION_TTL_S

@@ -421,7 +421,7 @@ def test_handshake_may_be_fragmented_but_has_a_timeout(caplog: pytest.LogCapture
     async def work() -> None:
         async with Cluster() as cluster:
             slow = await RawClient.dial(cluster.endpoints[0])
-            request = ConnectRequest(0, 5_000, 0, bytes(16), has_read_only=False).encode()
+            request = ConnectRequest(0, 5_000, 0, bytes(16), has_read_only_flag=False).encode()
             for byte in struct.pack(">i", len(request)) + request:
                 slow.send_bytes(bytes([byte]))
                 await asyncio.sleep(0.01)

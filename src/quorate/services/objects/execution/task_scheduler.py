@@ -117,7 +117,7 @@ class TaskScheduler:
                         self._start_task(key, task)
 
     async def enable_outbound(self) -> bool:
-        """Resume outbound requests after a restore. See `quorate.services.api.OutboundSender`."""
+        """Resume outbound requests after a restore. See `quorate.services.api.OutboundResumer`."""
         if self._group.format() < SWEEP_FORMAT:
             return True  # only a restore pauses requests, and it also raises the format
         loop = asyncio.get_running_loop()

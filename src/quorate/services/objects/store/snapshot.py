@@ -17,7 +17,10 @@ TABLE_COUNT_V1: Final = 3
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
-    """The first chunk of a snapshot, with the store's scalar state and the size of each table."""
+    """The first chunk of a snapshot, with the store's scalar state and the size of each table.
+
+    The fields without a docstring are copies of the `Store` attributes of the same name.
+    """
 
     format_version: int
     """This field has the same position in every format version."""

@@ -154,7 +154,7 @@ class Table:
             start = end
 
     def checksum(self, start: bytes, end: bytes | None, crc: int) -> int:
-        """Return `crc` updated with the rows in [start, end)."""
+        """Return `crc` updated with the rows in [start, end), but with at most the first `2 * CHUNK_ROWS` of them."""
         for key in self._keys.take(start, end, 2 * CHUNK_ROWS):
             revision, data = self.get(key) or (0, b"")
             crc = crc32(data, crc32(b"%d %d %b" % (revision, len(key), key), crc))

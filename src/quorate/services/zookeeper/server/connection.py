@@ -568,19 +568,21 @@ class Connection(asyncio.Protocol):
 
     # --- session -------------------------------------------------------------------------------------
 
-    def open(self, session: int, epoch: int, timeout_ms: int, password: bytes, has_read_only: bool) -> None:
+    def open(self, session: int, epoch: int, timeout_ms: int, password: bytes, has_read_only_flag: bool) -> None:
         """Bind the connection to its new or attached session, send the connect response and resume parsing."""
         self.session = session
         self.epoch = epoch
         self.timeout_ms = timeout_ms
         self.command_prefix = COMMAND_HEADER.pack(session, epoch, 0)[:16]
         self.state = ConnectionState.OPEN
-        self._send_connect_response(ConnectResponse(timeout_ms, session, password, False if has_read_only else None))
+        self._send_connect_response(
+            ConnectResponse(timeout_ms, session, password, False if has_read_only_flag else None)
+        )
         self.unpause(PauseReason.SYNC_OR_CONNECT)
 
-    def reject_session(self, has_read_only: bool) -> None:
+    def reject_session(self, has_read_only_flag: bool) -> None:
         """Send a connect response with timeout 0, which tells the client that its session has expired, and close."""
-        self._send_connect_response(ConnectResponse(0, 0, bytes(16), False if has_read_only else None))
+        self._send_connect_response(ConnectResponse(0, 0, bytes(16), False if has_read_only_flag else None))
         self.close()
 
     def _send_connect_response(self, response: ConnectResponse) -> None:

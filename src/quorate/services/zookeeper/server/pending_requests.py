@@ -8,13 +8,13 @@ from quorate.services.zookeeper.server.connection import Connection, PendingWrit
 class PendingConnect:
     """A client's connect request that is waiting for the command that creates or attaches its session."""
 
-    __slots__ = ("connection", "has_read_only", "password", "session")
+    __slots__ = ("connection", "has_read_only_flag", "password", "session")
 
-    def __init__(self, connection: Connection, session: int, password: bytes, has_read_only: bool) -> None:
+    def __init__(self, connection: Connection, session: int, password: bytes, has_read_only_flag: bool) -> None:
         self.connection = connection
         self.session = session
         self.password = password
-        self.has_read_only = has_read_only
+        self.has_read_only_flag = has_read_only_flag
 
 
 class PendingExpiry:

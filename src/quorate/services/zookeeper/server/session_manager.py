@@ -164,7 +164,7 @@ class SessionManager:
         else:
             command = commands.attach(session, password, timeout_ms, node)
         self._pipeline.commands.append(command)
-        self._pipeline.waiters.append(PendingConnect(connection, session, password, request.has_read_only))
+        self._pipeline.waiters.append(PendingConnect(connection, session, password, request.has_read_only_flag))
         self._scheduler.wake()
 
     def finish_connect(self, pending: PendingConnect, error: int, body: bytes) -> None:
@@ -183,14 +183,14 @@ class SessionManager:
                 pending.session,
                 ErrorCode(error).name,
             )
-            connection.reject_session(pending.has_read_only)
+            connection.reject_session(pending.has_read_only_flag)
         elif error:
             connection.fail("session", f"requested a session, which could not be opened: error {error}")
         else:
             timeout_ms, epoch = commands.read_session_reply(body)
             self._by_session[pending.session] = connection
             self._keepalives.active[pending.session] = None
-            connection.open(pending.session, epoch, timeout_ms, pending.password, pending.has_read_only)
+            connection.open(pending.session, epoch, timeout_ms, pending.password, pending.has_read_only_flag)
 
     # --- session events and expiry ----------------------------------------------------------------
 
