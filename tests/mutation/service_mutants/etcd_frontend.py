@@ -161,7 +161,7 @@ MUTANTS: Final = (
         else:
 """,
             """self._request_renewal(request)
-            self._resolve((request,), self._store.leases[request.lease_id].ttl_s)
+            self._resolve({request.stream: [request]}, self._store.leases[request.lease_id].ttl_s)
         else:
 """,
         ),
