@@ -177,7 +177,7 @@ def measure_fan_out(cluster: Cluster, watchers: int, seconds: float) -> watch_fa
     result = watch_fanout.measure(find_endpoint(cluster, "leader"), watchers, seconds)
     print(
         f"{cluster.name:>8}  {watchers:,} watchers: {result.events_per_second:,.0f} events/s; all notified p50 "
-        f"{result.all_told_p50_us:,.0f} µs  p99 {result.all_told_p99_us:,.0f} µs",
+        f"{result.all_notified_p50_us:,.0f} µs  p99 {result.all_notified_p99_us:,.0f} µs",
         flush=True,
     )
     return result
@@ -290,7 +290,7 @@ def main() -> None:
             print(
                 f"{etcd_result.watchers:,} watchers: "
                 f"{quorate_result.events_per_second / etcd_result.events_per_second:.2f}x the events/s, all notified "
-                f"in {quorate_result.all_told_p50_us / etcd_result.all_told_p50_us:.2f}x the time"
+                f"in {quorate_result.all_notified_p50_us / etcd_result.all_notified_p50_us:.2f}x the time"
             )
     if arguments.json is not None:
         json_results = {name: {str(case): load for case, load in loads.items()} for name, loads in results.items()}

@@ -98,7 +98,7 @@ class AttackResult(msgspec.Struct):
     """The growth of the stored data."""
     cpu_s: list[float]
     attacker_cpu_s: float
-    answers: dict[str, int]
+    responses: dict[str, int]
     leader_transfers: int
     elections: int
     ended: int
@@ -275,7 +275,7 @@ def measure(attack: Attack, nodes: QuorateNodes, role: str, seconds: float) -> A
         stored_mib=max(0, stored_bytes(after) - stored_bytes(before)) / (1 << 20),
         cpu_s=[meter.cpu_s for meter in meters],
         attacker_cpu_s=attacker_cpu_s,
-        answers=msgspec.json.decode(responses, type=dict[str, int]) if responses else {},
+        responses=msgspec.json.decode(responses, type=dict[str, int]) if responses else {},
         leader_transfers=(transfers := count_transfers(before, after)),
         elections=max(0, count_elections(before, after) - transfers),
         ended=sum(meter.has_ended() for meter in meters),
@@ -379,7 +379,7 @@ def format_table(results: Sequence[AttackResult]) -> str:
 def format_details(result: AttackResult) -> str:
     """Format one result, including the responses that the attacker received."""
     cells = [f"{header}: {cell}" for header, cell in zip(HEADERS[1:], format_row(result)[1:], strict=True)]
-    responses = ", ".join(f"{count:,} x {label}" for label, count in result.answers.items())
+    responses = ", ".join(f"{count:,} x {label}" for label, count in result.responses.items())
     return "\n    ".join([result.attack, "; ".join(cells), f"responses: {responses or 'none'}"])
 
 

@@ -68,7 +68,7 @@ def _flood_watches(target: AttackTarget, watch: bytes) -> None:
             connection.socket.close()
 
 
-def answers_not_read(target: AttackTarget) -> None:
+def unread_responses(target: AttackTarget) -> None:
     """Request all keys (12 MB) 100 times from each of 50 clients, and never read the responses."""
     target.wait_for_start()
     connections = []
@@ -171,7 +171,7 @@ ATTACKS = (
     streams_reset,
     watches_at_once,
     watches_from_the_first_revision,
-    answers_not_read,
+    unread_responses,
     header_bombs,
     endless_headers,
     pings_and_settings,

@@ -50,7 +50,7 @@ def json_of_many_elements(target: AttackTarget) -> None:
     _post_forever(target, "kv/txn", json.dumps({"compare": [{}] * 9_500}).encode())
 
 
-def json_asked_ahead(target: AttackTarget) -> None:
+def json_pipelined_requests(target: AttackTarget) -> None:
     """Pipeline 100 requests for all keys on each of 1,000 connections, and never read the responses."""
     target.wait_for_start()
     connections = ConnectionSet(target, 1_000)
@@ -75,5 +75,5 @@ def json_watches_that_are_not_read(target: AttackTarget) -> None:
 
 
 ATTACKS: tuple[Callable[[AttackTarget], None], ...] = (
-    *(json_of_all_keys, json_of_many_elements, json_asked_ahead, json_in_halves, json_watches_that_are_not_read),
+    *(json_of_all_keys, json_of_many_elements, json_pipelined_requests, json_in_halves, json_watches_that_are_not_read),
 )

@@ -36,9 +36,9 @@ class FanOutResult(msgspec.Struct, frozen=True):
 
     watchers: int
     events_per_second: float
-    all_told_p50_us: float
+    all_notified_p50_us: float = msgspec.field(name="all_told_p50_us")
     """The time from just before a put is sent until the last watcher has received its event."""
-    all_told_p99_us: float
+    all_notified_p99_us: float = msgspec.field(name="all_told_p99_us")
 
 
 class WatcherSet:

@@ -226,7 +226,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         status=b"b1",
         events=[
             event_log.ClusterEvent(
-                at_ms=2, kind="s3", service="s4", node=5, generation=6, previous_leader=7, reason="s8", took_ms=9
+                at_ms=2, kind="s3", service="s4", node=5, term=6, previous_leader=7, reason="s8", duration_ms=9
             )
         ],
         samples=b"b10",

@@ -7,10 +7,16 @@ from collections.abc import Callable, Sequence
 
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.node.config.config import NodeConfig
-from quorate.node.monitoring.event_log import SAMPLE_INTERVAL_MS, EventLog, LoadSample
+from quorate.node.monitoring.event_log import (
+    EVENT_LEADERSHIP_TRANSFERRED,
+    EVENT_STALL,
+    SAMPLE_INTERVAL_MS,
+    EventLog,
+    LoadSample,
+)
 from quorate.node.monitoring.loop_lag import LoopLagMonitor
 from quorate.node.monitoring.metrics import Metrics
-from quorate.node.monitoring.stall_detector import StallDetector, TransferAdvice
+from quorate.node.monitoring.stall_detector import StallCause, StallDetector, TransferAdvice
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.leader_transfer import LeaderTransfer
 
@@ -47,7 +53,7 @@ class NodeMonitor:
     def _on_loop_stall(self, stall_ms: float) -> None:
         self.stall_detector.on_loop_stall(self._now_ms(), stall_ms)
         if stall_ms >= self.stall_detector.dangerous_ms:
-            self.event_log.record("slow", reason="loop", duration_ms=int(stall_ms))
+            self.event_log.record(EVENT_STALL, reason=StallCause.LOOP.value, duration_ms=int(stall_ms))
 
     def tick(self, now_ms: int, led_groups: Sequence[ReplicatedGroup]) -> TransferAdvice | None:
         """Log recent stalls, and return a `TransferAdvice` if this node should give up leadership of `led_groups`.
@@ -67,7 +73,9 @@ class NodeMonitor:
         self.metrics.record_transfer(reason)
         leadership = group.leadership
         if leadership.leader is not None:
-            self.event_log.record("handed", group.service_name, leadership.leader, leadership.term, reason=reason)
+            self.event_log.record(
+                EVENT_LEADERSHIP_TRANSFERRED, group.service_name, leadership.leader, leadership.term, reason=reason
+            )
 
     def record_sample(self, now_ms: int, groups: Sequence[ReplicatedGroup]) -> None:
         """Add a sample to the event log if one is due, and record an event if the disk was dangerously slow."""
@@ -78,7 +86,7 @@ class NodeMonitor:
             self.event_log.samples.append(LoadSample(self._wall_ms(), requests, fsyncs.count, fsyncs.sum_s))
             longest_ms, self.stall_detector.longest_sync_ms = self.stall_detector.longest_sync_ms, 0.0
             if longest_ms >= self.stall_detector.dangerous_ms:
-                self.event_log.record("slow", reason="disk", duration_ms=int(longest_ms))
+                self.event_log.record(EVENT_STALL, reason=StallCause.DISK.value, duration_ms=int(longest_ms))
 
     async def transfer_all(
         self, advice: TransferAdvice, led_groups: Sequence[ReplicatedGroup], leader_transfer: LeaderTransfer

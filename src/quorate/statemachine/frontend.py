@@ -1,4 +1,4 @@
-"""Submits a state machine's commands and reads from callers in the same process to its group, with backpressure."""
+"""The frontend through which in-process callers submit commands to a replicated state machine and wait to read it."""
 
 from __future__ import annotations
 

@@ -1,0 +1,1 @@
+"""Compatibility tests with a real etcd server and third-party etcd clients."""

@@ -1,0 +1,1 @@
+"""Tests of the gRPC server with third-party clients."""

@@ -1,0 +1,1 @@
+"""Compatibility tests with a real ZooKeeper server, kazoo and Curator."""

@@ -1,0 +1,1 @@
+"""End-to-end tests with crashes, disk failures and malformed input."""

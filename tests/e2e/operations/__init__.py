@@ -1,0 +1,1 @@
+"""End-to-end tests of membership changes, rolling restarts and rolling upgrades."""

@@ -1,0 +1,1 @@
+"""Deliberate bugs in the consensus protocols and two-phase commit."""

@@ -1,0 +1,1 @@
+"""Deliberate bugs in a node's membership, rejoin, replication and storage code."""

@@ -1,0 +1,1 @@
+"""Deliberate bugs in the etcd, ZooKeeper and objects services and the client recipes."""

@@ -1,0 +1,1 @@
+"""Tests of compilation with mypyc and of loading the compiled modules."""

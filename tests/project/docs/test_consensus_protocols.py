@@ -23,19 +23,19 @@ def draw_paxos_leader_change() -> str:
 
     It then crashes, and node 2 takes over.
     """
-    lab = TracedCluster(PROTOCOLS["paxos"], 3)
-    lab.tick(1)
-    lab.run(until_ms=600)
-    lab.should_drop = lambda flight: is_accept(flight, 2) or (is_accept(flight, 3) and flight.to == 2)
-    lab.step(1, Propose(b"a"))
-    lab.step(1, Propose(b"b"))
-    lab.run(until_ms=615)
-    lab.crash(1)
-    lab.should_drop = lambda flight: False
-    lab.tick(2)
-    lab.run(until_ms=2000)
-    assert [entry.payload for entry in lab.servers[3].applied] == [b"", b"", b"", b""]
-    return lab.render_diagram(WIDTH, first_s=0.5)
+    cluster = TracedCluster(PROTOCOLS["paxos"], 3)
+    cluster.tick(1)
+    cluster.run(until_ms=600)
+    cluster.should_drop = lambda flight: is_accept(flight, 2) or (is_accept(flight, 3) and flight.to == 2)
+    cluster.step(1, Propose(b"a"))
+    cluster.step(1, Propose(b"b"))
+    cluster.run(until_ms=615)
+    cluster.crash(1)
+    cluster.should_drop = lambda flight: False
+    cluster.tick(2)
+    cluster.run(until_ms=2000)
+    assert [entry.payload for entry in cluster.servers[3].applied] == [b"", b"", b"", b""]
+    return cluster.render_diagram(WIDTH, first_s=0.5)
 
 
 def is_accept(flight: Envelope, index: int) -> bool:
@@ -45,25 +45,25 @@ def is_accept(flight: Envelope, index: int) -> bool:
 
 def draw_zab_log_truncation() -> str:
     """The leader, node 3, crashes with an entry that no other node has. The entry is truncated after it restarts."""
-    lab = TracedCluster(PROTOCOLS["zab"], 3)
+    cluster = TracedCluster(PROTOCOLS["zab"], 3)
     for node in (1, 2, 3):
-        lab.tick(node)
-    lab.run(until_ms=400)
-    assert lab.leaders() == [3]
-    lab.should_drop = lambda flight: isinstance(flight.message, zab.Propose)
-    lab.step(3, Propose(b"a"))
-    lab.run(until_ms=405)
-    lab.crash(3)
-    lab.should_drop = lambda flight: False
+        cluster.tick(node)
+    cluster.run(until_ms=400)
+    assert cluster.leaders() == [3]
+    cluster.should_drop = lambda flight: isinstance(flight.message, zab.Propose)
+    cluster.step(3, Propose(b"a"))
+    cluster.run(until_ms=405)
+    cluster.crash(3)
+    cluster.should_drop = lambda flight: False
     for node in (1, 2):
-        lab.step(node, PeerDisconnected(3))
-    lab.run(until_ms=600)
-    assert lab.leaders() == [2]
-    lab.restart_and_trace(3)
-    lab.tick(3)
-    lab.run(until_ms=800)
-    assert lab.servers[3].applied == lab.servers[2].applied
-    return lab.render_diagram(WIDTH, first_s=0.4)
+        cluster.step(node, PeerDisconnected(3))
+    cluster.run(until_ms=600)
+    assert cluster.leaders() == [2]
+    cluster.restart_and_trace(3)
+    cluster.tick(3)
+    cluster.run(until_ms=800)
+    assert cluster.servers[3].applied == cluster.servers[2].applied
+    return cluster.render_diagram(WIDTH, first_s=0.4)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,1 @@
+"""Tests of simulator runs, campaigns, shrinking and reports."""

@@ -1,0 +1,1 @@
+"""Tests of the simulated event loop, network and disks."""

@@ -1,0 +1,1 @@
+"""Tests of simulator traces and sequence diagrams."""

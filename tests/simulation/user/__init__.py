@@ -1,0 +1,1 @@
+"""Tests of the simulation of users' own code, and of the pytest plugin."""

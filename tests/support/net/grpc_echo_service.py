@@ -32,7 +32,7 @@ class EchoService:
 
     def methods(self) -> dict[str, Method]:
         unary = {"Echo": self.echo, "Later": self.later, "Metadata": self.metadata, "Fail": self.fail}
-        unary |= {"Large": self.large, "Who": self.who}
+        unary |= {"Large": self.large, "Principal": self.principal}
         streaming: dict[str, Callable[[Call, EchoService], _Stream]] = {
             "Join": _Join,
             "Repeat": _Repeat,
@@ -59,7 +59,7 @@ class EchoService:
         code, _, text = message.decode("utf-8", "replace").partition(" ")
         call.fail(Code(int(code)) if code.isdecimal() and 0 < int(code) <= 16 else Code.INVALID_ARGUMENT, text)
 
-    def who(self, call: Call, message: bytes) -> None:
+    def principal(self, call: Call, message: bytes) -> None:
         call.reply(call.principal.name.encode())
 
     def large(self, call: Call, message: bytes) -> None:

@@ -1,0 +1,1 @@
+"""Helpers for the single-decree Paxos tests."""

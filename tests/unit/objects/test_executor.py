@@ -97,7 +97,7 @@ class Alarm(quorate.Object):
         self.later().call(Alarm.ring, self.key)
         raise SystemExit(3)
 
-    def answer(self) -> object:
+    def return_invalid(self) -> object:
         self.rings += 100
         return object()
 
@@ -376,7 +376,7 @@ def test_memory_of_other_objects_is_freed_for_a_method_that_needs_it() -> None:
 
 def test_failed_call_leaves_no_changes_or_tasks(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(node: FakeNode) -> None:
-        calls = [call(method) for method in ("ring", "fail", "spoil", "answer", "")]
+        calls = [call(method) for method in ("ring", "fail", "spoil", "return_invalid", "")]
         response = await node.call(ObjectName("alarm", "1"), *calls)
         ring, *failed, state = response.results
         assert state.value == b'{"rings":1}'
@@ -386,7 +386,7 @@ def test_failed_call_leaves_no_changes_or_tasks(caplog: pytest.LogCaptureFixture
         assert problems == [
             "Alarm.fail raised SystemExit; see the node's log",
             "Alarm.spoil produced a state that does not match the declared fields; see the node's log",
-            "Alarm.answer raised TypeError; see the node's log",
+            "Alarm.return_invalid raised TypeError; see the node's log",
         ]
 
     run_scenario(scenario, UserCode([Alarm]))

@@ -53,11 +53,11 @@ class Cat:
 
 
 @dataclass(eq=False)
-class Folder:
+class Directory:
     """A recursive type that can contain reference cycles."""
 
-    children: list[Folder]
-    parent: Folder | None = None
+    children: list[Directory]
+    parent: Directory | None = None
 
 
 def make_object_type(
@@ -123,7 +123,11 @@ def test_changing_one_copy_of_a_shared_list_leaves_the_other() -> None:
 
 @pytest.mark.parametrize(
     ("first", "second", "value"),
-    [(Cat, Animal | Cat, Cat([])), (list[int], tuple[int, ...] | list[int], [1]), (Folder, Folder, Folder([]))],
+    [
+        (Cat, Animal | Cat, Cat([])),
+        (list[int], tuple[int, ...] | list[int], [1]),
+        (Directory, Directory, Directory([])),
+    ],
 )
 def test_shared_value_is_shared_again(first: Any, second: Any, value: Any) -> None:
     hints = {"a": first, "b": second}
@@ -132,8 +136,8 @@ def test_shared_value_is_shared_again(first: Any, second: Any, value: Any) -> No
 
 
 def test_reference_cycle_survives() -> None:
-    root, hints = Folder([]), {"root": Folder, "current": Folder}
-    root.children += [Folder([], root), Folder([], root)]
+    root, hints = Directory([]), {"root": Directory, "current": Directory}
+    root.children += [Directory([], root), Directory([], root)]
     upgraded = make_object_type(hints, lambda state: None).decode_state(
         "a", 1, encode_state(hints, root=root, current=root.children[1])
     )

@@ -1,4 +1,4 @@
-"""Sends messages to each peer over one outgoing connection that is redialed when lost, dropping unsendable messages.
+"""Sends messages to each peer over one outgoing connection, and reconnects when the connection is lost.
 
 Each node dials every other node, so a pair of nodes has two connections that each carry messages in one direction.
 Messages that cannot be sent are dropped, because the consensus protocols tolerate loss. Delivery is ordered and

@@ -21,33 +21,59 @@ SAMPLE_INTERVAL_MS: Final = 5_000
 """With `MAX_SAMPLES`, this covers ten minutes."""
 NO_NODE: Final = -1
 
+# Event kinds. Nodes exchange these values and the console reads them, so they must not change.
+EVENT_PEER_CONNECTED: Final = "found"
+"""The peer `node` connected."""
+EVENT_PEER_DISCONNECTED: Final = "lost"
+"""The connection to the peer `node` was lost."""
+EVENT_PEER_STOPPING: Final = "stops"
+"""The peer `node` announced its shutdown."""
+EVENT_LEADER_ELECTED: Final = "led"
+"""`node` became the leader of `service`. The reason is one of the `REASON_*` constants."""
+EVENT_LEADERSHIP_TRANSFERRED: Final = "handed"
+"""This node transferred the leadership of `service` to `node`. The reason is one of `metrics.TRANSFER_REASONS`."""
+EVENT_MEMBER_ADDED: Final = "added"
+"""`node` joined the cluster."""
+EVENT_MEMBER_PROMOTED: Final = "promoted"
+"""The learner `node` became a voter."""
+EVENT_MEMBER_REMOVED: Final = "removed"
+"""`node` was removed from the cluster."""
+EVENT_STALL: Final = "slow"
+"""This node stalled long enough to risk an election. The reason is the value of a `StallCause`."""
+
+# Reasons for `EVENT_LEADER_ELECTED`. These values must not change either.
+REASON_FIRST_LEADER: Final = "first"
+"""This node knows of no previous leader."""
+REASON_REELECTED: Final = "again"
+"""The previous leader was elected again in a new term."""
+REASON_STEPPED_DOWN: Final = "yields"
+"""This node was the previous leader."""
+REASON_LEADER_STOPPED: Final = "stops"
+"""The previous leader announced its shutdown."""
+REASON_LEADER_DISCONNECTED: Final = "lost"
+"""The connection to the previous leader was lost."""
+REASON_LEADER_TIMED_OUT: Final = "silent"
+"""This node saw neither a shutdown nor a lost connection, so it assumes that the previous leader timed out."""
+
 
 class ClusterEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """An event on the console's timeline, such as a leader change, a lost peer or a stall.
 
-    `kind` is one of:
-
-        started                    this node started
-        found, lost, stops         a peer connected, disconnected or announced its shutdown
-        led                        `node` became the leader of `service`
-        handed                     this node transferred the leadership of `service` to `node`
-        added, promoted, removed   the membership changed
-        slow                       this node stalled long enough to risk an election
+    `kind` and `reason` are plain strings, because a peer that runs another version may send unknown values.
     """
 
     at_ms: int
     """Unix time in milliseconds on this node's clock. It is unique among the node's events."""
     kind: str = msgspec.field(name="what")
+    """One of the `EVENT_*` constants."""
     service: str = ""
     node: NodeId = NO_NODE
-    generation: int = 0
+    term: int = msgspec.field(default=0, name="generation")
     previous_leader: NodeId = msgspec.field(default=NO_NODE, name="former")
-    """The previous leader, for a "led" event."""
+    """The previous leader, for `EVENT_LEADER_ELECTED`."""
     reason: str = msgspec.field(default="", name="why")
-    """For "led": first, stops, lost, silent, yields or again. For "handed": one of `TRANSFER_REASONS`. For "slow": disk
-    or loop.
-    """
-    took_ms: int = 0
+    """The cause of an election, transfer or stall. The `EVENT_*` constants document the possible values."""
+    duration_ms: int = msgspec.field(default=0, name="took_ms")
     """How long the group had no leader, or how long the stall lasted."""
 
 
@@ -74,7 +100,7 @@ class EventLog:
         """The last known leader and its term, by service."""
         self._leaderless_since_ms: dict[str, int] = {}
         self._absent_peers: dict[NodeId, str] = {}
-        """The reason why each absent peer is gone: "lost" or "stops"."""
+        """Maps each absent peer to `REASON_LEADER_DISCONNECTED` or `REASON_LEADER_STOPPED`, in case it was a leader."""
         self._members: dict[NodeId, bool] = {}
         """Maps each member to whether it is a voter."""
 
@@ -101,16 +127,16 @@ class EventLog:
 
     def on_peer_connected(self, peer: NodeId) -> None:
         self._absent_peers.pop(peer, None)
-        self.record("found", node=peer)
+        self.record(EVENT_PEER_CONNECTED, node=peer)
 
     def on_peer_lost(self, peer: NodeId) -> None:
         if peer not in self._absent_peers:
-            self._absent_peers[peer] = "lost"
-            self.record("lost", node=peer)
+            self._absent_peers[peer] = REASON_LEADER_DISCONNECTED
+            self.record(EVENT_PEER_DISCONNECTED, node=peer)
 
     def on_peer_stopping(self, peer: NodeId) -> None:
-        self._absent_peers[peer] = "stops"
-        self.record("stops", node=peer)
+        self._absent_peers[peer] = REASON_LEADER_STOPPED
+        self.record(EVENT_PEER_STOPPING, node=peer)
 
     def on_members_changed(self, members: Mapping[NodeId, bool]) -> None:
         """Record the differences from the previous membership. The initial membership produces no events.
@@ -121,12 +147,12 @@ class EventLog:
         if not before:
             return
         for node in members.keys() - before.keys():
-            self.record("added", node=node)
+            self.record(EVENT_MEMBER_ADDED, node=node)
         for node in before.keys() - members.keys():
-            self.record("removed", node=node)
+            self.record(EVENT_MEMBER_REMOVED, node=node)
         for node, is_voter in members.items():
             if is_voter and before.get(node) is False:
-                self.record("promoted", node=node)
+                self.record(EVENT_MEMBER_PROMOTED, node=node)
 
     # --- leadership --------------------------------------------------------------------------
 
@@ -141,13 +167,15 @@ class EventLog:
             leaderless_ms = 0 if since_ms is None or previous is None else self._wall_ms() - since_ms
             previous_leader = NO_NODE if previous is None else previous[0]
             reason = self._leader_change_reason(previous_leader, after.leader, this_node)
-            self.record("led", service, after.leader, after.term, previous_leader, reason, leaderless_ms)
+            self.record(EVENT_LEADER_ELECTED, service, after.leader, after.term, previous_leader, reason, leaderless_ms)
         else:
             self._leaderless_since_ms.pop(service, None)
 
     def _leader_change_reason(self, previous_leader: NodeId, leader: NodeId, this_node: NodeId) -> str:
         if previous_leader == NO_NODE:
-            return "first"
+            return REASON_FIRST_LEADER
         if previous_leader == leader:
-            return "again"
-        return "yields" if previous_leader == this_node else self._absent_peers.get(previous_leader, "silent")
+            return REASON_REELECTED
+        if previous_leader == this_node:
+            return REASON_STEPPED_DOWN
+        return self._absent_peers.get(previous_leader, REASON_LEADER_TIMED_OUT)

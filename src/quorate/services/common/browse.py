@@ -1,4 +1,4 @@
-"""The interface and JSON types through which the web console browses a service's data.
+"""The interface and JSON types through which the web console browses a service's data, deletes keys and frees locks.
 
 Keys and values are bytes, but JSON only has text. Each byte is therefore sent as one character from U+0000 to U+00FF
 (see `as_text` and `as_bytes`), and the console decodes the result for display.

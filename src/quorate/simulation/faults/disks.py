@@ -1,4 +1,4 @@
-"""Faults that make disks slow, full or failing, lose power after directory changes, or corrupt files."""
+"""Injects disk faults into simulated nodes: slow, full or failing disks, power loss and file corruption."""
 
 from __future__ import annotations
 

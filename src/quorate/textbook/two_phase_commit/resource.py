@@ -1,4 +1,4 @@
-"""The interface between a two-phase commit participant and the key-value data that it manages."""
+"""A key-value store interface for two-phase commit participants that plans operations and applies committed writes."""
 
 from __future__ import annotations
 
@@ -39,4 +39,6 @@ class Resource(Protocol):
         """
         ...
 
-    def apply(self, writes: Mapping[str, bytes | None]) -> None: ...
+    def apply(self, writes: Mapping[str, bytes | None]) -> None:
+        """Apply the planned `writes` of a committed transaction. A value of None deletes the key."""
+        ...

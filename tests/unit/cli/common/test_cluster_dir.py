@@ -124,25 +124,25 @@ def test_remove_deletes_all_cluster_files(tmp_path: Path) -> None:
 
 
 def test_credentials_are_private_and_tokens_rotate_at_each_start(tmp_path: Path) -> None:
-    lab = tmp_path / "lab"
+    cluster_dir = tmp_path / "lab"
 
     def run() -> dict[str, str]:
-        with locked_directory(lab):
-            open_cluster(lab, default_nodes=3)
-            write_secrets(lab)
-        return {name: (lab / name).read_text() for name in CREDENTIAL_FILES}
+        with locked_directory(cluster_dir):
+            open_cluster(cluster_dir, default_nodes=3)
+            write_secrets(cluster_dir)
+        return {name: (cluster_dir / name).read_text() for name in CREDENTIAL_FILES}
 
     first = run()
-    (lab / "operators.new").symlink_to(tmp_path / "elsewhere")
+    (cluster_dir / "operators.new").symlink_to(tmp_path / "elsewhere")
     second = run()
     assert {name for name in CREDENTIAL_FILES if first[name] == second[name]} == {"secret"}
     assert len({*first.values(), *second.values()}) == 5 and min(map(len, first.values())) == 65
-    assert {(lab / name).stat().st_mode & 0o777 for name in CREDENTIAL_FILES} == {0o600}
-    assert lab.stat().st_mode & 0o777 == 0o700
+    assert {(cluster_dir / name).stat().st_mode & 0o777 for name in CREDENTIAL_FILES} == {0o600}
+    assert cluster_dir.stat().st_mode & 0o777 == 0o700
     assert not (tmp_path / "elsewhere").exists()
-    with locked_directory(lab):
-        remove_cluster(lab)
-    assert [entry.name for entry in lab.iterdir()] == ["up.lock"]
+    with locked_directory(cluster_dir):
+        remove_cluster(cluster_dir)
+    assert [entry.name for entry in cluster_dir.iterdir()] == ["up.lock"]
 
 
 def test_remove_without_cluster_is_noop(tmp_path: Path) -> None:

@@ -119,7 +119,7 @@ def test_list_faults_prints_one_line_per_fault(simulate: SimulateCommand) -> Non
         ("--plan bad.json", "bad.json is not a valid simulator plan"),
         ("--rate nan", "nan is not a finite number"),
         ("--duration nan", "nan is not a finite number"),
-        ("--trace x --diagram ../{folder}/x", "--trace and --diagram are the same file"),
+        ("--trace x --diagram ../{directory}/x", "--trace and --diagram are the same file"),
         ("--plan good.json --trace good.json", "--plan and --trace are the same file"),
         ("--output /proc", "cannot write to /proc: "),
         ("--plan strange.json", "strange.json: injections[0]: unknown fault 'flood'"),
@@ -140,7 +140,7 @@ def test_invalid_options_print_one_error(simulate: SimulateCommand, arguments: s
     write_plan(Plan(seed=1, injections=(Injection("crash", 1.0, 1.0, "7"),)), Path("far.json"))
     write_plan(Plan(seed=1, protocol="telepathy"), Path("other.json"))
     write_plan(Plan(seed=1, nodes=0), Path("none.json"))
-    result = simulate(*arguments.format(folder=Path.cwd().name).split())
+    result = simulate(*arguments.format(directory=Path.cwd().name).split())
     assert result.exit_code == 2, result.output
     assert message in " ".join(result.output.split())
     assert "Traceback" not in result.output

@@ -150,15 +150,19 @@ def inaccessible(path: Path) -> Iterator[None]:
 def test_permission_error_names_the_path(relative_path: str) -> None:
     ports = zip(LISTENERS, free_ports(len(LISTENERS)), strict=True)
     with TemporaryDirectory() as directory:
-        lab = Path(directory) / "lab"
-        with locked_directory(lab):
-            write_node_config(lab, build_node_config(lab, open_cluster(lab, 1, default_nodes=1), PORTS, 0))
-        for path in (Path(directory), lab, *lab.rglob("*")):
+        cluster_dir = Path(directory) / "lab"
+        with locked_directory(cluster_dir):
+            write_node_config(
+                cluster_dir, build_node_config(cluster_dir, open_cluster(cluster_dir, 1, default_nodes=1), PORTS, 0)
+            )
+        for path in (Path(directory), cluster_dir, *cluster_dir.rglob("*")):
             path.chmod(0o777)
         with inaccessible(Path(directory) / relative_path):
-            result = up("--data", str(lab), *(part for name, port in ports for part in (f"--{name}-port", str(port))))
+            result = up(
+                "--data", str(cluster_dir), *(part for name, port in ports for part in (f"--{name}-port", str(port)))
+            )
     assert result.exit_code == 1
-    assert re.search(rf"Error: cannot use {lab}\S*: Permission denied", result.output), result.output
+    assert re.search(rf"Error: cannot use {cluster_dir}\S*: Permission denied", result.output), result.output
 
 
 @pytest.mark.parametrize("nodes", ["0", "10", "three"])

@@ -117,7 +117,7 @@ def test_only_clients_with_trusted_certificates_are_admitted(
     strict_server: ServerThread, certificates: Certificates
 ) -> None:
     with certificates.channel(strict_server, "client-of-ours") as client:
-        assert client.unary_unary("/test.Echo/Who")(b"", timeout=TIMEOUT_S) == b"client-of-ours"
+        assert client.unary_unary("/test.Echo/Principal")(b"", timeout=TIMEOUT_S) == b"client-of-ours"
     assert failure_code(certificates.channel(strict_server)) is grpc.StatusCode.UNAVAILABLE
     assert failure_code(certificates.channel(strict_server, "client-of-theirs")) is grpc.StatusCode.UNAVAILABLE
     assert strict_server.server.counters.calls == 1

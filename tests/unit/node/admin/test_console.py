@@ -13,6 +13,7 @@ import pytest
 
 from quorate.net.http1.messages import Request, Response, StreamingResponse
 from quorate.node.config.config import make_config
+from quorate.node.monitoring.event_log import EVENT_LEADERSHIP_TRANSFERRED
 from quorate.node.replication.messages import StatusRequest, StatusResponse
 from quorate.node.security.authorizer import Authorizer, Permission
 from quorate.node.security.bearer_tokens import TokenFile
@@ -206,7 +207,9 @@ def test_operator_can_transfer_leadership_through_a_follower() -> None:
     assert group is not None
     assert cluster.nodes[contacted].request_leader_transfer(group, leader, other)
     cluster.wait_for(lambda: cluster.leader(SERVICE_GROUP) == other or None)
-    transfers = [event for event in cluster.nodes[leader].event_log.events if event.kind == "handed"]
+    transfers = [
+        event for event in cluster.nodes[leader].event_log.events if event.kind == EVENT_LEADERSHIP_TRANSFERRED
+    ]
     assert [(event.service, event.node, event.reason) for event in transfers] == [("zookeeper", other, "request")]
 
 

@@ -81,16 +81,16 @@ class SlowClient(FakeUnaryCall):
 
 
 def test_an_unread_response_is_aborted_after_a_quota_of_data_was_compacted() -> None:
-    stage, client = PipelineHarness(quota_bytes=10_000_000), SlowClient()
+    pipeline, client = PipelineHarness(quota_bytes=10_000_000), SlowClient()
 
     def overwrite_and_compact() -> None:
         for number in range(6):
-            put(stage.store, b"k%d" % number, VALUE)
-        stage.store.apply([encode_command(pb.CompactionRequest(revision=stage.store.revision))], 1)
-        stage.tick(1)
+            put(pipeline.store, b"k%d" % number, VALUE)
+        pipeline.store.apply([encode_command(pb.CompactionRequest(revision=pipeline.store.revision))], 1)
+        pipeline.tick(1)
 
     overwrite_and_compact()
-    stage.reads.add_serializable(client, pb.RangeRequest(**ALL_KEYS), stage.store.read, 1)
+    pipeline.reads.add_serializable(client, pb.RangeRequest(**ALL_KEYS), pipeline.store.read, 1)
     overwrite_and_compact()
     assert client.message.read_chunk()
     overwrite_and_compact()
@@ -100,12 +100,12 @@ def test_an_unread_response_is_aborted_after_a_quota_of_data_was_compacted() -> 
 
 
 def test_response_too_large_for_grpc_frame_is_rejected() -> None:
-    stage, client = PipelineHarness(), FakeUnaryCall()
+    pipeline, client = PipelineHarness(), FakeUnaryCall()
     for number in range(40):
-        put(stage.store, b"k%d" % number, VALUE)
-    stage.reads.add_serializable(client, pb.TxnRequest(success=[READ_ALL] * 128), stage.store.txn, 1)
-    while stage.scheduled_flushes:
-        stage.run_iteration()
+        put(pipeline.store, b"k%d" % number, VALUE)
+    pipeline.reads.add_serializable(client, pb.TxnRequest(success=[READ_ALL] * 128), pipeline.store.txn, 1)
+    while pipeline.scheduled_flushes:
+        pipeline.run_iteration()
     assert client.responses == [EtcdError.RESPONSE_TOO_LARGE.message]
 
 

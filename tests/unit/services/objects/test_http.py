@@ -56,7 +56,7 @@ class Jar(quorate.Object):
     def put_later(self, count: int) -> None:
         self.later(0.01).call(Jar.put, self.key, count)
 
-    def tell(self, url: str) -> None:
+    def notify(self, url: str) -> None:
         self.later().post(url, {"jar": self.key})
 
 
@@ -134,7 +134,7 @@ def raw_client(server: quorate.Server) -> RawHttpClient:
             "{}",
             {},
             404,
-            "Jar has no method putt; available: fill, put, put_later, smash, swell, take, tell",
+            "Jar has no method putt; available: fill, notify, put, put_later, smash, swell, take",
         ),
         ("POST", "/jug/a/put", "{}", {}, 404, "there is no class jug; available: jar, note"),
         ("POST", "/purr", "{}", {}, 404, "there is no transaction purr; available: pour, write"),
@@ -329,7 +329,7 @@ def test_outbound_request_is_retried_with_the_same_idempotency_key(client: quora
 
     with HTTPServer(("127.0.0.1", 0), Receiver) as server:
         threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
-        client.call(Jar.tell, "loud", f"http://127.0.0.1:{server.server_port}/")
+        client.call(Jar.notify, "loud", f"http://127.0.0.1:{server.server_port}/")
         assert done.wait(60)
         server.shutdown()
     assert received[0][0] is not None

@@ -62,7 +62,7 @@ class Room(quorate.Object):
     def draw(self, size: int) -> None:
         self.plan = bytes(size)
 
-    def ask(self, times: int) -> None:
+    def schedule_tasks(self, times: int) -> None:
         for _ in range(times):
             self.later(1e6, name="").call(Room.draw, self.key, 1)
 
@@ -88,9 +88,9 @@ async def find(t: quorate.Transaction, room: int | str) -> int:
 
 
 @quorate.transaction
-async def ask_all(t: quorate.Transaction, rooms: int, times: int) -> None:
+async def schedule_in_rooms(t: quorate.Transaction, rooms: int, times: int) -> None:
     for number in range(rooms):
-        (await t.get(Room, f"{number}")).ask(times)
+        (await t.get(Room, f"{number}")).schedule_tasks(times)
 
 
 @quorate.transaction
@@ -123,7 +123,9 @@ async def quarrel(t: quorate.Transaction, room: str, url: str) -> None:
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[quorate.Server]:
-    with quorate.Server(objects=[Room, wait_for_guests, doze, furnish, find, ask_all, clear, quarrel]) as server:
+    with quorate.Server(
+        objects=[Room, wait_for_guests, doze, furnish, find, schedule_in_rooms, clear, quarrel]
+    ) as server:
         yield server
 
 
@@ -158,8 +160,11 @@ def test_reading_a_deleted_object_does_not_recreate_it(hotel: quorate.Objects) -
             lambda hotel: hotel.call(Room.enter, "a"),
             "does not match the declared return type: Expected `int`, got `null`",
         ),
-        (lambda hotel: hotel.call(Room.ask, "a", MAX_TASKS_PER_COMMIT + 1), "can schedule at most 1000 tasks"),
-        (lambda hotel: hotel.run(ask_all, 2, 501), "a transaction can schedule at most 1000 tasks"),
+        (
+            lambda hotel: hotel.call(Room.schedule_tasks, "a", MAX_TASKS_PER_COMMIT + 1),
+            "can schedule at most 1000 tasks",
+        ),
+        (lambda hotel: hotel.run(schedule_in_rooms, 2, 501), "a transaction can schedule at most 1000 tasks"),
         (lambda hotel: hotel.call(Room.post_oddly, "a"), "surrogates not allowed"),
         (lambda hotel: hotel.call(Room.name_wrongly, "a"), "the name must be a string"),
     ],

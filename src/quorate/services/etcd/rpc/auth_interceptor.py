@@ -1,4 +1,8 @@
-"""Requires a user, the root role or an operator for etcd's Cluster and Maintenance RPCs and lease queries.
+"""Checks the caller's permissions for etcd's Cluster and Maintenance RPCs, `LeaseTimeToLive` and `LeaseLeases`.
+
+While authentication is enabled, `MemberList`, `Status`, listing alarms and the two lease RPCs require an authenticated
+user, and the rest require the root role. `MemberAdd`, `MemberRemove`, `MemberPromote` and `MoveLeader` also require an
+operator, even while authentication is disabled.
 
 Other requests are authorized when the store applies them, or when this node serves the read.
 

@@ -1,4 +1,4 @@
-"""The console's data browser for ZooKeeper, which lists znodes, sessions, watches, locks and elections.
+"""Lets the web console browse and delete znodes, inspect sessions, watches, locks and elections, and release locks.
 
 Recipes are recognized by the names that kazoo, Curator and Quorate's own client give to their ephemeral sequential
 znodes. The znode with the lowest sequence number holds the lock.

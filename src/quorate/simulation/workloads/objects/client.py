@@ -1,4 +1,4 @@
-"""Clients of the objects workload, which send random method calls, transactions and reads, and the final check.
+"""Sends random method calls, transactions and reads to objects, and checks the responses and the final state.
 
 If a response is lost, the client retries the request with the same id, up to a random number of attempts.
 """
@@ -19,7 +19,7 @@ from quorate.services.api import ConsistencyLevel
 from quorate.simulation.harness.scenario import ClientWorld
 from quorate.simulation.harness.state_machine_client import StateMachineClient
 from quorate.simulation.workloads.objects.checker import CLOCK_DRIFT_FACTOR, ObjectsHistory, RequestRecord
-from quorate.simulation.workloads.objects.deletion_checker import DUST, GRAVE, LEAF
+from quorate.simulation.workloads.objects.deletion_checker import ARCHIVE_KEY, SCRATCH_KEY, SOURCE_KEY
 from quorate.simulation.workloads.objects.frontend import DELETE, Reply, Request
 from quorate.simulation.workloads.objects.journals import FIRE, JOURNAL, Receipt, journal_keys, running_timer
 
@@ -32,10 +32,6 @@ NOT_APPLIED_CODES: Final = frozenset({"conflict", "unavailable"})
 RETRY_DELAY_S: Final = 0.1
 TASK_TIMEOUT_S: Final = 30.0
 """The time within which all scheduled tasks must run after the last fault."""
-
-
-class UnknownOutcomeError(Exception):
-    """The request may or may not have taken effect."""
 
 
 class WorkloadClient:
@@ -113,30 +109,30 @@ class WorkloadClient:
         random, deletions = self._world.random, self._history.deletions
         record = RequestRecord(self._new_request_id(), self._world.now_s())
         arguments = msgspec.json.encode({"id": record.id})
-        key = random.choice([LEAF, DUST])
+        key = random.choice([SOURCE_KEY, SCRATCH_KEY])
         is_write = random.random() < 0.6
         if is_write:
             request = Request("touch", arguments, key)
         else:
-            request = Request("bury", arguments) if key == LEAF else Request(DELETE, b"", key)
+            request = Request("bury", arguments) if key == SOURCE_KEY else Request(DELETE, b"", key)
         # Record the request before sending it, because this client may be killed.
-        results = deletions.leaf_writes if is_write else deletions.leaf_deletes
-        if key == LEAF:
+        results = deletions.source_writes if is_write else deletions.source_deletes
+        if key == SOURCE_KEY:
             results[record.id] = None
-        deletions.dust_unknown_outcomes += key == DUST
+        deletions.scratch_unknown_outcomes += key == SCRATCH_KEY
         reply = await self._send_with_retries(record, request)
-        deletions.dust_unknown_outcomes -= key == DUST and (reply is not None or record.was_rejected)
+        deletions.scratch_unknown_outcomes -= key == SCRATCH_KEY and (reply is not None or record.was_rejected)
         if reply is None:
             if record.was_rejected:
                 deletions.rejected[record.id] = None
             return
         result = msgspec.json.decode(reply.result, type=int | bool)
-        if key == LEAF:
+        if key == SOURCE_KEY:
             results[record.id] = result
         elif is_write:
-            deletions.dust_creations += result == 1
+            deletions.scratch_creations += result == 1
         else:
-            deletions.dust_deletions += result
+            deletions.scratch_deletions += result
         self._record_reply(record, reply, "deletion requests completed")
 
     async def use_journals(self) -> None:
@@ -315,7 +311,9 @@ async def check_final_state(world: ClientWorld) -> None:
         for check, text in history.violations(logs):
             world.fail(check, text)
             return
-        for text in history.deletions.violations(*[await _read_log(client, key) for key in (GRAVE, LEAF, DUST)]):
+        for text in history.deletions.violations(
+            *[await _read_log(client, key) for key in (ARCHIVE_KEY, SOURCE_KEY, SCRATCH_KEY)]
+        ):
             world.fail("deletions", text)
             return
 

@@ -1,10 +1,14 @@
-"""The object types and transactions that the objects workload calls.
+"""Defines the `Cell` object type and the transactions that the objects workload deploys on the simulated cluster.
 
 A *cell* stores the ids of the requests that changed it, in order. Its version is the length of that list, so the final
 state shows which version each request wrote.
 
 Class, method and parameter names in this module are sent over the simulated network. Renaming them changes the digests
-of runs.
+of runs, so these names stay although they are not descriptive:
+
+- `Cell.touch` writes a cell, and `Cell.look` reads its version.
+- `bury` archives and deletes a cell.
+- In `touch_all`, `see` is the keys to read, `touch` is the keys to write, and `refuse` is the rejection modulus.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ from typing import Final
 from quorate.errors import ObjectError
 from quorate.objects.model.object import Object
 from quorate.objects.model.transaction import Transaction, transaction
-from quorate.simulation.workloads.objects.deletion_checker import GRAVE, LEAF
+from quorate.simulation.workloads.objects.deletion_checker import ARCHIVE_KEY, SOURCE_KEY
 from quorate.simulation.workloads.objects.journals import Journal, append_in_transaction
 
 
@@ -57,7 +61,10 @@ class Cell(Object):
 
 @transaction
 async def touch_all(t: Transaction, id: str, see: list[str], touch: list[str], refuse: int) -> dict[str, int]:
-    """Read the cells in `see`, touch those in `touch`, and return the versions that all of them had before."""
+    """Read the cells in `see`, touch those in `touch`, and return the versions that all of them had before.
+
+    Raise `Refusal` instead if the sum of those versions modulo `refuse` is 1.
+    """
     versions = {key: (await t.get(Cell, key)).look() for key in [*see, *touch]}
     if sum(versions.values()) % refuse == 1:
         raise Refusal(versions)
@@ -68,11 +75,11 @@ async def touch_all(t: Transaction, id: str, see: list[str], touch: list[str], r
 
 @transaction
 async def bury(t: Transaction, id: str) -> int:
-    """Move the leaf's log to the grave, delete the leaf and return its last version (see `deletion_checker`)."""
-    grave, leaf = await t.get(Cell, GRAVE), await t.get(Cell, LEAF)
-    grave.log.extend([*leaf.log, id])
-    t.delete(leaf)
-    return len(leaf.log)
+    """Archive the source cell's log, delete the cell and return its last version (see `deletion_checker`)."""
+    archive, source = await t.get(Cell, ARCHIVE_KEY), await t.get(Cell, SOURCE_KEY)
+    archive.log.extend([*source.log, id])
+    t.delete(source)
+    return len(source.log)
 
 
 DEFINITIONS: Final = (Cell, touch_all, bury, Journal, append_in_transaction)
