@@ -25,7 +25,7 @@ from quorate.textbook.two_phase_commit import (
 from quorate.textbook.two_phase_commit.effects import Begin, Effects, Event, Persisted, Receive, Send, Tick
 from quorate.textbook.two_phase_commit.messages import Outcome
 from quorate.textbook.two_phase_commit.records import AnyRecord, Committed, decode_record, encode_record
-from quorate.textbook.two_phase_commit.table import Add, Create, Table, encode_operation
+from quorate.textbook.two_phase_commit.table import Add, Create, IntegerTable, encode_operation
 
 TABLES = {"orders": {}, "stock": {"apples": 10}, "payment": {"ann": 100, "till": 0}}
 INQUIRY_INTERVAL_MS = 500
@@ -69,7 +69,7 @@ class Shop:
 
     def start(self, name: str) -> None:
         """Start a host by replaying its log. The first start and crash recovery work the same way."""
-        state = CoordinatorState() if name == "coordinator" else ParticipantState(Table(TABLES[name]))
+        state = CoordinatorState() if name == "coordinator" else ParticipantState(IntegerTable(TABLES[name]))
         for record in self.logs[name].read():
             state.apply(record)
         if isinstance(state, CoordinatorState):
@@ -129,10 +129,10 @@ class Shop:
     def print_state(self) -> None:
         for name in TABLES:
             participant = self.running[name]
-            state = ParticipantState(Table(TABLES[name]))
+            state = ParticipantState(IntegerTable(TABLES[name]))
             for record in self.logs[name].read():
                 state.apply(record)
-            assert isinstance(participant, Participant) and isinstance(state.resource, Table)
+            assert isinstance(participant, Participant) and isinstance(state.resource, IntegerTable)
             suffix = "  in doubt, holding its locks" if participant.in_doubt else ""
             print(f"  {name:8} {state.resource.values}{suffix}")
 

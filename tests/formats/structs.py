@@ -144,7 +144,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     zab_messages.ReadIndexRequest(epoch=1, read_nonce=2, read_id=3),
     zab_messages.ReadIndexResponse(epoch=1, read_nonce=2, read_id=3, index=4),
     handshake._FrameType(type="s1"),
-    handshake._Preamble(wire_version=1, release="s2"),
+    handshake._HelloPreamble(wire_version=1, release="s2"),
     handshake_messages.Hello(
         wire_version=1,
         release="s2",
@@ -411,7 +411,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         groups=[11],
         version=12,
     ),
-    cluster_store._State(
+    cluster_store._MembershipState(
         format=1,
         cluster_id="s2",
         version=3,
@@ -593,7 +593,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         created_ms=1, quorate_version="s2", cluster="s3", cluster_id="s4", protocol="s5", members=b"b6"
     ),
     backup.BackupGroup(group=1, service="s2", index=3, term=4, size_bytes=5),
-    backup._Trailer(group_count=1, snapshot_bytes=2, file_bytes=3),
+    backup._BackupTrailer(group_count=1, snapshot_bytes=2, file_bytes=3),
     metadata._IdentityRecord(
         format=1,
         cluster="s2",

@@ -333,7 +333,9 @@ def test_impurity_is_detected_through_imports() -> None:
             Module("quorate", "", is_package=True),
             Module("quorate.services", "", is_package=True),
             Module("quorate.services.zookeeper", "import socket", is_package=True),
-            Module("quorate.services.zookeeper.store.store", "from quorate.services.zookeeper.store.tree import Tree"),
+            Module(
+                "quorate.services.zookeeper.store.store", "from quorate.services.zookeeper.store.tree import ZnodeTree"
+            ),
             Module("quorate.services.zookeeper.store.tree", "import time"),
             Module("quorate.services.zookeeper.frontend", "import asyncio"),
         ]

@@ -42,8 +42,8 @@ SYMBOLIC_VALUES = ("##Inf", "##-Inf", "##NaN")
 
 
 @dataclass(frozen=True, slots=True)
-class Form:
-    """A parsed EDN value and the line on which it starts."""
+class EdnForm:
+    """An EDN value parsed from a Jepsen history file, and the line on which it starts."""
 
     line: int
     value: JsonValue
@@ -51,14 +51,14 @@ class Form:
 
 @dataclass(slots=True)
 class _Token:
-    """A lexical token. `kind` is the name of the group in `TOKEN_PATTERN` that matched."""
+    """A lexical token of EDN text. `kind` is the name of the group in `TOKEN_PATTERN` that matched."""
 
     kind: str
     text: str
     line: int
 
 
-def read_forms(text: str) -> Iterator[Form]:
+def read_forms(text: str) -> Iterator[EdnForm]:
     """Yield the top-level values in `text`, converted to JSON values.
 
     A top-level vector or list is flattened into its items. Keywords become strings that start with a colon, symbols
@@ -79,11 +79,11 @@ def read_forms(text: str) -> Iterator[Form]:
             yield from _parse_form(tokens, token)
 
 
-def _parse_form(tokens: _Tokenizer, token: _Token) -> Iterator[Form]:
+def _parse_form(tokens: _Tokenizer, token: _Token) -> Iterator[EdnForm]:
     if token.kind == "discard":
         _parse_value(tokens, _next_value_token(tokens, token, 0), 0)
     else:
-        yield Form(token.line, _parse_value(tokens, token, 0))
+        yield EdnForm(token.line, _parse_value(tokens, token, 0))
 
 
 class _Tokenizer:

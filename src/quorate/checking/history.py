@@ -24,7 +24,7 @@ READ_OPERATIONS = frozenset({"read", "get", "dequeue"})
 
 
 class HistoryError(Exception):
-    """A history is malformed.
+    """A history of client operations given to the linearizability checker is malformed.
 
     Attributes:
         line: Line in the file, or the operation's number if the history did not come from a file.
@@ -39,7 +39,7 @@ class HistoryError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One client operation in a history, with its argument, result and invocation and return times.
+    """One client operation for the linearizability checker, with its argument, result, and start and end times.
 
     Operations that definitely had no effect are omitted from histories. Times may use any monotonic unit. An operation
     precedes another if it returned strictly before the other was invoked, or if the same process performed it first.
@@ -73,7 +73,10 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """An invocation or completion parsed from a history file. If the file has no times, the reader supplies `time`."""
+    """An operation's invocation or completion, parsed from a history file for the linearizability checker.
+
+    If the file has no times, the reader supplies `time`.
+    """
 
     line: int
     type: str
@@ -90,7 +93,7 @@ OperationValidator: TypeAlias = Callable[[Operation], object]
 
 
 class HistoryBuilder:
-    """Pairs a stream of invocation and completion events into operations.
+    """Pairs a stream of invocation and completion events into operations for the linearizability checker.
 
     Failed operations are dropped, but each is first passed to `validate` as if its outcome were unknown. The callback
     raises `HistoryError` if the operation is malformed, so that a bug in the recorder cannot hide behind `fail` events.

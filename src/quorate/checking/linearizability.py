@@ -27,7 +27,7 @@ from dataclasses import dataclass
 
 from quorate.checking.history import HistoryError, Operation
 from quorate.checking.models import LOCK, NO_VALUE, Action, Model, State
-from quorate.checking.search import Candidate, SearchResult, StepBudget, search
+from quorate.checking.search import Candidate, SearchBudget, SearchResult, search
 
 DEFAULT_MAX_STEPS = 20_000_000
 """This many steps take 5 to 26 seconds and up to 1 GB of memory."""
@@ -109,7 +109,7 @@ def check(
             if progress is not None:
                 progress(checked, steps + allowance - remaining)
 
-        budget = StepBudget(allowance, report)
+        budget = SearchBudget(allowance, report)
         _, result = key_history.search(key_history.known, key_history.simplified_unknown(), budget)
         steps += allowance - budget.steps
         checked += len(key_history.operations)
@@ -118,7 +118,7 @@ def check(
         elif not result.found_order:
             return _with_counterexample(
                 key_history,
-                _Shrinker(key_history).run(),
+                _CounterexampleShrinker(key_history).run(),
                 CheckResult(Verdict.INVALID, len(all_operations), len(by_key), steps, key),
             )
     verdict = Verdict.UNDECIDED if undecided else Verdict.VALID
@@ -145,7 +145,7 @@ def _validate_processes(operations: Sequence[Operation]) -> None:
 
 
 class _KeyHistory:
-    """The operations on one key, prepared for the search.
+    """The recorded operations on one key, prepared for the linearizability search.
 
     An operation's ID is its index in `operations`. `known` and `unknown` divide the IDs by whether the outcome is
     known. `invoked` and `returned` give each operation's indexes in the sorted sequence of all events.
@@ -201,7 +201,7 @@ class _KeyHistory:
         return unknown
 
     def search(
-        self, required: Iterable[int], optional: Mapping[int, Action], budget: StepBudget, *, lookahead: bool = True
+        self, required: Iterable[int], optional: Mapping[int, Action], budget: SearchBudget, *, lookahead: bool = True
     ) -> tuple[list[Candidate], SearchResult]:
         """Search for an order of all `required` operations and any of the `optional` ones.
 
@@ -293,12 +293,12 @@ def _add_fifo_constraints(candidates: Collection[Candidate], producers: dict[Sta
         active.append((enqueue, dequeue))
 
 
-class _Shrinker:
+class _CounterexampleShrinker:
     """Shrinks a counterexample by making operations optional for as long as the history stays non-linearizable."""
 
     def __init__(self, key_history: _KeyHistory) -> None:
         self._key_history = key_history
-        self._budget = StepBudget(MAX_SHRINK_STEPS)
+        self._budget = SearchBudget(MAX_SHRINK_STEPS)
         self._in_scope: list[int] = []
         """The operations invoked before the return point that no order gets past."""
 
@@ -365,7 +365,7 @@ class _Shrinker:
     def _is_impossible(self, required: list[int]) -> bool:
         """Return whether the search proves that `required` cannot be ordered. Running out of steps counts as false."""
         # Do not let one attempt consume the whole budget.
-        budget = StepBudget(min(self._budget.steps, MAX_SHRINK_STEPS // 50))
+        budget = SearchBudget(min(self._budget.steps, MAX_SHRINK_STEPS // 50))
         allowed = budget.steps
         candidates, result = self._key_history.search(required, self._optional_actions(required), budget)
         self._budget.steps -= allowed - budget.steps + len(candidates)
@@ -415,7 +415,7 @@ def _with_counterexample(key_history: _KeyHistory, required: list[int], summary:
     )
     unknown = {op_id: key_history.actions[op_id] for op_id in reported if op_id in key_history.unknown}
     known = [op_id for op_id in reported if op_id not in unknown]
-    candidates, result = key_history.search(known, unknown, StepBudget(MAX_SHRINK_STEPS), lookahead=False)
+    candidates, result = key_history.search(known, unknown, SearchBudget(MAX_SHRINK_STEPS), lookahead=False)
     return CheckResult(
         verdict=summary.verdict,
         operations=summary.operations,

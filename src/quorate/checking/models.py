@@ -66,7 +66,7 @@ class Action:
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """The sequential specification of an object type, such as a register or a queue.
+    """The sequential specification of a data type, such as a queue, against which linearizability is checked.
 
     Each key is a separate object that starts in the state `initial`.
 

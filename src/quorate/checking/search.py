@@ -57,7 +57,7 @@ PROGRESS_INTERVAL_STEPS = 1 << 16
 
 @dataclass(slots=True)
 class Candidate:
-    """An operation to be ordered, with its time window given as indexes into the sorted sequence of all events."""
+    """An operation for the linearizability search to order, with its time window as indexes into sorted events."""
 
     op_id: int
     """The caller's identifier for the operation."""
@@ -72,8 +72,11 @@ class Candidate:
 
 
 @dataclass(slots=True)
-class StepBudget:
-    """The number of search steps that remain. A step is one attempt to apply one operation to one state."""
+class SearchBudget:
+    """The number of steps that the linearizability search may still take before it gives up undecided.
+
+    A step is one attempt to apply one operation to one state.
+    """
 
     steps: int
     progress: Callable[[int], None] | None = None
@@ -81,7 +84,10 @@ class StepBudget:
 
 
 class PathNode(NamedTuple):
-    """A linked list of the operations applied so far, newest first. Configurations share their common prefix."""
+    """A linked list of the operations that the linearizability search has ordered so far, newest first.
+
+    Configurations share their common prefix.
+    """
 
     parent: PathNode | None
     op_id: int
@@ -113,7 +119,7 @@ class SearchResult:
 
 
 class _PendingOp(NamedTuple):
-    """An operation that may take effect at a return point."""
+    """An invoked operation that the linearizability search may apply at a return point."""
 
     bit: int
     apply: Callable[[State], State]
@@ -128,7 +134,7 @@ class _PendingOp(NamedTuple):
 
 
 class _ReturnPoint(NamedTuple):
-    """The instant at which an operation returns, and the operations that may take effect then."""
+    """A point in the linearizability search where an operation returns, with those that may take effect then."""
 
     op_id: int
     event_index: int
@@ -148,7 +154,7 @@ class _ReturnPoint(NamedTuple):
 
 @dataclass(slots=True)
 class _Frame:
-    """A frame of the search stack: a configuration and the choices to try from it."""
+    """A frame of the linearizability search's backtracking stack: a configuration and the choices to try from it."""
 
     point_index: int
     done_mask: int
@@ -162,7 +168,7 @@ class _Frame:
 def search(
     candidates: Sequence[Candidate],
     initial: State,
-    budget: StepBudget,
+    budget: SearchBudget,
     held_until: Mapping[State, int],
     append_only: bool,
 ) -> SearchResult:
@@ -179,7 +185,10 @@ def search(
 
 
 class _TimelineBuilder:
-    """Computes the pending operations at each return point and assigns each a bit, reusing bits after a return."""
+    """Precomputes the pending operations at each return point of the linearizability search.
+
+    It assigns each operation a bit, and reuses bits after a return.
+    """
 
     def __init__(self, candidates: Sequence[Candidate], append_only: bool) -> None:
         self._candidates = candidates
@@ -283,10 +292,10 @@ class _TimelineBuilder:
 
 
 class _Search:
-    """The state of one depth-first search over configurations. Call `run` only once."""
+    """One depth-first search for a linearization of an object's operations. Call `run` only once."""
 
     def __init__(
-        self, points: list[_ReturnPoint], initial: State, budget: StepBudget, held_until: Mapping[State, int]
+        self, points: list[_ReturnPoint], initial: State, budget: SearchBudget, held_until: Mapping[State, int]
     ) -> None:
         self._points = points
         self._held_until = held_until

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class RecordedTransaction:
-    """A committed transaction, with its timing and the object versions that it read and wrote."""
+    """A committed transaction for the serializability checker, with its timing and the versions it read and wrote."""
 
     name: str
     """Identifies the transaction in reports."""

@@ -85,7 +85,7 @@ ERROR_TYPES_BY_CODE: Final[Mapping[str, type[QuorateError]]] = MappingProxyType(
 
 
 class ObjectsOptions(TypedDict, total=False):
-    """Keyword options of `Objects` and `AsyncObjects`."""
+    """The timeout, token and TLS keyword options of the replicated-object clients `Objects` and `AsyncObjects`."""
 
     timeout: float
     """Seconds that a call may take, including retries. Defaults to 10."""
@@ -102,7 +102,7 @@ class ObjectsOptions(TypedDict, total=False):
 
 
 class _Problem(msgspec.Struct):
-    """The JSON body of an error response."""
+    """The JSON body of an error response from the HTTP API for replicated objects."""
 
     code: str
     detail: str
@@ -573,13 +573,13 @@ class Objects(SyncWrapper[AsyncObjects]):
 
 
 class _NodeList(msgspec.Struct):
-    """The response of `/-/nodes`: the URLs of the cluster's nodes."""
+    """The URLs of the cluster's nodes, as the replicated-object client receives them from `/-/nodes`."""
 
     nodes: list[str]
 
 
 class _PageItem(msgspec.Struct):
-    """One object in a listing, with its state still encoded as JSON."""
+    """One replicated object in an HTTP listing, with its state still encoded as JSON."""
 
     key: str
     revision: int
@@ -587,7 +587,7 @@ class _PageItem(msgspec.Struct):
 
 
 class _Page(msgspec.Struct):
-    """One page of an object listing, with the path of the next page."""
+    """One page of an HTTP listing of replicated objects, with the path of the next page."""
 
     objects: list[_PageItem]
     next: str | None

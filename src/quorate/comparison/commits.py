@@ -33,15 +33,15 @@ MAX_ATTEMPTS = 10
 
 @dataclass(frozen=True, slots=True)
 class Latencies:
-    """Median and 99th percentile latency of sequential requests, in milliseconds."""
+    """Median and 99th percentile latency of sequential requests in a protocol benchmark, in milliseconds."""
 
     p50_ms: float
     p99_ms: float
 
 
 @dataclass(frozen=True, slots=True)
-class CommitResult:
-    """Traffic, latency and throughput measured for one protocol variant on one network profile.
+class CommitBenchmarkResult:
+    """Traffic, latency and throughput measured for one consensus protocol variant on one simulated network.
 
     Latencies are measured by two clients: one next to the leader, and one next to the farthest follower. The last node
     of the "slow-node" profile is never chosen as that follower.
@@ -74,7 +74,7 @@ class CommitResult:
 
 @dataclass(frozen=True, slots=True)
 class CommitWorkload:
-    """The number of requests that the commit benchmark sends."""
+    """The number of requests that the benchmark of a consensus protocol's latency and throughput sends."""
 
     requests: int = 120
     """Number of sequential requests of each type."""
@@ -92,7 +92,7 @@ def summarize_latencies(latencies_s: Sequence[float]) -> Latencies:
 
 
 @deterministic
-def measure_commits(config: BenchmarkConfig, workload: CommitWorkload) -> CommitResult:
+def measure_commits(config: BenchmarkConfig, workload: CommitWorkload) -> CommitBenchmarkResult:
     """Measure the cost of writes and reads under one stable leader.
 
     Lossy links can cause an election, whose traffic would distort the result. The benchmark then retries with another
@@ -110,7 +110,7 @@ def measure_commits(config: BenchmarkConfig, workload: CommitWorkload) -> Commit
     raise NoLeaderError(f"{config}: the leadership changed in each of {MAX_ATTEMPTS} trials")
 
 
-def _try_measure(testbed: ClusterTestbed, workload: CommitWorkload) -> CommitResult | None:
+def _try_measure(testbed: ClusterTestbed, workload: CommitWorkload) -> CommitBenchmarkResult | None:
     """Run the benchmark once. Return `None` if the leader changed during the run."""
     term = testbed.leader_term(LEADER)
     try:
@@ -123,7 +123,7 @@ def _try_measure(testbed: ClusterTestbed, workload: CommitWorkload) -> CommitRes
 
 
 class _CommitBenchmark:
-    """One run of the write and read measurements on a testbed."""
+    """Measures a consensus protocol's traffic, write and read latency, and throughput on a simulated cluster."""
 
     def __init__(self, testbed: ClusterTestbed, workload: CommitWorkload) -> None:
         self._testbed = testbed
@@ -140,7 +140,7 @@ class _CommitBenchmark:
     def _traffic_totals(self) -> tuple[int, int]:
         return self._testbed.recorder.messages.total(), self._testbed.bytes_between_nodes
 
-    def run(self) -> CommitResult:
+    def run(self) -> CommitBenchmarkResult:
         testbed, count = self._testbed, self._workload.requests
         follower = testbed.farthest_from(LEADER)
         leader_client, follower_client = self._connect(LEADER), self._connect(follower)
@@ -150,7 +150,7 @@ class _CommitBenchmark:
         messages, size_bytes, writes = self._measure_sequential_writes(leader_client, count)
         writes_at_follower = self._measure_latencies(follower_client, [put_request(KEY)] * count)
         loaded_messages, loaded_bytes, writes_per_s = self._measure_under_load(leader_client)
-        return CommitResult(
+        return CommitBenchmarkResult(
             quorum_round_trip_ms=self._quorum_round_trip_s() * 1000,
             messages=messages,
             message_bytes=size_bytes,

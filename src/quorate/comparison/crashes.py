@@ -21,7 +21,7 @@ heartbeats.
 
 
 class CrashType(enum.Enum):
-    """The way in which the benchmark crashes the leader."""
+    """The way in which the simulated failover benchmark crashes the leader."""
 
     PROCESS = "process killed"
     """The kernel closes the leader's connections, so the other nodes notice immediately."""
@@ -32,7 +32,7 @@ class CrashType(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class CrashResult:
+class FailoverResult:
     """Failover measurements for one protocol variant, network profile and crash type, with one value per crash."""
 
     kind: str
@@ -53,13 +53,13 @@ class CrashResult:
 
 
 @deterministic
-def measure_crashes(config: BenchmarkConfig, crash: CrashType, trials: int) -> CrashResult:
+def measure_crashes(config: BenchmarkConfig, crash: CrashType, trials: int) -> FailoverResult:
     """Crash the current leader `trials` times, restarting it and letting it catch up after each crash."""
     with running_testbed(config) as testbed:
         random = Random(f"{config.seed}/crashes")
         samples = [_crash_once(testbed, crash, random) for _ in range(trials)]
     without_leader_s, failed_elections, messages = zip(*samples, strict=True)
-    return CrashResult(crash.value, without_leader_s, failed_elections, messages)
+    return FailoverResult(crash.value, without_leader_s, failed_elections, messages)
 
 
 def _crash_once(testbed: ClusterTestbed, crash: CrashType, random: Random) -> tuple[float, int, int]:

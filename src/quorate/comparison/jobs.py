@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
-from quorate.comparison.commits import CommitResult, CommitWorkload, measure_commits
-from quorate.comparison.crashes import CrashResult, CrashType, measure_crashes
+from quorate.comparison.commits import CommitBenchmarkResult, CommitWorkload, measure_commits
+from quorate.comparison.crashes import CrashType, FailoverResult, measure_crashes
 from quorate.comparison.partitions import PartitionResult, PartitionScenario, measure_partition, scenarios_for
 from quorate.comparison.profiles import PROFILES, STEPS, VARIANTS, parse_variant
 from quorate.comparison.testbed import BenchmarkConfig
@@ -18,12 +18,12 @@ TASK_TIMEOUT_S: Final = 300.0
 """In wall-clock time. A task normally takes a few seconds."""
 POLL_INTERVAL_S: Final = 0.1
 
-BenchmarkResult: TypeAlias = CommitResult | CrashResult | PartitionResult
+BenchmarkResult: TypeAlias = CommitBenchmarkResult | FailoverResult | PartitionResult
 
 
 @dataclass(frozen=True, slots=True)
 class ComparisonOptions:
-    """The network profiles, protocol variants, cluster size and workload sizes of a comparison."""
+    """The network profiles, protocol variants, cluster size and workload sizes that `quorate compare` benchmarks."""
 
     profiles: tuple[str, ...] = tuple(PROFILES)
     variants: tuple[str, ...] = tuple(VARIANTS)
@@ -36,7 +36,7 @@ class ComparisonOptions:
 
 @dataclass(frozen=True, slots=True)
 class BenchmarkTask:
-    """One benchmark run.
+    """One simulated benchmark of a consensus protocol variant, which `quorate compare` runs in a worker process.
 
     It measures crashes if `crash` is set, a partition if `partition` is set, and otherwise commits.
     """
@@ -52,15 +52,17 @@ class BenchmarkTask:
 
 @dataclass(slots=True)
 class ComparisonResults:
-    """All results of a protocol comparison. The innermost key of each mapping is the variant's name.
+    """All benchmark results of a consensus protocol comparison.
+
+    The innermost key of each mapping is the variant's name.
 
     `steps` holds the commit benchmark on the artificial `STEPS` network, where latency counts round trips.
     """
 
-    steps: dict[str, CommitResult] = field(default_factory=dict)
-    commits: dict[str, dict[str, CommitResult]] = field(default_factory=dict)
+    steps: dict[str, CommitBenchmarkResult] = field(default_factory=dict)
+    commits: dict[str, dict[str, CommitBenchmarkResult]] = field(default_factory=dict)
     """By profile and variant."""
-    crashes: dict[str, dict[str, dict[str, CrashResult]]] = field(default_factory=dict)
+    crashes: dict[str, dict[str, dict[str, FailoverResult]]] = field(default_factory=dict)
     """By profile, crash type and variant."""
     partitions: dict[str, dict[str, PartitionResult]] = field(default_factory=dict)
     """By partition and variant."""
@@ -166,7 +168,7 @@ def collect_results(
     """Arrange the results of finished tasks by benchmark, profile and variant."""
     comparison = ComparisonResults()
     for task, result in results:
-        if isinstance(result, CrashResult):
+        if isinstance(result, FailoverResult):
             by_kind = comparison.crashes.setdefault(task.profile, {}).setdefault(result.kind, {})
             by_kind[task.variant] = result
         elif isinstance(result, PartitionResult):

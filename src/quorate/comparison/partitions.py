@@ -46,7 +46,7 @@ Link: TypeAlias = tuple[NodeId, NodeId]
 
 @dataclass(frozen=True, slots=True)
 class PartitionSide:
-    """A named group of nodes that a partition affects in the same way."""
+    """A named group of nodes that a benchmarked network partition affects in the same way."""
 
     name: str
     nodes: tuple[NodeId, ...]
@@ -142,7 +142,7 @@ PARTITIONS = (
 
 @dataclass(frozen=True, slots=True)
 class SideResult:
-    """The number of nodes on one side of a partition at which each type of request succeeded."""
+    """The number of nodes on one side of a benchmarked network partition at which each request type succeeded."""
 
     side: str
     nodes: int
@@ -155,7 +155,7 @@ class SideResult:
 
 @dataclass(frozen=True, slots=True)
 class PartitionResult:
-    """The availability of each side of one partition under one protocol variant."""
+    """The measured availability of each side of a simulated network partition under one protocol variant."""
 
     partition: str
     nodes: int
@@ -220,7 +220,7 @@ def _key_of(node: NodeId) -> bytes:
 
 
 class _NodeClients:
-    """One client per node, used to send a request to all nodes concurrently."""
+    """One client per node, with which the partition benchmark sends a request to all nodes concurrently."""
 
     def __init__(self, testbed: ClusterTestbed) -> None:
         self._testbed = testbed

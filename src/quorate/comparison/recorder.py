@@ -55,7 +55,7 @@ def campaign_term(message: Message) -> int | None:
 
 @dataclass(frozen=True, slots=True)
 class LeadershipRecord:
-    """Records when a node became a leader that was ready for writes, and in which term."""
+    """A protocol benchmark's record of when a node became a leader that was ready for writes, and in which term."""
 
     at_s: float
     node: NodeId
@@ -63,7 +63,7 @@ class LeadershipRecord:
 
 
 class ConsensusRecorder:
-    """Collects message counts, candidacies and leaderships from all nodes of one run, in true time."""
+    """Collects message counts, candidacies and leaderships from all nodes of a protocol benchmark, in true time."""
 
     def __init__(self) -> None:
         self.messages: Counter[str] = Counter()
@@ -110,7 +110,7 @@ class ConsensusRecorder:
 
 @dataclass(slots=True)
 class _Incarnation:
-    """The recording state for one run of a node's process."""
+    """The context that a protocol benchmark's recording replicas use during one incarnation of a node."""
 
     recorder: ConsensusRecorder
     node: NodeId
@@ -132,7 +132,7 @@ def _with_recording(protocol: ConsensusProtocol, incarnation: _Incarnation) -> C
 
 
 class _NarrowedRandom:
-    """A random source that narrows a replica's election timeouts according to `timeout_spread`.
+    """A random source that narrows a benchmarked replica's range of election timeouts by `timeout_spread`.
 
     Ranges that start at 0 are left unchanged, because replicas use those for unique numbers rather than timeouts.
     """
@@ -147,7 +147,7 @@ class _NarrowedRandom:
 
 
 class RecordingReplica:
-    """A `Replica` that forwards to a real one and reports the effects of each step to the recorder."""
+    """A `Replica` wrapper that reports the effects of each step to a protocol benchmark's `ConsensusRecorder`."""
 
     def __init__(self, replica: Replica, incarnation: _Incarnation) -> None:
         self.deadline_ms: Callable[[], int] = replica.deadline_ms

@@ -31,7 +31,7 @@ EXTENSION_FILES = MappingProxyType(
 
 
 class BuildState(enum.Enum):
-    """Whether the compiled modules can be used. Each value describes, for users, which code a node runs."""
+    """Whether the mypyc-compiled modules can be used. Each value describes, for users, which code a node runs."""
 
     CURRENT = "compiled modules"
     OUTDATED = "the source, which has changed since it was compiled"
@@ -99,7 +99,7 @@ def use_compiled(build_dir: Path = BUILD_DIR, package_dir: Path = PACKAGE_DIR) -
 
 
 class _CompiledFinder(MetaPathFinder):
-    """Resolves imports of the compiled modules to their extension files in the build directory."""
+    """An import hook that resolves the mypyc-compiled modules to their extension files in the build directory."""
 
     def __init__(self, build_dir: Path) -> None:
         self._build_dir = build_dir

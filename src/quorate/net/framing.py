@@ -17,7 +17,7 @@ KEEP_ALIVE = _LENGTH_PREFIX.pack(0)
 
 
 class FrameError(ValueError):
-    """The received bytes are not a valid frame, so the connection must be closed."""
+    """The received bytes are not a valid length-prefixed msgpack frame, so the connection must be closed."""
 
 
 class FrameEncoder:
@@ -34,7 +34,7 @@ class FrameEncoder:
 
 
 class FrameDecoder:
-    """Incrementally splits a received byte stream into frame bodies.
+    """Incrementally splits a received byte stream into the bodies of its length-prefixed frames.
 
     `max_frame_bytes` limits the size of one body. It may be raised after the peer has authenticated.
     """

@@ -87,7 +87,7 @@ class RecoveryError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class RecoveryOptions:
-    """The identity of the new cluster and its only node. Fields that are None keep their old value."""
+    """The identity of the one-node cluster that disaster recovery creates. Fields that are None stay unchanged."""
 
     cluster_id: str
     """128 random bits as 32 hexadecimal digits. `incarnation` has the same form."""
@@ -103,7 +103,7 @@ class RecoveryOptions:
 
 @dataclass(frozen=True, slots=True)
 class LoadedStore:
-    """The state of one service, loaded offline."""
+    """One service's store, loaded offline from a data directory or backup for disaster recovery."""
 
     service: str
     store: RestorableStore
@@ -112,8 +112,8 @@ class LoadedStore:
 
 
 @dataclass(frozen=True, slots=True)
-class GroupSummary:
-    """The extent, terms and latest configuration of one group's surviving log."""
+class SurvivingLogSummary:
+    """The extent, terms and latest configuration of one consensus group's log, as disaster recovery finds it."""
 
     protocol: ConsensusProtocol
     snapshot_index: int
@@ -134,7 +134,7 @@ class GroupSummary:
 
 @dataclass(frozen=True, slots=True)
 class RecoverySource:
-    """The contents of a surviving data directory or a backup, loaded as the input of a recovery."""
+    """The contents of a surviving data directory or a backup, from which disaster recovery builds a new cluster."""
 
     cluster: str
     cluster_id: str
@@ -142,7 +142,7 @@ class RecoverySource:
     """The protocol of each group, in the format of `format_protocols`."""
     node: NodeId | None
     """The surviving node's ID, or None for a backup."""
-    groups: Mapping[int, GroupSummary]
+    groups: Mapping[int, SurvivingLogSummary]
     members: ClusterStore
     """The membership after applying all entries, committed or not."""
     has_torn_tail: bool
@@ -190,7 +190,7 @@ class RecoverySource:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryResult:
-    """Describes the cluster that a recovery created, and where the previous data was moved."""
+    """The one-node cluster that disaster recovery created, and the directory to which it moved the old data."""
 
     cluster: str
     cluster_id: str
@@ -231,7 +231,7 @@ def inspect_backup(path: Path, create_store: StoreFactory) -> RecoverySource:
     Raises `RecoveryError`, `CorruptBackupError`, `UnknownFormatError`, `OSError`.
     """
     recovered: dict[int, RecoveredState] = {}
-    groups: dict[int, GroupSummary] = {}
+    groups: dict[int, SurvivingLogSummary] = {}
     stores: dict[int, LoadedStore] = {}
     members = ClusterStore()
     with open_snapshots(path) as (info, read_chunks):
@@ -378,7 +378,7 @@ def _inspect_wal(disk: Disk) -> RecoverySource:
     )
 
 
-def _require_cluster_group(groups: Mapping[int, GroupSummary]) -> None:
+def _require_cluster_group(groups: Mapping[int, SurvivingLogSummary]) -> None:
     if CLUSTER_GROUP not in groups:
         raise RecoveryError("the membership is missing: there is no data for the cluster group")
 
@@ -505,7 +505,7 @@ def _recovery_entries(
     return new_entries
 
 
-def _advance_term(recovered: RecoveredState, group: GroupSummary) -> RecoveredState:
+def _advance_term(recovered: RecoveredState, group: SurvivingLogSummary) -> RecoveredState:
     """Return the group's state with its gaps filled and its hard state moved to the term of the recovery entries."""
     term = group.next_term()
     entries = [*recovered.entries, *(Entry(index, term, b"") for index in group.gaps)]
@@ -515,7 +515,7 @@ def _advance_term(recovered: RecoveredState, group: GroupSummary) -> RecoveredSt
 
 def _summarize_group(
     group: int, recovered: RecoveredState, initial: Configuration, protocol: ConsensusProtocol
-) -> GroupSummary:
+) -> SurvivingLogSummary:
     compacted = recovered.compacted
     configuration = _decode_configuration(group, compacted.configuration, initial)
     index, term = compacted.index, compacted.term
@@ -531,7 +531,7 @@ def _summarize_group(
         raise format_version.undecodable_error(f"the hard state of group {group}", error) from error
     if gaps and not protocol.allows_gaps:
         raise RecoveryError(f"the log of group {group} has no entry at index {gaps[0]}")
-    return GroupSummary(protocol, compacted.index, index, term, hard_state_term, tuple(gaps), configuration)
+    return SurvivingLogSummary(protocol, compacted.index, index, term, hard_state_term, tuple(gaps), configuration)
 
 
 def _decode_configuration(group: int, data: bytes, initial: Configuration) -> Configuration:

@@ -14,7 +14,7 @@ from functools import partial
 
 from quorate.node.config.address import wildcard_mismatch
 from quorate.node.config.config import SERVICE_GROUPS, NodeConfig
-from quorate.node.host.environment import Environment
+from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.fd_limit import fit_connections_to_fd_limit
 from quorate.node.host.gc_tuning import GcScheduler, tune_collector
 from quorate.node.host.port_check import listener_problems
@@ -101,7 +101,7 @@ async def run_until_stopped(
 
     Setting `reload_event` reloads certificates and tokens immediately.
     """
-    environment = Environment(
+    environment = NodeEnvironment(
         disk, lambda: time.time_ns() // 1_000_000, time.monotonic, random.SystemRandom(), os.getpid(), owns_loop=True
     )
     try:

@@ -15,7 +15,7 @@ from quorate.node.monitoring.event_log import (
     LoadSample,
 )
 from quorate.node.monitoring.loop_lag import LoopLagMonitor
-from quorate.node.monitoring.metrics import Metrics
+from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.monitoring.stall_detector import StallCause, StallDetector, TransferAdvice
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.leader_transfer import LeaderTransfer
@@ -33,7 +33,7 @@ class NodeMonitor:
         now_ms: Callable[[], int],
         wall_ms: Callable[[], int],
     ) -> None:
-        self.metrics = Metrics(services)
+        self.metrics = NodeMetrics(services)
         self.event_log = EventLog(wall_ms)
         self.stall_detector = StallDetector(config.timing.election_timeout_ms, self.metrics)
         self.loop_lag = LoopLagMonitor(self._on_loop_stall)

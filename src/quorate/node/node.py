@@ -48,9 +48,9 @@ from quorate.node.config.address import NO_ADDRESS, Address
 from quorate.node.config.config import NodeConfig, config_to_dict, listener_protections
 from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, commit_quorums, quorum_sizes
 from quorate.node.data_dir import DataDirectory, open_data_dir, schedule_quarantine
-from quorate.node.host.environment import Environment
+from quorate.node.host.environment import NodeEnvironment
 from quorate.node.membership.peer_admission import JoinState, PeerAdmission
-from quorate.node.membership.peer_status import PeerStatus
+from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.membership.reconciler import MembershipReconciler
 from quorate.node.monitor import NodeMonitor
 from quorate.node.monitoring.metrics import PrometheusExporter
@@ -64,8 +64,8 @@ from quorate.node.replication.messages import (
     AppliedIndexes,
     BootstrapPeers,
     DiskStatus,
-    FrameReader,
     PayloadCodec,
+    PeerFrameDecoder,
     StatusRequest,
     StatusResponse,
     Stopping,
@@ -128,7 +128,7 @@ class Node:
     def __init__(
         self,
         config: NodeConfig,
-        environment: Environment,
+        environment: NodeEnvironment,
         services: list[HostedService],
         protocols: Mapping[str, ConsensusProtocol] = PROTOCOLS,
         *,
@@ -196,12 +196,12 @@ class Node:
         transfers = SnapshotTransferHandler(
             self._snapshots, group_names, self.snapshotter.on_snapshot_received, self._admission.is_member
         )
-        reader = FrameReader(self._protocols, self._host.payload_codec)
+        reader = PeerFrameDecoder(self._protocols, self._host.payload_codec)
         self._listener = PeerListener(
             handshake, self, transfers, reader.read, MAX_PEER_FRAME_BYTES, self._input_scheduler
         )
         event_log = self.event_log = self._monitor.event_log
-        self.peer_status = PeerStatus(
+        self.peer_status = PeerTracker(
             self._admission, self._links, self._listener, self._groups, self._host, event_log.on_peer_stopping
         )
         self.status_stream = StatusStream(config.node, self._console_status, event_log, self._links, driver.schedule)
@@ -536,7 +536,7 @@ class Node:
         self.peer_status.update_links()
 
     def request_format(self, version: int) -> None:
-        """See `GroupHost`. `PeerStatus.tick` calls this periodically, which retries a write that failed."""
+        """See `GroupHost`. `PeerTracker.tick` calls this periodically, which retries a write that failed."""
         self._requested_format = max(self._requested_format, version)
         if (
             self._requested_format <= self._data_dir.format()
@@ -787,7 +787,7 @@ class _NodeGroupHost:
         outbox: Outbox,
         disk_tracker: DiskFullTracker,
         monitor: NodeMonitor,
-        environment: Environment,
+        environment: NodeEnvironment,
     ) -> None:
         self.payload_codec = PayloadCodec()
         self.now_ms = driver.now_ms

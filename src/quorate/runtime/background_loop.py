@@ -76,7 +76,7 @@ class _GreenletLoop(asyncio.SelectorEventLoop):
 
 
 class _AsyncioState(NamedTuple):
-    """The state that a running event loop keeps per operating system thread."""
+    """The running loop and async generator hooks that asyncio keeps per thread, saved across greenlet switches."""
 
     loop: asyncio.AbstractEventLoop | None
     generator_hooks: tuple[Any, ...]

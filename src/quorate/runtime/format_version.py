@@ -25,7 +25,7 @@ UNVERSIONED: Final = 3
 
 
 class UnknownFormatError(Exception):
-    """Intact data has a format that this release cannot read.
+    """Data is intact but has a format version that this release of Quorate cannot read.
 
     This is not corruption, so the caller must not modify or quarantine the data.
     """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class LogLimiter:
-    """Limits how many log lines of each category are written per time interval.
+    """Limits how many diagnostic log lines of each category are written per time interval.
 
     Categories are never evicted, so they must be constants in the code and never text supplied by a client.
     """

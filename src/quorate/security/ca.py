@@ -40,7 +40,7 @@ class CertificateError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class CertificateInfo:
-    """Summarizes one certificate file in a directory listing."""
+    """The path, holder, host names and expiry of one TLS certificate file, for a listing of the CA's directory."""
 
     path: Path
     identity: CertificateIdentity | None

@@ -26,7 +26,7 @@ _SCHEME: Final = "quorate"
 
 @dataclass(frozen=True, slots=True)
 class CertificateIdentity:
-    """The cluster, role and name of the holder of a certificate."""
+    """The cluster, role and name of a TLS certificate's holder, which the certificate states as a URI."""
 
     cluster: str
     kind: IdentityKind

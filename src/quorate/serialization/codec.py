@@ -46,7 +46,7 @@ def build_codecs(hints: Mapping[str, Any], error_prefix: str, builder: CodecBuil
 
 
 class ArgumentsCodec:
-    """Serializes the arguments of a call by position.
+    """Serializes the arguments of a replicated method call by position, according to their type annotations.
 
     The encoding has no names, so a later version of the signature may only add parameters at the end. An object that is
     passed twice is decoded as two separate objects.

@@ -81,7 +81,7 @@ def _children(value: Any) -> Sequence[Any] | None:
 
 
 class PlainState:
-    """Exposes encoded state as plain values, which a migration edits before they are decoded with new types."""
+    """Exposes an object's encoded state as plain values, which a migration edits before decoding with new types."""
 
     def __init__(self, data: bytes, shared: Sequence[int] | None) -> None:
         """Decode a state, given its `shared_positions`, or `None` if they were not recorded.
@@ -277,7 +277,7 @@ def _as_plain(value: Any) -> tuple[Any, _Markers]:
 
 
 class _MigratedValue(UntypedValue):
-    """A plain value and its markers, whose conversion is deferred until its codec is known."""
+    """A plain value from a state migration, with its type markers, that is converted once its codec is known."""
 
     def __init__(self, state: PlainState, value: Any, markers: _Markers) -> None:
         self._state = state

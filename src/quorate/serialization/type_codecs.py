@@ -91,7 +91,7 @@ used.
 
 
 class UntypedValue:
-    """A value from a migration, which converts itself once its codec is known.
+    """A value produced by a state migration, which converts itself once the codec of its new type is known.
 
     `quorate.serialization.plain_values` has the implementation.
     """

@@ -21,7 +21,7 @@ from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.server.input_scheduler import InputScheduler
-from quorate.net.tls.credentials import Credentials
+from quorate.net.tls.credentials import TlsCredentials
 from quorate.runtime.random_source import RandomSource
 from quorate.security.principal import Principal
 from quorate.services.common.browse import DataBrowser
@@ -34,7 +34,7 @@ Result: TypeAlias = Any
 
 
 class Store(Protocol):
-    """The interface of a deterministic state machine that applies commands, and provides snapshots and checksums.
+    """The interface of a service's replicated state machine, which applies commands and provides snapshots.
 
     The effect of `apply` must depend only on the store's state, the commands and the timestamp that it is given.
 
@@ -156,7 +156,7 @@ class RestorableStore(Store, Protocol):
 
 
 class SnapshotChunks(Protocol):
-    """The chunks of a snapshot in progress. The store retains the state that they need until `close` is called.
+    """An iterator over the chunks of a store's snapshot, whose state the store retains until `close` is called.
 
     Example:
         ```python
@@ -247,7 +247,7 @@ class ReadOptions:
 
 @dataclass(frozen=True, slots=True)
 class ReadInfo:
-    """Describes how fresh the store is at the moment when a read is served."""
+    """The consistency level, staleness and session token with which a replica serves a read."""
 
     level: ConsistencyLevel
     """The requested level, or `STRONG` if a read index was needed to reach that level."""
@@ -504,7 +504,7 @@ class Frontend(Protocol):
 
 @runtime_checkable
 class OutboundResumer(Protocol):
-    """The interface for resuming a frontend's requests to other systems, which a restore pauses.
+    """A frontend whose requests to external systems stay paused after a backup is restored, until it resumes them.
 
     A restore pauses these requests.
     """
@@ -772,7 +772,7 @@ class FrontendConfig:
     """The unique ID of the cluster, which is the same on all of its nodes."""
     cluster: ClusterAdmin | None = None
     """Cluster administration. It is None only in tests of frontends that do not use it."""
-    credentials: Credentials | None = None
+    credentials: TlsCredentials | None = None
     """The TLS credentials, or None if clients connect in plaintext."""
     metrics: NodeMetricsView | None = None
     audit: AuditSink | None = None

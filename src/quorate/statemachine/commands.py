@@ -25,7 +25,7 @@ MAX_DISPLAY_CHARS: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class CommandCall:
-    """A decoded command: a method of the state machine and the arguments to call it with."""
+    """A decoded command for a user's `StateMachine`: the method and the arguments to call it with."""
 
     name: str
     method: Callable[..., Any]
@@ -43,7 +43,7 @@ class CommandCall:
 
 
 class CommandCodec:
-    """Encodes and decodes calls to the commands of one state machine class, or to a given set of its methods."""
+    """Serializes calls to the methods of a user's `StateMachine` as a method name and type-checked arguments."""
 
     def __init__(
         self, machine_type: type[StateMachine], methods: Mapping[str, Callable[..., Any]] | None = None
@@ -88,7 +88,7 @@ class CommandCodec:
 
 
 class _MethodCodec:
-    """Encodes and decodes the arguments of one method according to its signature."""
+    """Encodes and decodes the arguments of one state machine command according to its method's type annotations."""
 
     def __init__(self, name: str, method: Callable[..., Any]) -> None:
         """Inspect the signature.

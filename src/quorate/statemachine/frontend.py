@@ -15,7 +15,7 @@ Waiter: TypeAlias = "asyncio.Future[Result]"
 
 
 class InProcessFrontend:
-    """Submits commands and reads from local callers to a group, and resolves their futures with the results.
+    """Submits in-process callers' commands and reads to a replicated `StateMachine`, and resolves their futures.
 
     It never reads the state of the store.
     """

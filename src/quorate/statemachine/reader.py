@@ -20,7 +20,7 @@ Consistency: TypeAlias = Literal["strong", "session", "eventual"]
 
 
 class StateMachineReader(Generic[M]):
-    """Runs queries on one node at a fixed consistency level, and tracks the reader's session token.
+    """Queries one node's replica of a `StateMachine` at a fixed consistency level, and tracks a session token.
 
     Create one with `AsyncReplicated.reader`.
 

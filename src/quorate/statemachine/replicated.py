@@ -38,7 +38,7 @@ from quorate.node.config.config import (
     TlsConfig,
 )
 from quorate.node.config.security import LISTENERS, is_loopback
-from quorate.node.host.environment import Environment
+from quorate.node.host.environment import NodeEnvironment
 from quorate.node.node import HostedService, Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, start_node
 from quorate.node.security.context import SecurityContext
@@ -165,9 +165,9 @@ class AsyncReplicated(Generic[M]):
         )
         self.leadership = _NO_LEADER
         """This node's view of the leadership: its role, the leader, the term (or ballot or epoch), and readiness."""
-        self._leadership_changed = _Signal()
-        self._state_changed = _Signal()
-        self._stopped = _Signal()
+        self._leadership_changed = _AsyncNotifier()
+        self._state_changed = _AsyncNotifier()
+        self._stopped = _AsyncNotifier()
         self._disk: PosixDisk | None = None
         self._node: Node | None = None
         self._store: StateMachineStore[M] | None = None
@@ -217,7 +217,7 @@ class AsyncReplicated(Generic[M]):
             disk = PosixDisk(self._config.data)
         except OSError as error:
             raise CannotStart(f"the data directory {self._config.data} cannot be used: {error}") from error
-        environment = Environment(disk, _wall_clock_ms, time.monotonic, random.SystemRandom(), os.getpid())
+        environment = NodeEnvironment(disk, _wall_clock_ms, time.monotonic, random.SystemRandom(), os.getpid())
         service = Service(SERVICE_NAME, self._create_store, self._create_frontend)
         hosted = HostedService(GROUP_ID, service, "", 0)
         try:
@@ -556,8 +556,8 @@ class AsyncReplicated(Generic[M]):
         return self._node.status()
 
 
-class _Signal:
-    """A repeatable notification that wakes all waiting tasks.
+class _AsyncNotifier:
+    """A repeatable asyncio notification that wakes all tasks that are waiting for it.
 
     A task that reads `version` first and passes it to `wait` cannot miss a notification.
     """

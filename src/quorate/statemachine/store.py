@@ -43,7 +43,7 @@ _IMMUTABLE_TYPES: Final = (type(None), bool, int, float, str, bytes)
 
 @dataclass(frozen=True, slots=True)
 class CommandFailure:
-    """The result of a command that raised a `CommandError`."""
+    """The result of applying a user's state machine command that deliberately raised a `CommandError`."""
 
     error: CommandError
 
@@ -53,7 +53,7 @@ Result: TypeAlias = Any
 
 
 class _SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
-    """The first chunk of a snapshot, which precedes the encoded state."""
+    """The first chunk of a user state machine's snapshot: its applied count, time, state size and format."""
 
     applied_count: int
     """The number of commands applied so far."""
@@ -298,7 +298,7 @@ class StateMachineStore(Generic[M]):
 
 
 class VerifiedChunks:
-    """A `SnapshotChunks` that splits an encoded state into chunks and verifies each before yielding it.
+    """Yields the chunks of a user state machine's snapshot, while verifying that it would restore identically.
 
     The log is compacted once all chunks have been written, so the snapshot must be known to be restorable by then.
     """
@@ -328,7 +328,7 @@ class VerifiedChunks:
 
 
 class _StateLoader(Generic[M]):
-    """A `quorate.services.api.SnapshotLoader` that collects a snapshot's chunks and installs the state in the store."""
+    """A `SnapshotLoader` that collects the chunks of a user state machine's snapshot and installs the state."""
 
     def __init__(self, store: StateMachineStore[M]) -> None:
         self._store = store

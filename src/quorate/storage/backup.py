@@ -40,7 +40,7 @@ from quorate.storage.disk.api import Disk
 from quorate.storage.rebuild import STAGED_SNAPSHOTS_DIR, discard_staged
 from quorate.storage.snapshots import (
     CorruptSnapshotError,
-    Readable,
+    ReadableFile,
     SnapshotInfo,
     SnapshotStore,
     read_slices,
@@ -92,7 +92,7 @@ class BackupHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
 
 
 class BackupGroup(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Describes one group's snapshot within a backup."""
+    """The metadata of one consensus group's snapshot within a backup file."""
 
     group: int
     service: str
@@ -102,7 +102,7 @@ class BackupGroup(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 
 
 class BackupInfo(msgspec.Struct, frozen=True):
-    """Describes the contents of a verified backup."""
+    """The header, snapshot list and size of a backup file that has been verified."""
 
     header: BackupHeader
     groups: tuple[BackupGroup, ...]
@@ -110,7 +110,7 @@ class BackupInfo(msgspec.Struct, frozen=True):
     """The size of the whole backup file."""
 
 
-class _Trailer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class _BackupTrailer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """The last frame of a backup, with totals that the reader checks against the preceding frames."""
 
     group_count: int
@@ -141,7 +141,7 @@ class BackupEncoder:
         self._file_bytes = len(preamble)
         return preamble + self._encode_frame(_HEADER_FRAME, msgspec.msgpack.encode(header))
 
-    def snapshot(self, info: SnapshotInfo, file: Readable) -> Iterator[bytes]:
+    def snapshot(self, info: SnapshotInfo, file: ReadableFile) -> Iterator[bytes]:
         """Yield the frames for an unmodified copy of a snapshot file, each of about `CHUNK_BYTES`.
 
         The caller must consume all frames.
@@ -166,7 +166,7 @@ class BackupEncoder:
 
     def finish(self) -> bytes:
         """Return the end frame, which holds the totals of the backup."""
-        trailer = _Trailer(len(self._groups), self._snapshot_bytes, self._file_bytes)
+        trailer = _BackupTrailer(len(self._groups), self._snapshot_bytes, self._file_bytes)
         return self._encode_frame(_END_FRAME, msgspec.msgpack.encode(trailer))
 
     def _encode_frame(self, kind: int, body: bytes) -> bytes:
@@ -281,7 +281,7 @@ def prepare_staging(disk: Disk) -> None:
 
 
 class _BackupFile:
-    """Reads a backup file. Call `verify` first, because it locates the snapshots."""
+    """Verifies a backup file and reads the snapshots in it. Call `verify` first, because it locates them."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -329,8 +329,8 @@ class _BackupFile:
             )
         if kind != _END_FRAME:
             raise self._corruption_error(self._frame_offset, "expected a snapshot or the end frame")
-        expected = _Trailer(len(groups), sum(group.size_bytes for group in groups.values()), self._frame_offset)
-        if self._decode(body, _Trailer) != expected:
+        expected = _BackupTrailer(len(groups), sum(group.size_bytes for group in groups.values()), self._frame_offset)
+        if self._decode(body, _BackupTrailer) != expected:
             raise self._corruption_error(self._frame_offset, "the totals in the end frame do not match the contents")
         if self._file.read(1):
             raise self._corruption_error(self._offset, "unexpected data after the end frame")

@@ -54,7 +54,7 @@ class MissingSnapshotError(Exception):
 
 
 class NewIdentity(msgspec.Struct, frozen=True):
-    """The identity that a rebuilt data directory will have. See `Identity` for the fields."""
+    """The cluster and node identity to give a data directory that is rebuilt offline. See `Identity` for fields."""
 
     cluster: str
     cluster_id: str

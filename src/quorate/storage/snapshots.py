@@ -281,7 +281,7 @@ def _encode_header(info: SnapshotInfo) -> bytes:
     return _HEADER.pack(_MAGIC, FORMAT_VERSION, info.group, info.index, info.term, info.service.encode("ascii"))
 
 
-class Readable(Protocol):
+class ReadableFile(Protocol):
     """The subset of `File` that is needed to read and verify a snapshot."""
 
     def read_at(self, offset: int, size: int) -> bytes: ...
@@ -290,7 +290,7 @@ class Readable(Protocol):
 class _BufferedReader:
     """Reads a snapshot file sequentially through a large buffer."""
 
-    def __init__(self, file: Readable, path: str) -> None:
+    def __init__(self, file: ReadableFile, path: str) -> None:
         self._file = file
         self._path = path
         self._buffer = b""
@@ -312,7 +312,7 @@ class _BufferedReader:
         return data
 
 
-def read_slices(file: Readable, info: SnapshotInfo, path: str) -> Iterator[bytes]:
+def read_slices(file: ReadableFile, info: SnapshotInfo, path: str) -> Iterator[bytes]:
     """Yield the slices of a snapshot file, verifying each one. `path` is used only in error messages.
 
     All format versions share the same header layout, so an unknown version can be distinguished from corruption.

@@ -256,7 +256,7 @@ class Partition:
 
 
 class _NodeProcess:
-    """Starts, kills and queries the subprocess of one node."""
+    """Starts, kills and queries the subprocess of one node of a test `Cluster`."""
 
     def __init__(self, config: NodeConfig, config_path: Path, stop_fd: int) -> None:
         self.config = config

@@ -15,7 +15,7 @@ from quorate.client.shared.session import mark_expired
 from quorate.errors import CannotStart, NodeStopped
 from quorate.node.config.address import NO_ADDRESS, Address
 from quorate.node.config.config import SERVICE_GROUPS, ListenConfig, NodeConfig, StorageConfig
-from quorate.node.host.environment import Environment
+from quorate.node.host.environment import NodeEnvironment
 from quorate.node.main import build_services
 from quorate.node.node import HostedService, Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, start_node
@@ -192,7 +192,7 @@ class Server:
         try:
             if self._data_dir is not None:
                 self._disk = PosixDisk(self._data_dir)
-            environment = Environment(
+            environment = NodeEnvironment(
                 self._disk,
                 _wall_ms,
                 time.monotonic,

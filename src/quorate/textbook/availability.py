@@ -41,12 +41,12 @@ QuorumSizes: TypeAlias = tuple[int | None, ...]
 
 
 class AvailabilityError(ValueError):
-    """The graph, a probability or a quorum size is invalid."""
+    """The graph, a failure probability or a quorum size given to the quorum availability calculator is invalid."""
 
 
 @dataclass(frozen=True, slots=True)
 class Graph:
-    """A network of nodes 0 to n - 1 and their links, each with a failure probability.
+    """A network of nodes 0 to n - 1 and links with failure probabilities, for computing quorum availability.
 
     Raises:
         AvailabilityError: The number of nodes, a link or a probability is invalid.
@@ -177,7 +177,7 @@ def unavailability(node_failure: Sequence[float], conditional_unavailability: Se
 
 
 class DirectLinkModel:
-    """Computes unavailability when nodes can communicate only over direct links.
+    """Computes the probability that no node can reach a quorum when messages travel only over direct links.
 
     A node's *deficit* is the number of additional nodes that it must reach for a quorum. For a given set of working
     nodes, the algorithm eliminates the nodes one by one. Each link from the eliminated node to a remaining node is
@@ -316,7 +316,7 @@ def _sort_slots(states: Mapping[int, float], start: int, last: int) -> dict[int,
 
 
 class RelayModel:
-    """Computes unavailability when messages can be relayed over any path of working links and nodes.
+    """Computes the probability that no node can reach a quorum when working nodes can relay messages.
 
     All nodes of a connected component reach the same nodes, so no node can decide if every component is smaller than
     the quorum of each of its members. The probability that a set T is the component of the lowest working node is the

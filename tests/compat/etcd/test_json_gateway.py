@@ -15,7 +15,7 @@ import grpc
 import pytest
 
 from quorate.net.grpc.alpn import server_context
-from quorate.net.tls.credentials import Credentials
+from quorate.net.tls.credentials import TlsCredentials
 from quorate.security.ca import CertificateAuthority
 from quorate.services.etcd.common.config import EtcdOptions
 from quorate.services.etcd.gateway.call import HttpCall
@@ -307,7 +307,7 @@ def test_one_tls_port_serves_grpc_http1_and_http2(tmp_path: Path) -> None:
     """The port must also serve HTTP/2 without gRPC, because curl uses HTTP/2 whenever the server offers it."""
     authority = CertificateAuthority.create(tmp_path, "paris", 10)
     certificate = authority.issue("node", "0", ["127.0.0.1"], 10)
-    credentials = Credentials(server_context(certificate, certificate.with_suffix(".key")))
+    credentials = TlsCredentials(server_context(certificate, certificate.with_suffix(".key")))
     with running_frontends(credentials=credentials) as frontends:
         server, ca = endpoint_of(frontends), tmp_path / "ca.pem"
         with grpc.secure_channel(server, grpc.ssl_channel_credentials(ca.read_bytes())) as channel:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.net.grpc.api import Call, Method, ServerOptions, Unary
+from quorate.net.grpc.api import Call, Method, ServerOptions, UnaryMethod
 from quorate.net.grpc.framing import encode_message
 from quorate.net.grpc.status import Code
 from tests.support.net.grpc_echo_service import TIMEOUT_S, EchoService, ServerThread
@@ -132,7 +132,7 @@ class FakeEtcdService(EchoService):
     """A minimal etcd KV service in which Put succeeds and Range fails."""
 
     def methods(self) -> dict[str, Method]:
-        return {"/etcdserverpb.KV/Put": Unary(self.put), "/etcdserverpb.KV/Range": Unary(self.fail_range)}
+        return {"/etcdserverpb.KV/Put": UnaryMethod(self.put), "/etcdserverpb.KV/Range": UnaryMethod(self.fail_range)}
 
     def put(self, call: Call, message: bytes) -> None:
         self.events.put(("put", message))

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from quorate.services.zookeeper.store.tree import CONTAINER
-from quorate.wire.zookeeper.jute import Reader, pack_buffer
+from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.wire.zookeeper.protocol import (
     OPEN_ACL_UNSAFE,
     AclEntry,
@@ -179,7 +179,7 @@ def normalize_stat(stat: Stat, base_zxid: int) -> tuple[object, ...]:
 
 
 def normalize_record(op: int, record: bytes, base_zxid: int) -> object:
-    reader = Reader(record)
+    reader = JuteReader(record)
     decoders: dict[int, Callable[[], object]] = {
         Op.CREATE: lambda: reader.string("path"),
         Op.CREATE2: lambda: (reader.string("path"), normalize_stat(Stat.decode(reader), base_zxid)),
@@ -215,7 +215,7 @@ async def collect_responses(raw: RawClient, requests: list[Request], root: bytes
             reply_xid, zxid, code, body = await raw.reply()
             if reply_xid != -1:
                 break
-            event = WatcherEvent.decode(Reader(body))
+            event = WatcherEvent.decode(JuteReader(body))
             events.append((event.event_type, event.path, event.state))
         # ZooKeeper deletes a session's ephemeral znodes in an unspecified order.
         responses += sorted(events) if op == Op.CLOSE_SESSION else events

@@ -82,8 +82,8 @@ MUTANTS: Final = (
             ),
             Change(
                 _PROPOSALS,
-                "self._pause = _Pause(self._host.now_ms() + MAX_PAUSE_MS, (sender, request.term))\n",
-                """self._pause = _Pause(self._host.now_ms() + MAX_PAUSE_MS, (sender, request.term))
+                "self._pause = _TransferPause(self._host.now_ms() + MAX_PAUSE_MS, (sender, request.term))\n",
+                """self._pause = _TransferPause(self._host.now_ms() + MAX_PAUSE_MS, (sender, request.term))
             self._held_until = True
 """,
             ),

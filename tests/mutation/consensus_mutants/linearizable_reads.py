@@ -104,13 +104,10 @@ MUTANTS: Final = (
         (
             Change(
                 _RAFT_REPLICA,
-                """self._reject_stale(sender, message)
-                return
-""",
+                "self._reject_stale(sender, message)\n",
                 """self._reject_stale(sender, message)
                 if isinstance(message, AppendEntriesResponse) and isinstance(self._role, Leader):
                     self._role.on_ack(sender, message.round, message.match_index)
-                return
 """,
             ),
         ),

@@ -47,9 +47,9 @@ MUTANTS: Final = (
         "A yes vote survives crashes: a restarted participant discards its prepared transactions",
         Change(
             _PARTICIPANT,
-            "self._state = state\n",
-            """self._state = state
-        state.prepared = {}
+            "self._effects = EffectsBuilder(state)\n",
+            """state.prepared = {}
+        self._effects = EffectsBuilder(state)
 """,
         ),
     ),
@@ -104,9 +104,12 @@ MUTANTS: Final = (
         "Serializability: locks are released after Prepare, so others read values about to be overwritten",
         Change(
             _PARTICIPANT,
-            "self._effects.save(transaction, record)\n",
+            """self._effects.save(transaction, record)
+        self._next_inquiry_ms[transaction] = self._now_ms + self._config.inquiry_interval_ms
+""",
             """self._effects.save(transaction, record)
         self.locks.release(transaction)
+        self._next_inquiry_ms[transaction] = self._now_ms + self._config.inquiry_interval_ms
 """,
         ),
         Change(
@@ -137,10 +140,13 @@ MUTANTS: Final = (
         "Serializability: a read-only participant releases its locks early and sees partial transactions",
         Change(
             _PARTICIPANT,
-            "self._effects.save(transaction, record)\n",
+            """self._effects.save(transaction, record)
+        self._next_inquiry_ms[transaction] = self._now_ms + self._config.inquiry_interval_ms
+""",
             """self._effects.save(transaction, record)
         if not plan.writes:
             self.locks.release(transaction)
+        self._next_inquiry_ms[transaction] = self._now_ms + self._config.inquiry_interval_ms
 """,
         ),
         Change(

@@ -229,9 +229,12 @@ MUTANTS: Final = (
         "Nothing commits before a quorum is synchronized: the leader counts ACK-E as ACK-LD",
         Change(
             _LEADER,
-            "self._last_contact_ms[sender] = self.state.now_ms\n",
+            """self._last_contact_ms[sender] = self.state.now_ms
+        progress = self._progress_by_id.get(sender)
+""",
             """self._last_contact_ms[sender] = self.state.now_ms
         self._match_indexes[sender] = max(self._match_indexes[sender], self.noop_index)
+        progress = self._progress_by_id.get(sender)
 """,
         ),
     ),

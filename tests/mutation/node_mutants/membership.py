@@ -28,12 +28,12 @@ MUTANTS: Final = (
             _QUORUMS,
             Change(
                 _STATE,
-                "self.voters = tuple(sorted({*latest.voters, *latest.old_voters}))\n",
-                """if latest.learners:
+                "self.quorum = self.quorum_of(latest)\n",
+                """self.quorum = self.quorum_of(latest)
+        if latest.learners:
             decide = Majority((*latest.voters, *latest.learners))
             old = tuple(node for node in latest.old_voters)
             self.quorum = Joint(Majority(old), decide) if old else decide
-        self.voters = tuple(sorted({*latest.voters, *latest.old_voters}))
 """,
             ),
         ),
@@ -45,10 +45,10 @@ MUTANTS: Final = (
             _QUORUMS,
             Change(
                 _STATE,
-                "self.voters = tuple(sorted({*latest.voters, *latest.old_voters}))\n",
-                """if latest.is_joint:
+                "self.quorum = self.quorum_of(latest)\n",
+                """self.quorum = self.quorum_of(latest)
+        if latest.is_joint:
             self.quorum = Majority(tuple({**latest.old_voters, **latest.voters}))
-        self.voters = tuple(sorted({*latest.voters, *latest.old_voters}))
 """,
             ),
         ),
@@ -60,10 +60,10 @@ MUTANTS: Final = (
             _QUORUMS,
             Change(
                 _STATE,
-                "self.voters = tuple(sorted({*latest.voters, *latest.old_voters}))\n",
-                """if latest.is_joint:
+                "self.quorum = self.quorum_of(latest)\n",
+                """self.quorum = self.quorum_of(latest)
+        if latest.is_joint:
             self.quorum = Majority(tuple(latest.voters))
-        self.voters = tuple(sorted({*latest.voters, *latest.old_voters}))
 """,
             ),
         ),
@@ -125,10 +125,10 @@ MUTANTS: Final = (
             _QUORUMS,
             Change(
                 _STATE,
-                "self.voters = tuple(sorted({*latest.voters, *latest.old_voters}))\n",
-                """if latest.is_joint and self.node_id not in latest.voters:
+                "self.quorum = self.quorum_of(latest)\n",
+                """self.quorum = self.quorum_of(latest)
+        if latest.is_joint and self.node_id not in latest.voters:
             self.quorum = Joint(Majority(tuple(latest.old_voters)), Majority((*latest.voters, self.node_id)))
-        self.voters = tuple(sorted({*latest.voters, *latest.old_voters}))
 """,
             ),
         ),

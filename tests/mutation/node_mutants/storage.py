@@ -60,9 +60,9 @@ MUTANTS: Final = (
         (
             Change(
                 _WAL_LOG,
-                "self._buffered.append((0, [OldestNeeded(oldest_needed)]))\n",
-                """self._delete_before(oldest_needed)
-            self._buffered.append((0, [OldestNeeded(oldest_needed)]))
+                "self._oldest_needed = oldest_needed\n",
+                """self._oldest_needed = oldest_needed
+            self._delete_before(oldest_needed)
 """,
             ),
         ),
@@ -121,10 +121,10 @@ MUTANTS: Final = (
         (
             Change(
                 _SNAPSHOTS,
-                """self._append_frame(_END_FRAME, _END_BODY.pack(self._slice_count, self._slice_bytes))
-        await self._file.sync_async()
+                """await self._file.sync_async()
+        self._file.close()
 """,
-                "self._append_frame(_END_FRAME, _END_BODY.pack(self._slice_count, self._slice_bytes))\n",
+                "self._file.close()\n",
             ),
         ),
     ),
@@ -134,10 +134,10 @@ MUTANTS: Final = (
         (
             Change(
                 _SNAPSHOTS,
-                """self._disk.rename(self._partial_path, self._info.path)
-        await self._disk.sync_directory_async(self._directory)
+                """await self._disk.sync_directory_async(self._directory)
+        info = self._info
 """,
-                "self._disk.rename(self._partial_path, self._info.path)\n",
+                "info = self._info\n",
             ),
         ),
     ),
@@ -147,10 +147,10 @@ MUTANTS: Final = (
         (
             Change(
                 _SNAPSHOTS,
-                """await asyncio.sleep(0)
-            await self._file.sync_async()
+                """await self._file.sync_async()
+            self._file.close()
 """,
-                "await asyncio.sleep(0)\n",
+                "self._file.close()\n",
             ),
         ),
     ),

@@ -39,12 +39,12 @@ MUTANTS: Final = (
         "Empty values are compared like any other: the comparison skips keys with an empty value",
         Change(
             _TXN,
-            "if not all(map(predicate, versions)):\n",
-            """if compare.target == pb.Compare.VALUE:
+            "self.compare_cost += sum([min(len(version.value), value_bytes) >> 10 for version in versions])\n",
+            """self.compare_cost += sum([min(len(version.value), value_bytes) >> 10 for version in versions])
+            if compare.target == pb.Compare.VALUE:
                 versions = [version for version in versions if version.value]
             if not versions:
                 continue
-            if not all(map(predicate, versions)):
 """,
         ),
     ),

@@ -53,9 +53,9 @@ MUTANTS: Final = (
         "Acknowledged calls are durable: the response is sent before the commit is applied",
         Change(
             _CALL_QUEUES,
-            "self._throttle.submit(self._encode(command), batch, self._term, rows=len(command.tasks))\n",
-            """self._throttle.submit(self._encode(command), batch, self._term, rows=len(command.tasks))
-            self._respond_to_batch(batch)
+            "elif len(batch.calls) > 1:\n",
+            """    self._respond_to_batch(batch)
+        elif len(batch.calls) > 1:
 """,
         ),
     ),

@@ -122,9 +122,9 @@ MUTANTS: Final = (
         (
             Change(
                 _CONNECTION,
-                "data_buffer = znode.data_buffer\n",
-                """data_buffer = znode.data_buffer
-                        znode.acl += b"x"
+                "reply_bytes = 84 + len(data_buffer)\n",
+                """znode.acl += b"x"
+                        reply_bytes = 84 + len(data_buffer)
 """,
             ),
         ),

@@ -63,19 +63,16 @@ MUTANTS: Final = (
         (
             Change(
                 _STORE,
-                "paths = [*self.tree.ephemerals.pop(session_id, ())]\n",
-                """paths = [*self.tree.ephemerals.pop(session_id, ())]
-        for path in sorted(self.__dict__.pop(session_id, set()) - set(paths)):
+                "yield from delete_ephemerals(self.tree, session_id, paths, zxid)\n",
+                """for path in sorted(self.__dict__.pop(session_id, set()) - set(paths)):
             self.tree.delete(path, -1, zxid)
+        yield from delete_ephemerals(self.tree, session_id, paths, zxid)
 """,
             ),
             Change(
                 _STORE,
-                """path = reader.string("path")
-        return self.tree.delete(path, reader.int32("version"), zxid)
-""",
-                """path = reader.string("path")
-        for owner, paths in self.tree.ephemerals.items():
+                'return self.tree.delete(path, reader.int32("version"), zxid)\n',
+                """for owner, paths in self.tree.ephemerals.items():
             if path in paths:
                 self.__dict__.setdefault(owner, set()).add(path)
         return self.tree.delete(path, reader.int32("version"), zxid)
@@ -133,9 +130,9 @@ MUTANTS: Final = (
         (
             Change(
                 _STORE,
-                "paths = [*self.tree.ephemerals.pop(session_id, ())]\n",
-                """paths = [*self.tree.ephemerals.pop(session_id, ())]
-        paths = paths if len(paths) > 1 else []
+                "yield from delete_ephemerals(self.tree, session_id, paths, zxid)\n",
+                """paths = paths if len(paths) > 1 else []
+        yield from delete_ephemerals(self.tree, session_id, paths, zxid)
 """,
             ),
         ),
@@ -171,11 +168,11 @@ MUTANTS: Final = (
         (
             Change(
                 _STORE,
-                """if session is None:
-                results.append(error_result(ErrorCode.SESSION_EXPIRED, zxid))
+                """session = sessions.get(session_id)
+            if session is None:
 """,
-                """if _is_gone(session, op):
-                results.append(error_result(ErrorCode.SESSION_EXPIRED, zxid))
+                """session = sessions.get(session_id)
+            if _is_gone(session, op):
 """,
             ),
             Change(

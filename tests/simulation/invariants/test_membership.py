@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorate.consensus.api.membership import Configuration
-from quorate.simulation.invariants.membership import ChangeCounts, ConfigurationHistory
+from quorate.simulation.invariants.membership import ConfigurationHistory, MembershipChangeCounts
 from quorate.simulation.runtime.violation import Violation
 
 INITIAL = Configuration.make(1, {0: "a", 1: "b", 2: "c"})
@@ -25,7 +25,7 @@ def history(*committed: Configuration) -> ConfigurationHistory:
 def test_replacement_by_joint_consensus_is_valid() -> None:
     configurations = history(WITH_LEARNER, JOINT, FINAL)
     assert configurations.latest == FINAL and configurations.index == 12
-    assert configurations.counts == ChangeCounts(
+    assert configurations.counts == MembershipChangeCounts(
         configuration_changes=3, joint_configurations=1, learners_promoted=1, members_removed=1, leaders_removed=1
     )
 

@@ -25,8 +25,8 @@ from quorate.services.zookeeper.store.commands import create_session, write
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.tree import EPHEMERAL, Result
 from quorate.simulation.harness.cluster import SERVICE_GROUP, ClusterSettings, SimulatedCluster, client_host
-from quorate.simulation.invariants.membership import ChangeCounts
-from quorate.simulation.invariants.observer import Observer
+from quorate.simulation.invariants.membership import MembershipChangeCounts
+from quorate.simulation.invariants.observer import InvariantObserver
 from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runtime.message_faults import MessageFaultRates, MessageFaults
 from quorate.simulation.runtime.scheduler import Simulation
@@ -59,7 +59,7 @@ class ClusterRun:
         self.written = 0
         self.message_faults = MessageFaults(Random(f"{seed}/mailbox"))
         record_event = lambda node, kind, text: self.trace_events.append((node, kind, text))  # noqa: E731
-        self.observer = Observer(range(NODES), self.violations.append, self.message_faults, record_event)
+        self.observer = InvariantObserver(range(NODES), self.violations.append, self.message_faults, record_event)
         self.hash_checker = StateHashChecker(self.observer.report_violation)
         if observed:
             self.cluster = SimulatedCluster(self.simulation, SETTINGS, protocols=self._protocols, service=self._service)
@@ -127,7 +127,7 @@ def test_no_false_positives_under_crashes_and_message_faults() -> None:
         assert run.written > before
     assert run.violations == []
     coverage = run.observer.coverage()
-    uncovered = {name for name, count in coverage.items() if count == 0} - asdict(ChangeCounts()).keys()
+    uncovered = {name for name, count in coverage.items() if count == 0} - asdict(MembershipChangeCounts()).keys()
     # Such a short run may miss the cases that depend on timing.
     optional = {"truncations", "step_downs", "reads_failed", "leadership transfers", "elections_in_joint_configuration"}
     optional |= {"stale_term_responses", "truncations_by_snapshot", "read_responses_after_restart"}
@@ -196,7 +196,7 @@ def request() -> RaftMessage:
 
 def test_groups_are_identified_by_build_order() -> None:
     violations: list[Violation] = []
-    observer = Observer(range(3), violations.append)
+    observer = InvariantObserver(range(3), violations.append)
     for _ in range(2):
         raft = observer.protocols(0, [7, 3], lambda: 0.0, lambda sender, items: None)["raft"]
         first = raft.build(CONFIG, RecoveredState(), Random(1), 0)
@@ -227,7 +227,7 @@ def test_message_faults_drop_delay_or_duplicate_a_message(
     message_faults = MessageFaults(Random(1))
     message_faults.rates = rates
     violations: list[Violation] = []
-    observer = Observer(range(3), violations.append, message_faults)
+    observer = InvariantObserver(range(3), violations.append, message_faults)
     received: list[tuple[int, int]] = []
 
     def receive(sender: int, items: list[tuple[int, Message]]) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from quorate.simulation.runner.campaign import CampaignTotals, Runner, Summary, run_campaign, time_limit_s
+from quorate.simulation.runner.campaign import CampaignTotals, PlanRunner, Summary, run_campaign, time_limit_s
 from quorate.simulation.runner.process_pool import HANG
 from quorate.simulation.runtime.plan import Plan
 from tests.support.simulation.fake_runs import (
@@ -118,7 +118,7 @@ def test_running_twice_detects_nondeterminism() -> None:
 
 
 @pytest.mark.parametrize("run", [run_passing, run_failing_some_seeds])
-def test_running_twice_accepts_deterministic_runs(run: Runner) -> None:
+def test_running_twice_accepts_deterministic_runs(run: PlanRunner) -> None:
     results = checks(run_campaign(plans(12, 13), run, 1, keep_going=True, twice=True))
     assert results == {12: "", 13: "unlucky" if run is run_failing_some_seeds else ""}
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.simulation.runner.campaign import Runner, Summary, summarize_result
+from quorate.simulation.runner.campaign import PlanRunner, Summary, summarize_result
 from quorate.simulation.runner.shrink import ShrinkProgress, shrink
 from quorate.simulation.runtime.plan import Injection, Plan
 from tests.support.simulation.fake_runs import (
@@ -17,7 +17,7 @@ from tests.support.simulation.fake_runs import (
 )
 
 
-def failure(run: Runner, plan: Plan) -> Summary:
+def failure(run: PlanRunner, plan: Plan) -> Summary:
     summary = summarize_result(run(plan), 0.0)
     assert summary.check
     return summary

@@ -18,7 +18,7 @@ from quorate.simulation.harness.framed_wire import (
     REPLY_HEADER,
     REQUEST_HEADER,
     FrameDecoder,
-    Status,
+    ReplyStatus,
     describe,
     encode_reply,
     encode_request,
@@ -104,7 +104,7 @@ class RawConnection:
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.writer = writer
-        self.replies: list[tuple[int, Status, bytes]] = []
+        self.replies: list[tuple[int, ReplyStatus, bytes]] = []
         self.closed = False
         self._task = asyncio.get_running_loop().create_task(self._read(reader))
 
@@ -119,7 +119,7 @@ class RawConnection:
                 frames.feed(data)
                 while (body := frames.next_frame()) is not None:
                     request_id, status = REPLY_HEADER.unpack_from(body)
-                    self.replies.append((request_id, Status(status), body[REPLY_HEADER.size :]))
+                    self.replies.append((request_id, ReplyStatus(status), body[REPLY_HEADER.size :]))
         except ConnectionError:
             pass
         self.closed = True
@@ -137,9 +137,9 @@ def test_each_outcome_has_its_status() -> None:
     harness.on_server(harness.frontend.on_outcome_unknown, [third])
     harness.on_server(harness.frontend.on_applied, [b"of another door"], None)
     assert raw.replies == [
-        (1, Status.DONE, b"result"),
-        (0, Status.REFUSED, b"no leader is known"),
-        (2, Status.UNKNOWN, b""),
+        (1, ReplyStatus.DONE, b"result"),
+        (0, ReplyStatus.REFUSED, b"no leader is known"),
+        (2, ReplyStatus.UNKNOWN, b""),
     ]
     assert harness.frontend.stats() == {"connections": 1, "requests": 3, "in_flight": 0}
 
@@ -217,7 +217,7 @@ def test_stop_flushes_replies_and_closes_connections() -> None:
 
     harness.simulation.run(harness.server, shut_down())
     harness.settle()
-    assert raw.replies == [(7, Status.UNKNOWN, b"")]
+    assert raw.replies == [(7, ReplyStatus.UNKNOWN, b"")]
     assert raw.closed
     with pytest.raises(ConnectionError):
         harness.connect()
@@ -327,6 +327,6 @@ def test_large_snapshot_is_split_into_chunks() -> None:
 
 def test_frames_are_described_for_traces() -> None:
     assert describe(encode_request(3, b"x") + encode_request(4, b""), True) == "call #3 b'x', call #4 b''"
-    assert describe(encode_reply(3, Status.REFUSED, b"why"), False) == "refused #3 b'why'"
+    assert describe(encode_reply(3, ReplyStatus.REFUSED, b"why"), False) == "refused #3 b'why'"
     assert describe(b"\0\0\0\1", True) == "4 bytes"
     assert REQUEST_HEADER.size == 8

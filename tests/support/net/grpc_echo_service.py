@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import uvloop
 
-from quorate.net.grpc.api import Call, Method, ServerOptions, Streaming, Unary
+from quorate.net.grpc.api import Call, Method, ServerOptions, StreamingMethod, UnaryMethod
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.grpc.status import Code
 
@@ -40,10 +40,10 @@ class EchoService:
             "Flood": _Flood,
             "Heedless": _Heedless,
         }
-        methods: dict[str, Method] = {f"/test.Echo/{name}": Unary(handle) for name, handle in unary.items()}
-        methods["/test.Echo/Keep"] = Unary(self.keep)
+        methods: dict[str, Method] = {f"/test.Echo/{name}": UnaryMethod(handle) for name, handle in unary.items()}
+        methods["/test.Echo/Keep"] = UnaryMethod(self.keep)
         for name, factory in streaming.items():
-            methods[f"/test.Echo/{name}"] = Streaming(lambda call, factory=factory: factory(call, self))  # type: ignore[misc]
+            methods[f"/test.Echo/{name}"] = StreamingMethod(lambda call, factory=factory: factory(call, self))  # type: ignore[misc]
         return methods
 
     def echo(self, call: Call, message: bytes) -> None:

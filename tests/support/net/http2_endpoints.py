@@ -12,7 +12,7 @@ from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import ConnectionFailed, DataReceived, Event, RequestReceived
 from quorate.net.http2.flow_control import ResponseTemplate
 from quorate.net.http2.headers import encode_headers
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 
 REQUEST_PAIRS = (
     *((":method", "POST"), (":scheme", "http"), (":path", "/etcdserverpb.KV/Range"), (":authority", "localhost")),
@@ -83,9 +83,9 @@ class ManualPeer:
     """Sends hand-built frames to an `Http2Connection` that has completed its handshake."""
 
     def __init__(
-        self, role: Role = Role.SERVER, limits: Limits | None = None, peer_settings: Iterable[tuple[int, int]] = ()
+        self, role: Role = Role.SERVER, limits: Http2Limits | None = None, peer_settings: Iterable[tuple[int, int]] = ()
     ) -> None:
-        self.connection = Http2Connection(role, limits or Limits())
+        self.connection = Http2Connection(role, limits or Http2Limits())
         self.now_s = 0.0
         self.initial_frames = parse(self.connection.take_output())
         preface = frames.PREFACE if role is Role.SERVER else b""
@@ -121,9 +121,11 @@ class Pair:
     `run` exchanges bytes until both are idle, and by default acknowledges all data.
     """
 
-    def __init__(self, client: Limits | None = None, server: Limits | None = None, chunk_bytes: int = 1 << 30) -> None:
-        self.client = Http2Connection(Role.CLIENT, client or Limits())
-        self.server = Http2Connection(Role.SERVER, server or Limits())
+    def __init__(
+        self, client: Http2Limits | None = None, server: Http2Limits | None = None, chunk_bytes: int = 1 << 30
+    ) -> None:
+        self.client = Http2Connection(Role.CLIENT, client or Http2Limits())
+        self.server = Http2Connection(Role.SERVER, server or Http2Limits())
         self.client_events: list[Event] = []
         self.server_events: list[Event] = []
         self.auto_acknowledge = True

@@ -16,7 +16,7 @@ from quorate.net.http1.server import HttpServer
 from quorate.net.http2.connection import Http2Connection, Role
 from quorate.net.http2.events import DataReceived, Event, ResponseReceived, TrailersReceived
 from quorate.net.http2.headers import encode_headers
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.net.grpc_echo_service import EchoService
 
@@ -81,8 +81,8 @@ class SimulatedServer:
 class BadClient(asyncio.Protocol):
     """A raw HTTP/2 client that returns no flow-control credit unless `is_consuming` is set."""
 
-    def __init__(self, limits: Limits | None = None) -> None:
-        self.http2 = Http2Connection(Role.CLIENT, limits or Limits())
+    def __init__(self, limits: Http2Limits | None = None) -> None:
+        self.http2 = Http2Connection(Role.CLIENT, limits or Http2Limits())
         self.events: list[Event] = []
         self.received_bytes = 0
         self.unacknowledged: list[tuple[int, int]] = []
@@ -133,7 +133,7 @@ class BadClient(asyncio.Protocol):
 
 
 @asynccontextmanager
-async def bad_client(limits: Limits | None = None) -> AsyncIterator[BadClient]:
+async def bad_client(limits: Http2Limits | None = None) -> AsyncIterator[BadClient]:
     loop = asyncio.get_running_loop()
     _, client = await loop.create_connection(lambda: BadClient(limits), SERVER, PORT)
     client.write()

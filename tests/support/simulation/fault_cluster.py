@@ -14,7 +14,7 @@ from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.simulation.faults import FAULTS
 from quorate.simulation.harness.cluster import SERVICE_GROUP, ClusterSettings, SimulatedCluster, client_host, node_host
 from quorate.simulation.harness.world import World
-from quorate.simulation.invariants.observer import Observer
+from quorate.simulation.invariants.observer import InvariantObserver
 from quorate.simulation.runtime.message_faults import MessageFaults
 from quorate.simulation.runtime.plan import Injection
 from quorate.simulation.runtime.scheduler import Simulation
@@ -28,7 +28,7 @@ class FaultHarness:
         self.simulation = Simulation(seed)
         self.violations: list[Violation] = []
         self.message_faults = MessageFaults(Random(f"{seed}/mailbox"))
-        self.observer = Observer(range(nodes), self.violations.append, self.message_faults)
+        self.observer = InvariantObserver(range(nodes), self.violations.append, self.message_faults)
         settings = ClusterSettings(nodes, ZOOKEEPER, spares=spares)
         self.cluster = SimulatedCluster(self.simulation, settings, protocols=self._protocols)
         self.world = World(

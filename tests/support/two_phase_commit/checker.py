@@ -9,7 +9,7 @@ from graphlib import CycleError, TopologicalSorter
 from quorate.simulation.runtime.violation import Violation
 from quorate.textbook.two_phase_commit.messages import Address, Outcome, TransactionId
 from quorate.textbook.two_phase_commit.records import AnyRecord, Committed, Prepared, Resolved
-from quorate.textbook.two_phase_commit.table import Table
+from quorate.textbook.two_phase_commit.table import IntegerTable
 from tests.support.two_phase_commit.environment import COORDINATOR, Environment, require
 
 
@@ -117,7 +117,7 @@ class TransactionChecker:
 
     def _check_serializable(self) -> None:
         """Check that a serial execution of the committed transactions gives the same results and final values."""
-        tables = {name: Table(self.env.hosts[name].initial_values) for name in self.tables()}
+        tables = {name: IntegerTable(self.env.hosts[name].initial_values) for name in self.tables()}
         results = {outcome.transaction.number: outcome.results for outcome in self.env.outcomes}
         for number in self._serial_order():
             for name, operation in self.begun[number].items():

@@ -34,7 +34,7 @@ from quorate.textbook.two_phase_commit.messages import Address, AnyMessage, Mess
 from quorate.textbook.two_phase_commit.participant import Participant, ParticipantConfig
 from quorate.textbook.two_phase_commit.records import AnyRecord, decode_record, encode_record
 from quorate.textbook.two_phase_commit.states import CoordinatorState, ParticipantState
-from quorate.textbook.two_phase_commit.table import Table
+from quorate.textbook.two_phase_commit.table import IntegerTable
 
 COORDINATOR = "coordinator"
 CLIENT = "client"
@@ -78,7 +78,9 @@ class Host:
 
     def replay(self) -> State:
         state: State
-        state = CoordinatorState() if self.address == COORDINATOR else ParticipantState(Table(self.initial_values))
+        state = (
+            CoordinatorState() if self.address == COORDINATOR else ParticipantState(IntegerTable(self.initial_values))
+        )
         for data in self.log:
             assert state.apply(decode_record(data)), "the log contains a record that the state rejects"
         return state
@@ -104,9 +106,9 @@ class Host:
         return self.instances[-1]
 
     @property
-    def table(self) -> Table:
+    def table(self) -> IntegerTable:
         """A participant's table, which contains its durably committed writes."""
-        assert isinstance(self.state, ParticipantState) and isinstance(self.state.resource, Table)
+        assert isinstance(self.state, ParticipantState) and isinstance(self.state.resource, IntegerTable)
         return self.state.resource
 
 

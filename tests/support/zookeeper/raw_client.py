@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import struct
 
-from quorate.wire.zookeeper.jute import Reader
+from quorate.wire.zookeeper.jute import JuteReader
 from quorate.wire.zookeeper.protocol import (
     REPLY_HEADER,
     REQUEST_HEADER,
@@ -50,7 +50,7 @@ class RawClient:
 
     async def handshake(self, request: ConnectRequest) -> ConnectResponse:
         self.send_frame(request.encode())
-        response = ConnectResponse.decode(Reader(await self.frame()))
+        response = ConnectResponse.decode(JuteReader(await self.frame()))
         self.session, self.password, self.timeout_ms = response.session_id, response.password, response.timeout_ms
         return response
 
@@ -105,7 +105,7 @@ class RawClient:
         """Read the next frame, which must be a watch event, and return its (event type, path)."""
         xid, zxid, code, body = await self.reply()
         assert (xid, zxid, code) == (-1, -1, 0)
-        event = WatcherEvent.decode(Reader(body))
+        event = WatcherEvent.decode(JuteReader(body))
         return event.event_type, event.path
 
     async def event_or_code(self) -> tuple[int, bytes] | int:
@@ -113,7 +113,7 @@ class RawClient:
         xid, _, code, body = await self.reply()
         if xid != -1:
             return code
-        event = WatcherEvent.decode(Reader(body))
+        event = WatcherEvent.decode(JuteReader(body))
         return event.event_type, event.path
 
     async def is_closed(self, within_seconds: float = 5) -> bool:
@@ -143,4 +143,4 @@ class RawClient:
 
 def data_of(record: bytes) -> bytes | None:
     """Return the data field of a getData reply."""
-    return Reader(record).buffer("data")
+    return JuteReader(record).buffer("data")

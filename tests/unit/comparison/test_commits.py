@@ -6,7 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from quorate.comparison.commits import CommitResult, CommitWorkload, _CommitBenchmark, measure_commits, quantile
+from quorate.comparison.commits import (
+    CommitBenchmarkResult,
+    CommitWorkload,
+    _CommitBenchmark,
+    measure_commits,
+    quantile,
+)
 from quorate.comparison.profiles import CONTINENTS, PROFILES, SLOW_NODE, STEPS, VARIANTS, NetworkProfile
 from quorate.comparison.testbed import BenchmarkConfig, NoLeaderError
 from quorate.net.grpc.status import Code, GrpcError
@@ -19,7 +25,7 @@ MAX_CPU_TIME_MS = 1.0
 
 def run_commit_benchmark(
     variant: str, nodes: int = 3, profile: NetworkProfile = STEPS, seed: str = "0"
-) -> CommitResult:
+) -> CommitBenchmarkResult:
     return measure_commits(BenchmarkConfig(VARIANTS[variant], nodes, profile, seed), SMALL_WORKLOAD)
 
 
@@ -112,7 +118,7 @@ def test_trial_is_retried_with_a_new_seed_after_a_leader_change(
 ) -> None:
     measure, seeds = _CommitBenchmark.run, []
 
-    def run_with_leader_change(trial: _CommitBenchmark) -> CommitResult:
+    def run_with_leader_change(trial: _CommitBenchmark) -> CommitBenchmarkResult:
         testbed = trial._testbed
         seeds.append(testbed.config.seed)
         result = measure(trial)
@@ -129,7 +135,7 @@ def test_trial_is_retried_with_a_new_seed_after_a_leader_change(
 
 
 def test_benchmark_fails_if_the_leader_changes_in_every_trial(monkeypatch: pytest.MonkeyPatch) -> None:
-    def always_fail(trial: _CommitBenchmark) -> CommitResult:
+    def always_fail(trial: _CommitBenchmark) -> CommitBenchmarkResult:
         raise GrpcError(Code.UNAVAILABLE, "etcdserver: leader changed")
 
     monkeypatch.setattr(_CommitBenchmark, "run", always_fail)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.comparison.crashes import MAX_FAILOVER_S, CrashResult, CrashType, measure_crashes
+from quorate.comparison.crashes import MAX_FAILOVER_S, CrashType, FailoverResult, measure_crashes
 from quorate.comparison.profiles import PROFILES, VARIANTS
 from quorate.comparison.recorder import campaign_term
 from quorate.comparison.testbed import BenchmarkConfig
@@ -19,7 +19,7 @@ ELECTION_TIMEOUT_S, HEARTBEAT_S = 0.300, 0.080
 
 def run_crash_benchmark(
     variant: str, crash: CrashType, trials: int, profile: str = "rack", seed: str = "0"
-) -> CrashResult:
+) -> FailoverResult:
     return measure_crashes(BenchmarkConfig(VARIANTS[variant], 3, PROFILES[profile], seed), crash, trials)
 
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from quorate.comparison.commits import CommitResult, CommitWorkload
-from quorate.comparison.crashes import CrashResult, CrashType
+from quorate.comparison.commits import CommitBenchmarkResult, CommitWorkload
+from quorate.comparison.crashes import CrashType, FailoverResult
 from quorate.comparison.jobs import (
     BenchmarkTask,
     ComparisonOptions,
@@ -39,9 +39,9 @@ def test_results_are_grouped_by_benchmark_profile_and_variant() -> None:
     ]
     tasks += [BenchmarkTask(TINY_OPTIONS, "raft", "steps"), BenchmarkTask(TINY_OPTIONS, "raft", "rack")]
     results = collect_results([(task, run_task(task)) for task in tasks])
-    assert isinstance(results.crashes["rack"][CrashType.PROCESS.value]["raft"], CrashResult)
+    assert isinstance(results.crashes["rack"][CrashType.PROCESS.value]["raft"], FailoverResult)
     assert isinstance(results.partitions[scenarios_for(3)[0].name]["raft"], PartitionResult)
-    assert isinstance(results.commits["rack"]["raft"], CommitResult)
+    assert isinstance(results.commits["rack"]["raft"], CommitBenchmarkResult)
     assert results.steps["raft"].quorum_round_trip_ms == pytest.approx(100)
 
 

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.tls.contexts import server_context
-from quorate.net.tls.credentials import Credentials
+from quorate.net.tls.credentials import TlsCredentials
 from quorate.net.tls.server import TlsAcceptor
 from quorate.security.ca import CertificateAuthority
 from quorate.security.certificate_identity import CertificateIdentity
@@ -59,9 +59,9 @@ def cert_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return cert_dir
 
 
-def credentials(cert_dir: Path, *, allows_plaintext: bool = False) -> Credentials:
+def credentials(cert_dir: Path, *, allows_plaintext: bool = False) -> TlsCredentials:
     context = server_context(cert_dir / "node-0.pem", cert_dir / "node-0.key", cert_dir / "ca.pem")
-    return Credentials(context, allows_plaintext=allows_plaintext)
+    return TlsCredentials(context, allows_plaintext=allows_plaintext)
 
 
 def ann_client_context(cert_dir: Path) -> ssl.SSLContext:
@@ -71,7 +71,7 @@ def ann_client_context(cert_dir: Path) -> ssl.SSLContext:
 
 
 @asynccontextmanager
-async def serving(server_credentials: Credentials) -> AsyncIterator[tuple[int, list[Principal]]]:
+async def serving(server_credentials: TlsCredentials) -> AsyncIterator[tuple[int, list[Principal]]]:
     """Run an echo server, and yield its port and the list of principals that have connected."""
     seen: list[Principal] = []
     protocol_class = type("EchoProtocol", (EchoProtocol,), {"seen": seen})

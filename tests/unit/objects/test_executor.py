@@ -36,7 +36,7 @@ from quorate.objects.protocol.messages import (
     ToWorker,
     TransactionResult,
 )
-from quorate.objects.worker.executor import Environment
+from quorate.objects.worker.executor import WorkerEnvironment
 from quorate.objects.worker.inline import InlineWorker
 from tests.support.paths import ROOT
 
@@ -171,7 +171,7 @@ class FakeNode:
         self.received: asyncio.Queue[FromWorker] = asyncio.Queue()
         self.posted: list[OutboundRequest] = []
         self._cache_tags: dict[ObjectName, int] = {}
-        self.worker = InlineWorker(code, Environment(lambda: 1_000_000, Random(1).getrandbits, self._post))
+        self.worker = InlineWorker(code, WorkerEnvironment(lambda: 1_000_000, Random(1).getrandbits, self._post))
 
     async def _post(self, outbound: OutboundRequest) -> int:
         self.posted.append(outbound)
@@ -483,7 +483,7 @@ def test_outbound_request_that_cannot_be_sent_reports_status_zero() -> None:
         raise RuntimeError("can't start new thread")
 
     async def scenario(node: FakeNode) -> None:
-        node.worker = InlineWorker(UserCode([Alarm]), Environment(lambda: 0, Random(1).getrandbits, fail))
+        node.worker = InlineWorker(UserCode([Alarm]), WorkerEnvironment(lambda: 0, Random(1).getrandbits, fail))
         await node.worker.start(node.received.put_nowait)
         assert isinstance(await node.received.get(), Catalogue)
         assert await asyncio.wait_for(

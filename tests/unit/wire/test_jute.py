@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.wire.zookeeper import protocol
-from quorate.wire.zookeeper.jute import NULL, JuteError, Reader, pack_buffer, pack_strings
+from quorate.wire.zookeeper.jute import NULL, JuteError, JuteReader, pack_buffer, pack_strings
 from quorate.wire.zookeeper.protocol import (
     AclEntry,
     AuthPacket,
@@ -27,18 +27,18 @@ from quorate.wire.zookeeper.protocol import (
 )
 
 
-def decode_set_watches(reader: Reader) -> SetWatches:
+def decode_set_watches(reader: JuteReader) -> SetWatches:
     return SetWatches.decode(reader, Op.SET_WATCHES)
 
 
-def decode_set_watches2(reader: Reader) -> SetWatches:
+def decode_set_watches2(reader: JuteReader) -> SetWatches:
     return SetWatches.decode(reader, Op.SET_WATCHES2)
 
 
 WATCHES = SetWatches(7, [b"/a", b"/b"], [b"/c"], [])
 WATCHES2 = SetWatches(7, [b"/a"], [], [b"/b"], [b"/c"], [b"/d", b"/e"])
 
-RECORDS: list[tuple[Callable[[Reader], object], object, bytes]] = [
+RECORDS: list[tuple[Callable[[JuteReader], object], object, bytes]] = [
     (value.decode, value, value.encode())
     for value in (
         ConnectRequest(5, 6000, 7, b"p" * 16, read_only=True),
@@ -67,31 +67,31 @@ RECORDS += [
 
 
 @pytest.mark.parametrize(("decode", "value", "data"), RECORDS)
-def test_record_round_trips(decode: Callable[[Reader], object], value: object, data: bytes) -> None:
-    reader = Reader(data)
+def test_record_round_trips(decode: Callable[[JuteReader], object], value: object, data: bytes) -> None:
+    reader = JuteReader(data)
     assert decode(reader) == value
     assert reader.remaining() == 0
 
 
 @pytest.mark.parametrize(("decode", "value", "data"), RECORDS)
-def test_truncated_record_is_rejected(decode: Callable[[Reader], object], value: object, data: bytes) -> None:
+def test_truncated_record_is_rejected(decode: Callable[[JuteReader], object], value: object, data: bytes) -> None:
     for size in range(len(data)):
         if decode in (ConnectRequest.decode, ConnectResponse.decode) and size == len(data) - 1:
             continue  # This is the valid older format, without `readOnly`.
         with pytest.raises(JuteError):
-            decode(Reader(data[:size]))
+            decode(JuteReader(data[:size]))
 
 
 @given(st.binary(max_size=200), st.sampled_from([decode for decode, _, _ in RECORDS]))
-def test_random_bytes_raise_only_jute_errors(data: bytes, decode: Callable[[Reader], object]) -> None:
+def test_random_bytes_raise_only_jute_errors(data: bytes, decode: Callable[[JuteReader], object]) -> None:
     with contextlib.suppress(JuteError):
-        decode(Reader(data))
+        decode(JuteReader(data))
 
 
 def test_connect_request_without_read_only_flag() -> None:
     request = ConnectRequest(5, 6000, 7, b"p" * 16, has_read_only_flag=False)
     assert len(request.encode()) == 44
-    assert ConnectRequest.decode(Reader(request.encode())) == request
+    assert ConnectRequest.decode(JuteReader(request.encode())) == request
 
 
 def test_connect_request_encoding_matches_kazoo() -> None:
@@ -101,26 +101,26 @@ def test_connect_request_encoding_matches_kazoo() -> None:
 
 
 def test_null_and_empty_are_different() -> None:
-    assert Reader(NULL).buffer("data") is None
-    assert Reader(bytes(4)).buffer("data") == b""
+    assert JuteReader(NULL).buffer("data") is None
+    assert JuteReader(bytes(4)).buffer("data") == b""
     assert pack_buffer(None) == NULL
     assert pack_buffer(b"") == bytes(4)
 
 
 def test_error_names_what_was_expected_and_found() -> None:
     with pytest.raises(JuteError, match="length of path: expected 4 bytes at offset 0, found 2"):
-        Reader(b"ab").string("path")
+        JuteReader(b"ab").string("path")
     with pytest.raises(JuteError, match="path: expected a string, found null"):
-        Reader(NULL).string("path")
+        JuteReader(NULL).string("path")
     with pytest.raises(JuteError, match="length of path: expected -1 or more, found -2"):
-        Reader(b"\xff\xff\xff\xfe").string("path")
+        JuteReader(b"\xff\xff\xff\xfe").string("path")
 
 
 def test_huge_count_is_rejected_before_allocation() -> None:
     with pytest.raises(JuteError, match="count of paths"):
-        Reader(b"\x7f\xff\xff\xff" + bytes(100)).strings("paths")
+        JuteReader(b"\x7f\xff\xff\xff" + bytes(100)).strings("paths")
 
 
 @given(st.lists(st.binary(max_size=5)))
 def test_string_list_round_trips(values: list[bytes]) -> None:
-    assert Reader(pack_strings(values)).strings("values") == values
+    assert JuteReader(pack_strings(values)).strings("values") == values

@@ -29,7 +29,7 @@ MAX_CLOCK_RATE: Final = 1.1
 
 @dataclass(slots=True)
 class LeaseHistory:
-    """The grant, renewals and revocations that clients recorded for one lease."""
+    """The grant, renewals and revocations of one etcd lease, from which the checker infers how long it must last."""
 
     lease_id: int
     grant: Call | None = None

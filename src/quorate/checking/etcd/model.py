@@ -51,7 +51,7 @@ def is_in_range(item_key: bytes, key: bytes, range_end: bytes) -> bool:
 
 
 class VersionedKeyspace:
-    """An in-memory model of the keyspace that can be read at any revision."""
+    """The etcd history checker's reference model of the keyspace, which can be read at any revision."""
 
     def __init__(self) -> None:
         self.revision = FIRST_REVISION
@@ -113,7 +113,10 @@ class VersionedKeyspace:
 
 
 class ModelTransaction:
-    """Executes one request on top of a revision without modifying the keyspace. It sees its own writes."""
+    """Computes an etcd request's expected response on the checker's reference keyspace, without modifying it.
+
+    It runs on top of one revision and sees its own writes.
+    """
 
     def __init__(self, keyspace: VersionedKeyspace, base_revision: int) -> None:
         self._keyspace = keyspace

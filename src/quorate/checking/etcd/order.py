@@ -40,7 +40,7 @@ from quorate.wire.etcd.messages import (
 
 @dataclass(slots=True)
 class RevisionOrder:
-    """The keyspace at every revision as reconstructed by `rebuild_order`, and the violations found while doing so."""
+    """The etcd keyspace at every revision as rebuilt from a client history, and the violations found in doing so."""
 
     keyspace: VersionedKeyspace = field(default_factory=VersionedKeyspace)
     lease_end_revisions: dict[int, int] = field(default_factory=dict)
@@ -95,7 +95,7 @@ def rebuild_order(history: History, bounds: RevisionBounds) -> RevisionOrder:
 
 
 class _OrderBuilder:
-    """Builds a `RevisionOrder` one revision at a time, attributing each revision to a write or the end of a lease."""
+    """Rebuilds etcd's revision sequence from a client history, attributing each to a write or the end of a lease."""
 
     def __init__(self, history: History, bounds: RevisionBounds) -> None:
         self.order = RevisionOrder()

@@ -62,7 +62,10 @@ ALL_KEYS: Final = b"\0"
 
 @dataclass(slots=True, eq=False)
 class Call:
-    """One etcd request and its outcome. No two calls may write the same value, except for the empty value."""
+    """One etcd request and its outcome, as recorded for the history checker.
+
+    No two calls may write the same value, except for the empty value.
+    """
 
     client: str
     request: Request
@@ -88,7 +91,10 @@ class Call:
 
 @dataclass(slots=True, eq=False)
 class KeepAlive:
-    """A lease keep-alive that received a response. `ttl_s` is 0 if the server did not know the lease."""
+    """An etcd lease keep-alive and its response, as recorded for the history checker.
+
+    `ttl_s` is 0 if the server did not know the lease.
+    """
 
     client: str
     lease: int
@@ -100,7 +106,7 @@ class KeepAlive:
 
 @dataclass(slots=True, eq=False)
 class WatchDelivery:
-    """One response received on a watch, with its fragments merged.
+    """One etcd watch response with its fragments merged, as recorded for the history checker.
 
     A response with `created` set marks the start of a server-side watch, for example after a reconnection.
     """
@@ -111,7 +117,7 @@ class WatchDelivery:
 
 @dataclass(slots=True, eq=False)
 class Watch:
-    """A watch from the application's point of view, which continues across reconnections."""
+    """An etcd watch and all of its responses across reconnections, as recorded for the history checker."""
 
     client: str
     request: WatchCreateRequest
@@ -124,7 +130,7 @@ class Watch:
 
 @dataclass(slots=True, eq=False)
 class LockAcquisition:
-    """A client's observation that its claim on a lock was the oldest one at `held_revision`."""
+    """A history record that an etcd client saw its claim on a lock as the oldest one at `held_revision`."""
 
     lock: bytes
     """The key prefix shared by all claims on the lock."""
@@ -138,7 +144,10 @@ class LockAcquisition:
 
 @dataclass(slots=True, eq=False)
 class ResourceAccess:
-    """An access to the resource that a lock guards. The resource rejects a token if it has seen a higher one."""
+    """A history record of an etcd client's access to a lock-protected resource with a fencing token.
+
+    The resource rejects a token if it has seen a higher one.
+    """
 
     lock: bytes
     client: str
@@ -149,7 +158,10 @@ class ResourceAccess:
 
 @dataclass(slots=True, eq=False)
 class History:
-    """Everything that the etcd clients of one run recorded. Calls are in invocation order."""
+    """The calls, watches and lock activity that etcd clients recorded for the checker in one run.
+
+    Calls are in invocation order.
+    """
 
     calls: list[Call] = field(default_factory=list)
     keep_alives: list[KeepAlive] = field(default_factory=list)
@@ -160,7 +172,7 @@ class History:
 
 @dataclass(frozen=True, slots=True)
 class EtcdViolation:
-    """A violation of one of etcd's guarantees.
+    """A violation of one of etcd's guarantees that the checker found in a recorded client history.
 
     Attributes:
         check: Short, stable name of the check that failed.

@@ -40,7 +40,7 @@ def _is_filtered(request: WatchCreateRequest, event: Event) -> bool:
 
 
 class _WatchChecker:
-    """Compares the responses that one watch received with the events of the reference model.
+    """Checks the recorded responses of one etcd watch against the events that the reference model expects.
 
     Each private check method returns a description of the problem, or an empty string if there is none.
     """

@@ -44,7 +44,10 @@ WRITE_TYPES: Final = frozenset({CallType.SET, CallType.CREATE, CallType.DELETE, 
 
 @dataclass(slots=True, eq=False)
 class MultiOp:
-    """One operation inside a multi. `version` is the version that a set returned or that a check expects."""
+    """One operation inside a ZooKeeper multi, as recorded for the history checker.
+
+    `version` is the version that a set returned or that a check expects.
+    """
 
     kind: CallType
     path: str
@@ -54,7 +57,7 @@ class MultiOp:
 
 @dataclass(slots=True, eq=False)
 class Call:
-    """One ZooKeeper request and its reply.
+    """One ZooKeeper request and its reply, as recorded for the history checker.
 
     A session's calls appear in the history in the order in which they were sent.
     """
@@ -107,7 +110,7 @@ class Call:
 
 
 class SessionEnd(enum.Enum):
-    """How a session ended, as far as its client knows."""
+    """How a recorded ZooKeeper session ended, as far as its client knows."""
 
     CLOSED = "closed, and the close was acknowledged"
     EXPIRED = "the client was notified that the session had expired"
@@ -116,7 +119,7 @@ class SessionEnd(enum.Enum):
 
 @dataclass(slots=True, eq=False)
 class Session:
-    """The lifetime of one ZooKeeper session as its client saw it.
+    """The lifetime of one ZooKeeper session as its client saw it, recorded for the history checker.
 
     `number` is its index in the history. `session_id` is assigned by the server and is 0 until then.
     """
@@ -147,7 +150,10 @@ class WatchKind(enum.Enum):
 
 @dataclass(slots=True, eq=False)
 class Watch:
-    """A one-shot watch, registered by a read whose reply had the zxid `set_zxid` and arrival number `set_arrival`."""
+    """A one-shot ZooKeeper watch and its firing, as recorded for the history checker.
+
+    It was registered by a read whose reply had the zxid `set_zxid` and arrival number `set_arrival`.
+    """
 
     session: int
     kind: WatchKind
@@ -163,7 +169,7 @@ class Watch:
 
 @dataclass(slots=True, eq=False)
 class LockAcquisition:
-    """A client's observation that its claim on a lock was first in the queue at `held_zxid`."""
+    """A history record that a ZooKeeper client saw its claim on a lock first in the queue at `held_zxid`."""
 
     lock: str
     claim: str
@@ -178,7 +184,10 @@ class LockAcquisition:
 
 @dataclass(slots=True, eq=False)
 class ResourceAccess:
-    """An access to the resource that a lock guards. The resource rejects a token if it has seen a higher one."""
+    """A history record of a ZooKeeper client's access to a lock-protected resource with a fencing token.
+
+    The resource rejects a token if it has seen a higher one.
+    """
 
     lock: str
     session: int
@@ -189,7 +198,10 @@ class ResourceAccess:
 
 @dataclass(slots=True, eq=False)
 class History:
-    """Everything that the ZooKeeper clients of one run recorded. Calls are in invocation order."""
+    """The calls, sessions, watches and lock activity that ZooKeeper clients recorded for the checker in one run.
+
+    Calls are in invocation order.
+    """
 
     calls: list[Call] = field(default_factory=list)
     sessions: list[Session] = field(default_factory=list)
@@ -200,7 +212,7 @@ class History:
 
 @dataclass(frozen=True, slots=True)
 class ZooKeeperViolation:
-    """A violation of one of ZooKeeper's guarantees.
+    """A violation of one of ZooKeeper's guarantees that the checker found in a recorded client history.
 
     Attributes:
         check: Short, stable name of the check that failed.

@@ -31,7 +31,7 @@ from quorate.checking.zookeeper.records import (
     SessionEnd,
     ZooKeeperViolation,
 )
-from quorate.checking.zookeeper.writes import INFINITE_ZXID, Change, ResolvedWrites, format_call
+from quorate.checking.zookeeper.writes import INFINITE_ZXID, AppliedWrite, ResolvedWrites, format_call
 
 _CREATE_TYPES: Final = frozenset({CallType.CREATE})
 _DELETE_TYPES: Final = frozenset({CallType.DELETE})
@@ -40,8 +40,11 @@ _ALL_WRITE_TYPES: Final = frozenset({CallType.CREATE, CallType.SET, CallType.DEL
 
 
 @dataclass(slots=True)
-class _KnownNode:
-    """The known state of one path at the zxid `known_at`. Unknown fields are 0, -1 or `None`."""
+class _KnownZnode:
+    """The state that the ZooKeeper history checker has inferred for one znode at the zxid `known_at`.
+
+    Unknown fields are 0, -1 or `None`.
+    """
 
     present: bool
     known_at: int
@@ -56,8 +59,11 @@ class _KnownNode:
 
 
 @dataclass(frozen=True, slots=True)
-class Removal:
-    """Bounds on when a node was removed: it existed at the zxid `present_at` (-1 if unknown) and not at `absent_by`."""
+class RemovalBounds:
+    """The zxid range in which the ZooKeeper history checker infers that a znode was removed.
+
+    It existed at `present_at` (-1 if unknown) and not at `absent_by`.
+    """
 
     present_at: int
     absent_by: int
@@ -72,10 +78,10 @@ class TreeReplay:
 
     def __init__(self, history: History, writes: ResolvedWrites) -> None:
         self.violations: list[ZooKeeperViolation] = []
-        self.removals: dict[str, list[Removal]] = {}
+        self.removals: dict[str, list[RemovalBounds]] = {}
         self._history = history
         self._writes = writes
-        self._nodes: dict[str, _KnownNode] = {}
+        self._nodes: dict[str, _KnownZnode] = {}
         self._children: dict[str, set[str]] = {}
         """Names of the children that are known to exist, by parent path."""
         self._ephemerals: dict[int, dict[str, None]] = {}
@@ -90,7 +96,7 @@ class TreeReplay:
 
     def run(self) -> None:
         """Process all changes, session closes and replies in zxid order."""
-        steps: list[tuple[int, int, int, Change | Call]] = []
+        steps: list[tuple[int, int, int, AppliedWrite | Call]] = []
         for change in self._writes.changes:
             steps.append((change.zxid, 0, len(steps), change))
         for call in self._writes.closes:
@@ -100,7 +106,7 @@ class TreeReplay:
                 steps.append((call.zxid, 1, len(steps), call))
         steps.sort()
         for _, is_reply, _, step in steps:
-            if isinstance(step, Change):
+            if isinstance(step, AppliedWrite):
                 self._apply_change(step)
             elif is_reply:
                 self._check_reply(step)
@@ -111,7 +117,7 @@ class TreeReplay:
 
     # --- Changes -----------------------------------------------------------------------------------------
 
-    def _apply_change(self, change: Change) -> None:
+    def _apply_change(self, change: AppliedWrite) -> None:
         path, zxid, call = change.path, change.zxid, change.call
         known_node = self._nodes.get(path)
         present = known_node is not None and known_node.present
@@ -122,7 +128,7 @@ class TreeReplay:
             if present:
                 self._check_removal(call, path, zxid - 1, "created")
             owner = call.session if call.ephemeral else None
-            self._put(path, _KnownNode(True, zxid, zxid, zxid, change.version, change.value, owner))
+            self._put(path, _KnownZnode(True, zxid, zxid, zxid, change.version, change.value, owner))
             return
         since = 0 if known_node is None else known_node.known_at
         if not present and not self._writes.has_uncertain(path, _CREATE_TYPES, since, zxid - 1):
@@ -144,9 +150,9 @@ class TreeReplay:
             if czxid and czxid != change.czxid:
                 self._report("writes", call, f"returned czxid 0x{change.czxid:x} for a node created at 0x{czxid:x}")
             czxid = change.czxid
-        self._put(path, _KnownNode(True, zxid, czxid, zxid, change.version, change.value, owner))
+        self._put(path, _KnownZnode(True, zxid, czxid, zxid, change.version, change.value, owner))
 
-    def _check_version(self, change: Change, known_node: _KnownNode) -> None:
+    def _check_version(self, change: AppliedWrite, known_node: _KnownZnode) -> None:
         """Check that a set increments the version by one. Only uncertain writes can explain a larger step."""
         path, zxid = change.path, change.zxid
         if (
@@ -166,7 +172,7 @@ class TreeReplay:
                 f"at 0x{known_node.mzxid:x} with no write in between",
             )
 
-    def _verify_check_op(self, change: Change) -> None:
+    def _verify_check_op(self, change: AppliedWrite) -> None:
         """Verify that a check operation in a successful multi could have passed."""
         part = MultiOp(CallType.CHECK, change.path, version=change.version)
         state = self._state_before(change.path, change.zxid)
@@ -279,7 +285,7 @@ class TreeReplay:
         value = call.value if call.kind is CallType.GET else None
         if known_node is not None and known_node.present and known_node.mzxid == call.mzxid:
             value = value or known_node.value
-        self._put(path, _KnownNode(True, call.zxid, call.czxid, call.mzxid, call.version, value, owner))
+        self._put(path, _KnownZnode(True, call.zxid, call.czxid, call.mzxid, call.version, value, owner))
 
     def _observe_present(self, call: Call, path: str) -> None:
         """Check and record a reply that shows only that `path` exists."""
@@ -296,7 +302,7 @@ class TreeReplay:
                 + (f"was gone by 0x{since:x}" if known_node is not None else "was never created"),
             )
         owner = create.call.session if create is not None and create.call.ephemeral else None
-        self._put(path, _KnownNode(True, call.zxid, session=owner))
+        self._put(path, _KnownZnode(True, call.zxid, session=owner))
 
     def _check_owner_alive(self, call: Call, path: str, owner: int) -> None:
         """Check that the session that owns a visible ephemeral node has not ended."""
@@ -381,7 +387,7 @@ class TreeReplay:
         may_have_changed = self._writes.has_uncertain(path, _ALL_WRITE_TYPES, since, zxid - 1)
         return _PossibleState(True, must_exist, -1 if may_have_changed else known_node.version)
 
-    def _report_stale_read(self, call: Call, known_node: _KnownNode, observed: str) -> None:
+    def _report_stale_read(self, call: Call, known_node: _KnownZnode, observed: str) -> None:
         self._report(
             "reads",
             call,
@@ -390,7 +396,7 @@ class TreeReplay:
 
     # --- Known state ---------------------------------------------------------------------------------------
 
-    def _put(self, path: str, node: _KnownNode) -> None:
+    def _put(self, path: str, node: _KnownZnode) -> None:
         previous = self._nodes.get(path)
         if previous is not None and previous.session not in (None, node.session):
             # The end of the previous owner's session must not remove a node that another session has created since.
@@ -407,8 +413,8 @@ class TreeReplay:
         present_at = (
             max(known_node.known_at, known_node.listed_at) if known_node is not None and known_node.present else -1
         )
-        self.removals.setdefault(path, []).append(Removal(present_at, zxid))
-        self._nodes[path] = _KnownNode(False, zxid, session=owner)
+        self.removals.setdefault(path, []).append(RemovalBounds(present_at, zxid))
+        self._nodes[path] = _KnownZnode(False, zxid, session=owner)
         parent, _, name = path.rpartition("/")
         self._children.get(parent or "/", set()).discard(name)
         if owner is not None:
@@ -424,7 +430,10 @@ class TreeReplay:
 
 @dataclass(frozen=True, slots=True)
 class _PossibleState:
-    """The states that a node may be in when an operation of a multi runs. `version` is -1 if it is unknown."""
+    """The states that the ZooKeeper history checker allows for a znode when an operation of a multi runs.
+
+    `version` is -1 if it is unknown.
+    """
 
     may_exist: bool
     must_exist: bool
@@ -463,7 +472,7 @@ def _parent(path: str) -> str:
     return path.rpartition("/")[0] or "/"
 
 
-def _check_name(known_node: _KnownNode | None) -> str:
+def _check_name(known_node: _KnownZnode | None) -> str:
     return "reads" if known_node is None or known_node.session is None else "ephemerals"
 
 

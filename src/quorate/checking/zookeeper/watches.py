@@ -8,7 +8,7 @@ from types import MappingProxyType
 from typing import Final
 
 from quorate.checking.zookeeper.records import Call, CallType, History, Watch, WatchKind, ZooKeeperViolation
-from quorate.checking.zookeeper.replay import Removal
+from quorate.checking.zookeeper.replay import RemovalBounds
 from quorate.checking.zookeeper.writes import INFINITE_ZXID, ResolvedWrites, UncertainWrite
 from quorate.wire.zookeeper.protocol import EventType
 
@@ -23,9 +23,9 @@ _ALL_WRITE_TYPES: Final = frozenset({CallType.CREATE, CallType.SET, CallType.DEL
 
 
 class _ChangeIndex:
-    """An index of the zxids at which each node's data and children are known to have changed, in ascending order."""
+    """The ZooKeeper watch checker's index of the ascending zxids at which each znode's data and children changed."""
 
-    def __init__(self, writes: ResolvedWrites, removals: dict[str, list[Removal]]) -> None:
+    def __init__(self, writes: ResolvedWrites, removals: dict[str, list[RemovalBounds]]) -> None:
         self.data: dict[str, list[int]] = {}
         self.children: dict[str, list[int]] = {}
         """Includes the node's own deletion, which fires a child watch, and its creation, which implies an earlier
@@ -38,7 +38,7 @@ class _ChangeIndex:
         self.ephemeral_paths: set[str] = set()
         """Ephemeral nodes and their parents, which can change at zxids that no client learns."""
         self._removals = removals
-        self._child_removals: dict[str, list[Removal]] = {}
+        self._child_removals: dict[str, list[RemovalBounds]] = {}
         """Known removals of each path's children."""
         self._writes = writes
         for path, path_removals in removals.items():
@@ -106,7 +106,7 @@ class _ChangeIndex:
 
 
 class _SessionReplies:
-    """The zxids, arrival numbers and times of the replies that one session received, in order."""
+    """The ZooKeeper watch checker's ordered index of one session's replies: zxids, arrival numbers and times."""
 
     def __init__(self) -> None:
         self.zxids: list[int] = []
@@ -124,7 +124,7 @@ class _SessionReplies:
 
 
 def check_watches(
-    history: History, writes: ResolvedWrites, removals: dict[str, list[Removal]]
+    history: History, writes: ResolvedWrites, removals: dict[str, list[RemovalBounds]]
 ) -> Iterator[ZooKeeperViolation]:
     """Check that a watch's event arrives before any reply at or after the zxid of the change that triggers it.
 
@@ -207,7 +207,7 @@ def _check_not_spurious(watch: Watch, changes: _ChangeIndex, replies: _SessionRe
         )
 
 
-def _absent_by(removal: Removal) -> int:
+def _absent_by(removal: RemovalBounds) -> int:
     return removal.absent_by
 
 

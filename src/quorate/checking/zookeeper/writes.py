@@ -21,10 +21,12 @@ SEQUENCE_DIGITS: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
-    """A write to one path that is known to have been applied. `version` is -1 and `czxid` is 0 if they are unknown.
+class AppliedWrite:
+    """A write to one znode that the ZooKeeper history checker knows to have been applied.
 
-    A check inside a multi is also represented as a change. It modifies nothing, and `version` is the version that it
+    `version` is -1 and `czxid` is 0 if they are unknown.
+
+    This class also represents a check inside a multi. A check modifies nothing, and `version` is the version that it
     required, if any.
     """
 
@@ -39,7 +41,9 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class UncertainWrite:
-    """A write to one path with an unknown outcome. It was applied at most once, with `after < zxid <= until`.
+    """A write to one znode in a recorded ZooKeeper history whose outcome is unknown.
+
+    It was applied at most once, with `after < zxid <= until`.
 
     The lower bound holds because a write gets a higher zxid than any that a client observed before it was sent. The
     upper bound is the zxid of the reply to a later request in the same session. By then, the write has either been
@@ -55,9 +59,9 @@ class UncertainWrite:
 
 @dataclass(slots=True)
 class ResolvedWrites:
-    """The writes of a history, divided into those with a known zxid and those that remain uncertain."""
+    """The writes of a recorded ZooKeeper history, divided into those with a known zxid and the uncertain ones."""
 
-    changes: list[Change] = field(default_factory=list)
+    changes: list[AppliedWrite] = field(default_factory=list)
     """In zxid order. A multi has one change per operation."""
     uncertain: dict[str, list[UncertainWrite]] = field(default_factory=dict)
     """By path. A sequential create is listed under the requested prefix."""
@@ -209,19 +213,19 @@ def _check_write_reply(call: Call, read: Call | None, history: History) -> Itera
             )
 
 
-def _changes_of(call: Call, zxid: int, read: Call | None) -> Iterator[Change]:
+def _changes_of(call: Call, zxid: int, read: Call | None) -> Iterator[AppliedWrite]:
     if call.kind is CallType.MULTI:
         for part in call.parts:
             is_create = part.kind is CallType.CREATE
             version = 0 if is_create else part.version
-            yield Change(zxid, part.kind, part.path, call, part.value, version, zxid if is_create else 0)
+            yield AppliedWrite(zxid, part.kind, part.path, call, part.value, version, zxid if is_create else 0)
     elif call.kind is CallType.CREATE:
-        yield Change(zxid, CallType.CREATE, call.path, call, call.value, 0, zxid)
+        yield AppliedWrite(zxid, CallType.CREATE, call.path, call, call.value, 0, zxid)
     elif call.kind is CallType.SET:
         stat_source = call if read is None else read
-        yield Change(zxid, CallType.SET, call.path, call, call.value, stat_source.version, stat_source.czxid)
+        yield AppliedWrite(zxid, CallType.SET, call.path, call, call.value, stat_source.version, stat_source.czxid)
     else:
-        yield Change(zxid, CallType.DELETE, call.path, call)
+        yield AppliedWrite(zxid, CallType.DELETE, call.path, call)
 
 
 def format_call(call: Call) -> str:

@@ -39,14 +39,14 @@ MAX_ERROR_BODY_BYTES = 1000
 
 @dataclass(frozen=True, slots=True)
 class Endpoints:
-    """The addresses at which a command first contacts the cluster, and the credentials that it uses."""
+    """The addresses at which a CLI command first contacts the cluster, and its credentials for the admin API."""
 
     addresses: tuple[Address, ...]
     credentials: Credentials
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
-    """A cluster member as seen by the responding node.
+    """One cluster member's addresses, connectivity and voting status, as the admin API reports them to the CLI.
 
     `admin` is unset until the two nodes have connected.
     """
@@ -67,7 +67,7 @@ class MemberStatus(msgspec.Struct, frozen=True):
 
 
 class MembershipStatus(msgspec.Struct, frozen=True):
-    """The current membership version and the groups that have not adopted it yet."""
+    """The cluster's membership version and the consensus groups that have not adopted it, as reported to the CLI."""
 
     version: int = 0
     pending_groups: Mapping[str, int] = {}
@@ -76,7 +76,7 @@ class MembershipStatus(msgspec.Struct, frozen=True):
 
 
 class MemberList(msgspec.Struct, frozen=True):
-    """The response to `GET /members`."""
+    """The cluster's members and membership version, as the CLI receives them from the admin API's `GET /members`."""
 
     cluster: str
     version: int
@@ -89,7 +89,7 @@ class MemberList(msgspec.Struct, frozen=True):
 
 
 class GroupStatus(msgspec.Struct, frozen=True):
-    """The status of one replicated group on the responding node."""
+    """One node's role, term and log progress in one consensus group, as its admin API reports them to the CLI."""
 
     group: int
     service: str
@@ -124,7 +124,7 @@ class GroupStatus(msgspec.Struct, frozen=True):
 
 
 class NodeStatus(msgspec.Struct, frozen=True):
-    """The fields of the `GET /status` response that the commands use.
+    """The fields of a node's `GET /status` admin response that the CLI uses.
 
     `role`, `leader` and `term` describe the first group.
     """
@@ -158,14 +158,14 @@ class NodeStatus(msgspec.Struct, frozen=True):
 
 
 class StatusResponse(msgspec.Struct, frozen=True):
-    """A node's status, both as a typed object and as raw JSON."""
+    """A node's status as the CLI fetched it from the admin API, both as a typed object and as raw JSON."""
 
     status: NodeStatus
     raw: dict[str, Any]
 
 
 class ChangeResponse(msgspec.Struct, frozen=True):
-    """A node's response to a change request, describing what it did or, in a dry run, what it would do."""
+    """The admin API's response to a change that the CLI requested: what the node did or, in a dry run, would do."""
 
     done: bool = False
     version: int = 0

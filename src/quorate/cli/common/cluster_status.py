@@ -34,8 +34,8 @@ changing.
 
 
 @dataclass(frozen=True, slots=True)
-class NodeView:
-    """The result of querying one member: its status, or the reason why the request failed."""
+class NodeQueryResult:
+    """The result of the CLI's status query to one cluster member: its status, or the reason why the query failed."""
 
     node: int
     admin: Address | None
@@ -49,7 +49,7 @@ class NodeView:
 
 @dataclass(frozen=True, slots=True)
 class Leadership:
-    """A group's leader and term, as confirmed by a quorum of the voters (counting the leader)."""
+    """A consensus group's leader and term, which the CLI reports only if a quorum of the voters confirms them."""
 
     leader: int
     term: int
@@ -60,9 +60,9 @@ class Leadership:
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """The status of all cluster members, sorted by node ID, with methods that diagnose problems."""
+    """The statuses that the CLI collected from all members, used to find leaders, partitions and divergence."""
 
-    nodes: tuple[NodeView, ...]
+    nodes: tuple[NodeQueryResult, ...]
 
     def statuses(self) -> list[NodeStatus]:
         return [view.response.status for view in self.nodes if view.response is not None]
@@ -196,7 +196,7 @@ class ClusterView:
         return highest
 
 
-def _partition_symptom(view: NodeView, leader: NodeStatus, group_id: int) -> str | None:
+def _partition_symptom(view: NodeQueryResult, leader: NodeStatus, group_id: int) -> str | None:
     """Return how a member is cut off from a group's leader, as the middle of a sentence, or None if it is not."""
     if view.response is None:
         is_lost = view.is_unreachable and not _is_connected(leader, view.node)
@@ -236,24 +236,26 @@ async def query_members(
 ) -> ClusterView:
     """Query all members concurrently, waiting at most `STATUS_TIMEOUT_S` seconds for each."""
 
-    async def query(node: int, admin: Address | None) -> NodeView:
+    async def query(node: int, admin: Address | None) -> NodeQueryResult:
         if admin is None:
-            return NodeView(node, None, None, "its admin address is not known yet")
+            return NodeQueryResult(node, None, None, "its admin address is not known yet")
         try:
             response = await fetch_status(admin, credentials, STATUS_TIMEOUT_S)
             admin_addresses(response.status)
         except AdminRequestError as error:
-            return NodeView(
+            return NodeQueryResult(
                 node, admin, None, str(error), isinstance(error, UnreachableError), isinstance(error, NoTlsError)
             )
         status = response.status
         if (status.cluster, status.node) != (cluster, node):
-            return NodeView(node, admin, None, f"the address belongs to node {status.node} of cluster {status.cluster}")
+            return NodeQueryResult(
+                node, admin, None, f"the address belongs to node {status.node} of cluster {status.cluster}"
+            )
         if not _is_same_cluster(status, cluster, cluster_id):
             assert status.cluster_id is not None
             other_cluster = f"another cluster named {cluster} (id {status.cluster_id[:8]})"
-            return NodeView(node, admin, None, f"the address belongs to node {node} of {other_cluster}")
-        return NodeView(node, admin, response)
+            return NodeQueryResult(node, admin, None, f"the address belongs to node {node} of {other_cluster}")
+        return NodeQueryResult(node, admin, response)
 
     return ClusterView(tuple(await asyncio.gather(*(query(*member) for member in sorted(admins.items())))))
 

@@ -53,7 +53,7 @@ token_option = click.option(
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """The TLS context and bearer tokens that a command uses to authenticate to admin listeners."""
+    """The TLS context and bearer tokens with which a CLI command authenticates to the nodes' admin API."""
 
     tls: ssl.SSLContext | None = None
     """`None` means that connections use plaintext."""

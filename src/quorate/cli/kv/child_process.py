@@ -31,7 +31,7 @@ FORWARDED_SIGNALS: Final = (
 
 
 class ChildProcess:
-    """The user's command, running in the watchdog's process group with signal forwarding and job control.
+    """The command that `quorate lock` or `quorate elect` runs, with signal forwarding and terminal job control.
 
     The group starts without the terminal, so that `quorate lock NAME -- report | less` works. If the command reads from
     the terminal or changes its settings, the kernel stops it like any background job. This class then gives it the
@@ -124,7 +124,7 @@ class ChildProcess:
 
 
 class WatchdogFeeder:
-    """Periodically sends the watchdog new kill deadlines, based on the lock's remaining TTL."""
+    """Postpones the deadlines at which the watchdog kills the command of `quorate lock`, as the lock is renewed."""
 
     def __init__(self, lock: Lock, ttl_s: float, watchdog: Watchdog) -> None:
         self._lock = lock

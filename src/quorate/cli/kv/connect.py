@@ -87,7 +87,7 @@ class ClusterUnreachableError(UnavailableError):
 
 @dataclass(frozen=True, slots=True)
 class ConnectionConfig:
-    """The URL and client options that a command uses to connect to a cluster."""
+    """The URL and client options with which CLI commands such as `get` and `lock` connect to a cluster."""
 
     url: str | None
     """`None` selects the default address of `quorate up` on this machine."""

@@ -84,8 +84,8 @@ class SignalReceived(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class CommandResult:
-    """The exit status of the command that ran under the lock."""
+class LockedCommandExit:
+    """The exit status of the child process that `quorate lock` or `quorate elect` ran."""
 
     code: int
     """The exit code, or -N if signal N killed the command."""
@@ -101,7 +101,7 @@ class CommandResult:
 
 @dataclass(frozen=True, slots=True)
 class LockedCommand:
-    """A command to run, with the name, TTL and timeout of the lock or election that protects it."""
+    """The command line that `quorate lock` or `quorate elect` is to run, with the lock's name, TTL and timeout."""
 
     name: str
     """The name of the lock or election."""
@@ -139,7 +139,7 @@ def run_with_lock(
     task: LockedCommand,
     create_lock: Callable[[Store], Lock],
     report_waiting: Callable[[Lock], Coroutine[Any, Any, None]],
-) -> CommandResult:
+) -> LockedCommandExit:
     """Acquire the lock returned by `create_lock`, run the command, and release the lock.
 
     `report_waiting` runs concurrently while the lock is being acquired, to show progress. The errors of
@@ -160,7 +160,7 @@ def run_with_lock(
     if cluster.url is not None:
         environment[URL_ENV_VAR] = cluster.url
 
-    async def acquire_and_run(store: Store) -> CommandResult:
+    async def acquire_and_run(store: Store) -> LockedCommandExit:
         lock = create_lock(store)
         await _acquire(task, lock, report_waiting)
         return await _run_and_release(task, lock, environment, watchdog)
@@ -197,7 +197,7 @@ async def _acquire(
 
 async def _run_and_release(
     task: LockedCommand, lock: Lock, environment: Mapping[str, str], watchdog: Watchdog
-) -> CommandResult:
+) -> LockedCommandExit:
     """Run the command under the watchdog, and then release the lock, which must already be held."""
     import asyncio
 
@@ -227,7 +227,7 @@ async def _run_and_release(
             f"lost {task.name} and terminated the command: the cluster was unreachable, the lease was revoked, or an "
             "operator released it."
         )
-    return CommandResult(code, child.shutdown_requested)
+    return LockedCommandExit(code, child.shutdown_requested)
 
 
 def _interrupt_on_signal() -> CancelScope:

@@ -31,7 +31,7 @@ _IGNORED_SIGNALS: Final = (
 
 
 class Watchdog:
-    """A handle to a forked process that kills its process group when a deadline passes.
+    """A handle to a forked process that kills the command of `quorate lock` before its lock can expire.
 
     The constructor forks, so call it before starting any threads. The command must run in the process group `pgid`.
     """

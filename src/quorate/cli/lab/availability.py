@@ -101,8 +101,8 @@ MIN_PLOTTED_PROBABILITY = 1e-12
 
 
 @dataclass(frozen=True, slots=True)
-class Curve:
-    """One line in the plot: the probability of reaching no decision as a function of the node failure probability."""
+class UnavailabilityCurve:
+    """One line in the `quorate availability` plot: the probability of no decision by node failure probability."""
 
     decision: str
     coordinator: str
@@ -127,7 +127,7 @@ def check_plot_file(file: Path) -> None:
     require_matplotlib()
 
 
-def write_plot(file: Path, curves: Sequence[Curve], title: str, table: str) -> None:
+def write_plot(file: Path, curves: Sequence[UnavailabilityCurve], title: str, table: str) -> None:
     """Write the plot to `file`, or raise `OSError`. `table` is included only in HTML output."""
     suffix = file.suffix.lower()
     figure = _create_figure(curves, title)
@@ -142,7 +142,7 @@ def write_plot(file: Path, curves: Sequence[Curve], title: str, table: str) -> N
     file.write_bytes(content)
 
 
-def _create_figure(curves: Sequence[Curve], title: str) -> Figure:
+def _create_figure(curves: Sequence[UnavailabilityCurve], title: str) -> Figure:
     from matplotlib.figure import Figure
     from matplotlib.lines import Line2D
 
@@ -419,7 +419,9 @@ SWEEP_POINTS = 25
 SWEEP_MIN, SWEEP_MAX = 0.001, 0.5
 
 
-def compute_curves(spec: GraphSpec, decisions: Sequence[QuorumRow], columns: Sequence[ModelColumn]) -> list[Curve]:
+def compute_curves(
+    spec: GraphSpec, decisions: Sequence[QuorumRow], columns: Sequence[ModelColumn]
+) -> list[UnavailabilityCurve]:
     """Compute the plot's curves for logarithmically spaced node failure probabilities.
 
     Nodes that have an individual probability keep it.
@@ -430,10 +432,10 @@ def compute_curves(spec: GraphSpec, decisions: Sequence[QuorumRow], columns: Seq
     curves = []
     for row, decision in enumerate(decisions):
         textbook = tuple(textbook_unavailability(state, decision.quorum) for state in states)
-        curves.append(Curve(decision.name, "", "textbook", node_failures, textbook))
+        curves.append(UnavailabilityCurve(decision.name, "", "textbook", node_failures, textbook))
         for column in columns:
             values = tuple(unavailability(state, column.failure_by_node_set[row]) for state in states)
-            curves.append(Curve(decision.name, column.coordinator, column.routing, node_failures, values))
+            curves.append(UnavailabilityCurve(decision.name, column.coordinator, column.routing, node_failures, values))
     return curves
 
 

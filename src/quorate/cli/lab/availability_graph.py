@@ -17,7 +17,7 @@ MAX_LISTED_OVERRIDES = 4
 
 @dataclass(slots=True)
 class GraphSpec:
-    """The nodes and links of a network, with default failure probabilities and individual overrides."""
+    """The network that `quorate availability` analyzes: its nodes and links, and their failure probabilities."""
 
     nodes: int
     links: list[Link] | None

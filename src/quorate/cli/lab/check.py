@@ -131,7 +131,7 @@ class _UnreadableHistoryError(click.ClickException):
 
 
 class _Progress:
-    """A progress callback for the checker that redraws one line on the terminal."""
+    """Shows the progress of the linearizability check in `quorate check` by redrawing one line on the terminal."""
 
     def __init__(self, operations: int) -> None:
         self._operations = operations

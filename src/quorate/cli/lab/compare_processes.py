@@ -23,7 +23,7 @@ from typing import Final
 
 from quorate.cli.common.admin_client import ANONYMOUS, AdminRequestError, NodeStatus, fetch_status
 from quorate.cli.common.cluster_dir import write_node_config
-from quorate.cli.run.supervisor import NodeCommand, Supervisor
+from quorate.cli.run.supervisor import NodeLaunchSpec, Supervisor
 from quorate.comparison.commits import WRITERS, Latencies, summarize_latencies
 from quorate.comparison.jobs import ComparisonOptions
 from quorate.comparison.profiles import parse_variant
@@ -55,15 +55,15 @@ class RealClusterError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class RealBenchmarkSize:
-    """The number of load rounds and leader kills to measure for each protocol."""
+    """The number of load rounds and leader kills with which `quorate compare` benchmarks real node processes."""
 
     rounds: int = 5
     kills: int = 5
 
 
 @dataclass(frozen=True, slots=True)
-class RealResults:
-    """The throughput, latency and failover times measured with real nodes for one protocol.
+class RealBenchmarkResults:
+    """The throughput, latency and failover times that `quorate compare` measured for one protocol on real nodes.
 
     Each ratio divides this protocol's value by that of the `reference` protocol in the same round.
     """
@@ -91,7 +91,7 @@ class RealResults:
 
 @dataclass(slots=True)
 class _RoundResult:
-    """The write throughput and sequential latencies of one cluster in one round."""
+    """The write throughput and sequential latencies of one real cluster in one round of `quorate compare`."""
 
     writes_per_s: float
     write_latencies_s: list[float]
@@ -110,7 +110,7 @@ def real_protocols(options: ComparisonOptions) -> list[str]:
 
 def measure_real(
     protocols: Sequence[str], size: RealBenchmarkSize, directory: Path, progress: Callable[[str], None]
-) -> list[RealResults]:
+) -> list[RealBenchmarkResults]:
     """Run the benchmark, blocking until it finishes. The nodes use a temporary directory under `directory`.
 
     Raises:
@@ -122,7 +122,7 @@ def measure_real(
 
 async def _measure(
     protocols: Sequence[str], size: RealBenchmarkSize, data_dir: Path, progress: Callable[[str], None]
-) -> list[RealResults]:
+) -> list[RealBenchmarkResults]:
     async with contextlib.AsyncExitStack() as stack:
         clusters = [
             await stack.enter_async_context(run_cluster(protocol, _make_directory(data_dir / str(number))))
@@ -145,7 +145,7 @@ async def _measure(
     ]
 
 
-def _rotate(clusters: Sequence[_Cluster], number: int) -> list[_Cluster]:
+def _rotate(clusters: Sequence[_BenchmarkCluster], number: int) -> list[_BenchmarkCluster]:
     """Rotate the clusters by `number`, so that each round starts with a different one."""
     shift = number % len(clusters)
     return [*clusters[shift:], *clusters[:shift]]
@@ -157,9 +157,9 @@ def _summarize(
     rounds: Sequence[_RoundResult],
     reference_rounds: Sequence[_RoundResult],
     failovers_s: Sequence[float],
-) -> RealResults:
+) -> RealBenchmarkResults:
     pairs = list(zip(rounds, reference_rounds, strict=True))
-    return RealResults(
+    return RealBenchmarkResults(
         protocol=protocol,
         reference=reference,
         writes_per_s=statistics.median(result.writes_per_s for result in rounds),
@@ -179,7 +179,7 @@ def _summarize(
 # --- Measurements ----------------------------------------------------------------------------------
 
 
-async def _measure_round(cluster: _Cluster) -> _RoundResult:
+async def _measure_round(cluster: _BenchmarkCluster) -> _RoundResult:
     leader = await cluster.wait_for_leader()
     async with contextlib.AsyncExitStack() as stack:
         channels = [await stack.enter_async_context(open_channel(cluster.clients[leader])) for _ in range(CONNECTIONS)]
@@ -208,7 +208,7 @@ async def _measure_latencies(duration_s: float, channel: Channel, request: tuple
     return latencies_s
 
 
-async def _measure_failover(cluster: _Cluster) -> float:
+async def _measure_failover(cluster: _BenchmarkCluster) -> float:
     """Kill the leader with SIGKILL, and return the seconds until a write sent after the signal succeeds."""
     leader = await cluster.wait_for_leader()
     follower = (leader + 1) % REAL_NODE_COUNT
@@ -258,8 +258,8 @@ async def _retry_until_timeout(timeout_s: float, attempt: Callable[[], Awaitable
 
 
 @dataclass(frozen=True, slots=True)
-class _Cluster:
-    """A running benchmark cluster: its protocol, addresses and supervisor."""
+class _BenchmarkCluster:
+    """A cluster of local node processes that `quorate compare` runs to benchmark one consensus protocol."""
 
     protocol: str
     directory: Path
@@ -299,7 +299,7 @@ def _applied_index(status: NodeStatus) -> int:
 
 
 @contextlib.asynccontextmanager
-async def run_cluster(protocol: str, directory: Path) -> AsyncIterator[_Cluster]:
+async def run_cluster(protocol: str, directory: Path) -> AsyncIterator[_BenchmarkCluster]:
     """Start a cluster in a new directory and yield it once it has a leader. Stop all of its processes on exit."""
     ports = free_ports(3 * REAL_NODE_COUNT)
     clients, peers, admins = (
@@ -321,11 +321,11 @@ async def run_cluster(protocol: str, directory: Path) -> AsyncIterator[_Cluster]
         )
         file = write_node_config(directory, config)
         arguments = (sys.executable, "-P", "-m", "quorate", "node", "--config", str(file.absolute()))
-        commands.append(NodeCommand(node, arguments, file.with_name("node.log")))
+        commands.append(NodeLaunchSpec(node, arguments, file.with_name("node.log")))
     supervisor = Supervisor(commands, restart=True, report=lambda line: None)
     supervisor_task = asyncio.create_task(supervisor.run())
     try:
-        cluster = _Cluster(protocol, directory, clients, admins, supervisor)
+        cluster = _BenchmarkCluster(protocol, directory, clients, admins, supervisor)
         await cluster.wait_for_leader()
         yield cluster
     finally:

@@ -11,9 +11,9 @@ import msgspec
 
 from quorate.cli.common.errors import CommandError
 from quorate.cli.common.plots import html_page, inline_svg, render_figure
-from quorate.cli.lab.compare_processes import RealResults
-from quorate.cli.lab.compare_tables import Section, build_sections, format_introduction, variant_titles
-from quorate.comparison.commits import CommitResult
+from quorate.cli.lab.compare_processes import RealBenchmarkResults
+from quorate.cli.lab.compare_tables import ReportSection, build_sections, format_introduction, variant_titles
+from quorate.comparison.commits import CommitBenchmarkResult
 from quorate.comparison.crashes import CrashType
 from quorate.comparison.jobs import ComparisonOptions, ComparisonResults
 from quorate.comparison.profiles import PROFILES
@@ -33,13 +33,15 @@ p { max-width: 60em }
 """
 
 
-def results_to_json(options: ComparisonOptions, simulated: ComparisonResults, real: Sequence[RealResults]) -> bytes:
+def results_to_json(
+    options: ComparisonOptions, simulated: ComparisonResults, real: Sequence[RealBenchmarkResults]
+) -> bytes:
     document: dict[str, Any] = {"options": options, "simulated": simulated, "real": list(real)}
     return msgspec.json.format(msgspec.json.encode(document), indent=1) + b"\n"
 
 
 def write_report(
-    directory: Path, options: ComparisonOptions, simulated: ComparisonResults, real: Sequence[RealResults]
+    directory: Path, options: ComparisonOptions, simulated: ComparisonResults, real: Sequence[RealBenchmarkResults]
 ) -> None:
     """Write the report, plots and JSON results to `directory`, or raise `CommandError`."""
     figures = create_figures(options, simulated)
@@ -66,7 +68,7 @@ def _text_to_html(text: str) -> str:
     return html.escape(text).replace("\n", "<br>")
 
 
-def _section_to_html(section: Section) -> str:
+def _section_to_html(section: ReportSection) -> str:
     headers = "".join(f"<th>{html.escape(header)}</th>" for header in section.headers)
     rows = "\n".join(
         "<tr>"
@@ -130,7 +132,7 @@ def _draw_bars(axes: Any, groups: Sequence[str], values: Sequence[Sequence[float
     axes.grid(axis="y", alpha=0.3)
 
 
-def _plot_latency(options: ComparisonOptions, commits: Mapping[str, Mapping[str, CommitResult]]) -> Figure:
+def _plot_latency(options: ComparisonOptions, commits: Mapping[str, Mapping[str, CommitBenchmarkResult]]) -> Figure:
     figure = _new_figure("Sequential write latency in ms (bars: median, whiskers: p99)")
     groups = [PROFILES[profile].title for profile in commits]
     panels = figure.subplots(1, 2, sharey=True)

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from quorate.cli.common.tables import render_table
-from quorate.cli.lab.compare_processes import RealResults
-from quorate.comparison.commits import CommitResult, Latencies
-from quorate.comparison.crashes import MAX_FAILOVER_S, CrashResult, CrashType, mean
+from quorate.cli.lab.compare_processes import RealBenchmarkResults
+from quorate.comparison.commits import CommitBenchmarkResult, Latencies
+from quorate.comparison.crashes import MAX_FAILOVER_S, CrashType, FailoverResult, mean
 from quorate.comparison.jobs import ComparisonOptions, ComparisonResults
 from quorate.comparison.partitions import PartitionResult, SideResult
 from quorate.comparison.profiles import PROFILES, STEPS, parse_variant
@@ -19,8 +19,8 @@ STEP_ROUND_TRIP_MS = 2000 * STEPS.same_site_s[0]
 
 
 @dataclass(frozen=True, slots=True)
-class Section:
-    """One section of the comparison report: a title, a description and a table."""
+class ReportSection:
+    """One section of the protocol benchmark report of `quorate compare`: a title, a description and a table."""
 
     title: str
     description: str
@@ -36,8 +36,8 @@ class Section:
 
 
 def build_sections(
-    options: ComparisonOptions, simulated: ComparisonResults, real: Sequence[RealResults]
-) -> list[Section]:
+    options: ComparisonOptions, simulated: ComparisonResults, real: Sequence[RealBenchmarkResults]
+) -> list[ReportSection]:
     """Return all sections of the report, in display order."""
     title = variant_titles(options)
     sections = [_steps_section(simulated.steps, title), *_latency_sections(simulated.commits, title)]
@@ -69,7 +69,7 @@ def format_introduction(options: ComparisonOptions) -> str:
     return "\n".join(lines)
 
 
-def _steps_section(steps: Mapping[str, CommitResult], title: Callable[[str], str]) -> Section:
+def _steps_section(steps: Mapping[str, CommitBenchmarkResult], title: Callable[[str], str]) -> ReportSection:
     rows = [
         (
             title(variant),
@@ -90,7 +90,7 @@ def _steps_section(steps: Mapping[str, CommitResult], title: Callable[[str], str
         )
         for variant, results in steps.items()
     ]
-    return Section(
+    return ReportSection(
         "Steps: round trips and messages per request",
         "Every message takes 50 ms one way and disks take no time, so only the protocol's cost remains. Messages and "
         "bytes are the traffic between nodes per 100-byte write, excluding heartbeats, with one writer and with 64 "
@@ -113,7 +113,7 @@ def _format_percentiles(times: Latencies) -> str:
     return f"{_format_ms(times.p50_ms)} {_format_ms(times.p99_ms):>5}"
 
 
-def _format_round_trips(results: CommitResult) -> str:
+def _format_round_trips(results: CommitBenchmarkResult) -> str:
     """Format the write latency in quorum round trips, or "-" if the leader alone is a quorum."""
     if not results.quorum_round_trip_ms:
         return "-"
@@ -121,8 +121,8 @@ def _format_round_trips(results: CommitResult) -> str:
 
 
 def _latency_sections(
-    commits: Mapping[str, Mapping[str, CommitResult]], title: Callable[[str], str]
-) -> Iterator[Section]:
+    commits: Mapping[str, Mapping[str, CommitBenchmarkResult]], title: Callable[[str], str]
+) -> Iterator[ReportSection]:
     rows = [
         (
             PROFILES[profile].title,
@@ -139,7 +139,7 @@ def _latency_sections(
         for profile, by_variant in commits.items()
         for variant, results in by_variant.items()
     ]
-    yield Section(
+    yield ReportSection(
         "Latency: milliseconds per request on an otherwise idle cluster, p50 and p99",
         "\n".join(
             [
@@ -156,7 +156,7 @@ def _latency_sections(
     )
 
 
-CrashTable = Mapping[str, Mapping[str, Mapping[str, CrashResult]]]
+CrashTable = Mapping[str, Mapping[str, Mapping[str, FailoverResult]]]
 
 
 def _format_seconds(seconds: float) -> str:
@@ -165,7 +165,7 @@ def _format_seconds(seconds: float) -> str:
     return f"{seconds:.3f}" if seconds < 10 else f"{seconds:.1f}"
 
 
-def _failover_section(crashes: CrashTable, title: Callable[[str], str], trials: int) -> Section:
+def _failover_section(crashes: CrashTable, title: Callable[[str], str], trials: int) -> ReportSection:
     kinds = (CrashType.PROCESS.value, CrashType.POWER_LOSS.value)
     rows = [
         (
@@ -184,7 +184,7 @@ def _failover_section(crashes: CrashTable, title: Callable[[str], str], trials: 
         for profile, by_kind in crashes.items()
         for variant in by_kind[kinds[0]]
     ]
-    return Section(
+    return ReportSection(
         "Without a leader: seconds from the leader's failure until its successor accepts writes",
         f"Median and worst of {trials} failures. When a process is killed, the kernel closes its connections and the "
         "other nodes notice immediately. When a machine loses power, they wait for an election timeout (0.3 s to 0.6 "
@@ -197,11 +197,11 @@ def _failover_section(crashes: CrashTable, title: Callable[[str], str], trials: 
     )
 
 
-def _format_election_messages(results: CrashResult) -> str:
+def _format_election_messages(results: FailoverResult) -> str:
     return f"{mean(results.election_messages):.0f}"
 
 
-def _failed_elections_section(crashes: CrashTable, title: Callable[[str], str]) -> Section:
+def _failed_elections_section(crashes: CrashTable, title: Callable[[str], str]) -> ReportSection:
     kind = CrashType.POWER_LOSS_NARROW_TIMEOUTS.value
     rows = []
     for profile, by_kind in crashes.items():
@@ -220,7 +220,7 @@ def _failed_elections_section(crashes: CrashTable, title: Callable[[str], str]) 
                     _format_election_messages(results),
                 )
             )
-    return Section(
+    return ReportSection(
         "Duels: failed elections per power loss",
         "The mean (lost) and maximum (most) number of campaigns that did not win, counted once for each node and "
         "term (Raft), ballot (Paxos) or epoch (ZAB). The first two columns use normal election timeouts. The others "
@@ -259,7 +259,7 @@ def group_equivalent_variants(partitions: Mapping[str, Mapping[str, PartitionRes
 
 def _partitions_section(
     partitions: Mapping[str, Mapping[str, PartitionResult]], title: Callable[[str], str]
-) -> Section:
+) -> ReportSection:
     groups = group_equivalent_variants(partitions)
     rows = []
     for partition, by_variant in partitions.items():
@@ -270,7 +270,7 @@ def _partitions_section(
     headers = ["partition", "at"]
     for group in groups:
         headers += [f"{', '.join(map(title, group))}: write", "linearizable", "serializable"]
-    return Section(
+    return ReportSection(
         "Partitions: which nodes can serve writes and reads",
         "A client next to each node sends requests 15 s after the links are cut. A linearizable read either sees "
         "every acknowledged write or fails. A serializable read returns the node's local state, and is stale if it "
@@ -284,7 +284,7 @@ def _partitions_section(
 # --- Real processes --------------------------------------------------------------------------------
 
 
-def _real_load_section(real: Sequence[RealResults]) -> Section:
+def _real_load_section(real: Sequence[RealBenchmarkResults]) -> ReportSection:
     rows = [
         (
             results.protocol,
@@ -297,7 +297,7 @@ def _real_load_section(real: Sequence[RealResults]) -> Section:
         )
         for results in real
     ]
-    return Section(
+    return ReportSection(
         "This machine: three real nodes per protocol, loaded one cluster at a time",
         "100-byte writes through the leader's etcd API. The Python client competes with the nodes for CPU, so "
         f"compare the ratios to {real[0].reference} (median, minimum and maximum over the rounds) rather than the "
@@ -307,7 +307,7 @@ def _real_load_section(real: Sequence[RealResults]) -> Section:
     )
 
 
-def _real_failover_section(real: Sequence[RealResults]) -> Section:
+def _real_failover_section(real: Sequence[RealBenchmarkResults]) -> ReportSection:
     rows = [
         (
             results.protocol,
@@ -318,7 +318,7 @@ def _real_failover_section(real: Sequence[RealResults]) -> Section:
         for results in real
         if results.without_leader_s
     ]
-    return Section(
+    return ReportSection(
         "This machine: seconds without writes after kill -9 of the leader",
         "Measured at a follower, from the signal until the first write sent after it succeeds.",
         ("protocol", "kills", "median", "worst"),

@@ -34,7 +34,7 @@ from quorate.simulation.runner.campaign import (
     DETERMINISM_CHECK,
     FULL_COVERAGE_MIN_RUNS,
     CampaignTotals,
-    Runner,
+    PlanRunner,
     Summary,
     run_campaign,
     time_limit_s,
@@ -100,7 +100,7 @@ See docs/simulation.md for what is simulated and how to read a failure.
 class SimulatorApi:
     """The simulator functions and tables that `quorate simulate` uses, bundled so that they can be imported lazily."""
 
-    run: Runner
+    run: PlanRunner
     generate_plan: Callable[[int, Plan], Plan]
     """Generates the plan for a seed, taking all other settings from a template plan."""
     faults: Mapping[str, str]
@@ -406,7 +406,7 @@ class CampaignOptions:
 
 @dataclass(slots=True)
 class FailureFiles:
-    """The paths of the plan, trace and diagram that are saved for a failing run."""
+    """The paths of the plan, trace and diagram that `quorate simulate` saves for a failing simulation run."""
 
     plan: Path
     trace: Path
@@ -418,7 +418,7 @@ class FailureFiles:
 
 @dataclass(slots=True)
 class SimulateCommand:
-    """Runs a simulation campaign, prints its results, and shrinks and saves its failures."""
+    """Implements `quorate simulate`: simulates many seeds, prints the results, and shrinks and saves failures."""
 
     simulator: SimulatorApi
     options: CampaignOptions

@@ -33,7 +33,7 @@ _COMMENT_COLUMN = 30
 
 @dataclass(frozen=True, slots=True)
 class NodeSpec:
-    """The node-specific settings of a new node, which are not copied from the template configuration."""
+    """The settings that the CLI fills in, rather than copies from a template, in a new node's configuration file."""
 
     cluster: str
     node: int

@@ -98,7 +98,7 @@ def find_wal(directory: Path) -> tuple[Path, str]:
 
 def _print_wal(disk: PosixDisk, data_dir: Path, wal_dir_name: str, verify_only: bool) -> bool:
     """Print the WAL's records and errors, and return whether it is free of corruption."""
-    from quorate.storage.wal.inspection import Corruption, InspectedRecord, InspectedSegment, inspect
+    from quorate.storage.wal.inspection import InspectedRecord, InspectedSegment, WalCorruption, inspect
 
     term_formatters = _load_term_formatters(disk)
     records = segments = corruptions = 0
@@ -114,7 +114,7 @@ def _print_wal(disk: PosixDisk, data_dir: Path, wal_dir_name: str, verify_only: 
                 click.echo(f"{data_dir / item.file}: {format_bytes(item.size_bytes)}{suffix}")
                 if item.is_started:
                     click.echo(f"{'offset':>12} {'group':>6} {'kind':<10}{'index':>12} {'term':>11} {'bytes':>9}")
-        elif isinstance(item, Corruption):
+        elif isinstance(item, WalCorruption):
             corruptions += 1
             click.echo(f"CORRUPT: {data_dir / item.file} at offset {item.offset}: {item.reason}", err=True)
         else:

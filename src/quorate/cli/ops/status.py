@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 import click
 
 from quorate.cli.common.admin_client import AdminRequestError, Endpoints
-from quorate.cli.common.cluster_status import ClusterView, NodeView, query_cluster, term_heading
+from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult, query_cluster, term_heading
 from quorate.cli.common.endpoints import endpoint_option, to_command_error
 from quorate.cli.common.errors import EXIT_FAILURE
 from quorate.cli.common.tables import format_bytes, render_table
@@ -194,7 +194,7 @@ def _collect_warnings(view: ClusterView) -> Iterator[str]:
         yield f"a membership change is in progress (version {newest.membership.version}): see `quorate member list`"
 
 
-def _node_rows(view: NodeView, highest_commits: dict[int, int]) -> list[list[str]]:
+def _node_rows(view: NodeQueryResult, highest_commits: dict[int, int]) -> list[list[str]]:
     admin = str(view.admin or "?")
     if view.response is None:
         return [[str(view.node), "", "unreachable", *["-"] * 7, admin]]

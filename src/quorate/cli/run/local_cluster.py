@@ -31,7 +31,7 @@ from quorate.cli.common.errors import CommandError
 from quorate.cli.common.ports import BasePorts
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.console import link_for_output
-from quorate.cli.run.supervisor import NodeCommand, Supervisor
+from quorate.cli.run.supervisor import NodeLaunchSpec, Supervisor
 from quorate.node.config.address import Address
 from quorate.node.config.config import ConfigError, NodeConfig, SettingValue, make_config
 
@@ -86,11 +86,11 @@ def build_node_config(
         raise CommandError(str(error)) from error
 
 
-def _create_node_command(cluster_dir: Path, config: NodeConfig, formation: FormationTracker) -> NodeCommand:
+def _create_node_command(cluster_dir: Path, config: NodeConfig, formation: FormationTracker) -> NodeLaunchSpec:
     file = write_node_config(cluster_dir, config)
     # -P prevents modules in the current directory from shadowing Quorate's imports.
     arguments = (sys.executable, "-P", "-m", "quorate", "node", "--config", str(file.absolute()))
-    return NodeCommand(
+    return NodeLaunchSpec(
         config.node, arguments, file.with_name("node.log"), partial(formation.restore_config, config.node)
     )
 
@@ -150,7 +150,7 @@ async def run_cluster(
 
 
 class FormationTracker:
-    """Records when all nodes have formed a cluster, so that a node that loses its data never forms a new one."""
+    """Records that a local cluster has formed, so that a node restarted without its data never forms a new one."""
 
     def __init__(
         self,

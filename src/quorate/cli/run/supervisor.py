@@ -31,8 +31,8 @@ LOG_CHECK_INTERVAL_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
-class NodeCommand:
-    """The command line that starts a node, and the log file for its output.
+class NodeLaunchSpec:
+    """The command line with which the supervisor starts a node of a local cluster, and the node's log file.
 
     The supervisor appends `--stop-with-fd FD` to `arguments`.
     """
@@ -47,7 +47,7 @@ class NodeCommand:
 class NodeProcess:
     """Runs one node process, and restarts it with exponential backoff until it is stopped or fails permanently."""
 
-    def __init__(self, command: NodeCommand, pipe_fd: int, restart: bool, report: Callable[[str], None]) -> None:
+    def __init__(self, command: NodeLaunchSpec, pipe_fd: int, restart: bool, report: Callable[[str], None]) -> None:
         self.command = command
         self.process: asyncio.subprocess.Process | None = None
         self.killed = False
@@ -145,7 +145,7 @@ class NodeProcess:
 class Supervisor:
     """Runs and restarts all node processes of a local cluster, and stops them together."""
 
-    def __init__(self, commands: Sequence[NodeCommand], restart: bool, report: Callable[[str], None]) -> None:
+    def __init__(self, commands: Sequence[NodeLaunchSpec], restart: bool, report: Callable[[str], None]) -> None:
         self._read_end, self._write_end = os.pipe()
         self.nodes = tuple(NodeProcess(command, self._read_end, restart, report) for command in commands)
         self._report = report

@@ -9,7 +9,7 @@ from typing import Self
 
 
 class CancelScope:
-    """A context manager that cancels its block on request, as `asyncio.timeout` does at a deadline.
+    """A context manager that cancels the asyncio code in its block on request, for example when a lock is lost.
 
     `interrupt` cancels the task that is running the block, and the block raises `make_error()` instead of
     `CancelledError`. If other code also cancels the task, it stays cancelled. The task in the block must not call

@@ -38,7 +38,7 @@ _PENDING_STATEMENT: Final = threading.local()
 
 
 class WithStatement:
-    """Tracks whether one execution of a `with` statement is still running."""
+    """Detects when a `with` statement has ended, so that its lock is released even if a signal aborts `__exit__`."""
 
     def __init__(self, manager: object) -> None:
         self.manager_id = id(manager)
@@ -91,8 +91,8 @@ def current_statement(manager: object) -> WithStatement | None:
     return statement if statement is not None and statement.is_running and statement.manager_id == id(manager) else None
 
 
-class Handoff:
-    """Passes an acquired resource from the event loop to a blocking caller, and releases it if the caller fails."""
+class AcquisitionHandoff:
+    """Acquires a lock, lease or job for a blocking caller, and releases it if a signal interrupts the caller."""
 
     def __init__(self, portal: Portal, statement: WithStatement | None = None) -> None:
         """If `statement` is given, the resource is also released when that statement ends."""

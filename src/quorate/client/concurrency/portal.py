@@ -23,7 +23,7 @@ CANCEL_TIMEOUT_S: Final = 5.0
 
 
 class Guard(Protocol):
-    """A resource that a `with` block depends on and that can be lost. Its members must be thread-safe."""
+    """A thread-safe view of a held resource, such as a lock, whose loss fails client calls in its `with` block."""
 
     @property
     def is_lost(self) -> bool: ...
@@ -31,8 +31,8 @@ class Guard(Protocol):
     def lost_error(self) -> LockLost: ...
 
 
-class _Call(Generic[R]):
-    """One coroutine that a calling thread submits to the event loop, and its outcome."""
+class _BlockingCall(Generic[R]):
+    """A coroutine that runs on the client's background event loop while its caller's thread waits for the outcome."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, R]) -> None:
         self.coroutine = coroutine
@@ -86,14 +86,14 @@ class _Call(Generic[R]):
             self._task.cancel()
 
 
-class _CallerState:
-    """The guards and the in-flight call of one calling thread."""
+class _PortalThreadState:
+    """One thread's blocking client call in flight, and the held resources (such as locks) whose loss cancels it."""
 
     def __init__(self) -> None:
         self.guards: list[Guard] = []
         self.is_cleaning_up = False
         """Whether the current call is a cleanup, which must run even if a guard is lost."""
-        self.call: _Call[Any] | None = None
+        self.call: _BlockingCall[Any] | None = None
 
     def lost_error(self) -> LockLost | None:
         """Return the error of the first lost guard, or `None` if none is lost or a cleanup is running."""
@@ -102,19 +102,19 @@ class _CallerState:
         return next((guard.lost_error() for guard in self.guards if guard.is_lost), None)
 
 
-class _CallerStates:
-    """Thread-local storage that holds one `_CallerState` for each calling thread."""
+class _PortalThreadLocal:
+    """Thread-local storage for each thread's blocking client call and the held locks whose loss cancels it."""
 
     def __init__(self) -> None:
         # Not a base class: gevent may replace `threading.local` after this module has been imported.
         self._local = threading.local()
 
     @property
-    def thread(self) -> _CallerState:
+    def thread(self) -> _PortalThreadState:
         try:
-            return cast(_CallerState, self._local.thread)
+            return cast(_PortalThreadState, self._local.thread)
         except AttributeError:
-            return cast(_CallerState, vars(self._local).setdefault("thread", _CallerState()))
+            return cast(_PortalThreadState, vars(self._local).setdefault("thread", _PortalThreadState()))
 
 
 class Portal:
@@ -125,9 +125,9 @@ class Portal:
 
     def __init__(self) -> None:
         self._pid = os.getpid()
-        self._callers = _CallerStates()
+        self._callers = _PortalThreadLocal()
         self._lock = threading.RLock()  # reentrant, because a signal handler may make a call while its thread holds it
-        self._guard_owners: dict[Guard, _CallerState] = {}
+        self._guard_owners: dict[Guard, _PortalThreadState] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._closed = False
@@ -142,7 +142,7 @@ class Portal:
             LockLost: A guard of the calling thread was lost.
         """
         caller = self._callers.thread
-        call = _Call(coroutine)
+        call = _BlockingCall(coroutine)
         # A signal handler may make a nested call while its thread is waiting.
         outer_call, caller.call = caller.call, call
         try:
@@ -162,7 +162,7 @@ class Portal:
             raise caller.lost_error() or ClientClosed("the client was closed") from None
         raise call.error
 
-    def _submit(self, caller: _CallerState, call: _Call[Any]) -> None:
+    def _submit(self, caller: _PortalThreadState, call: _BlockingCall[Any]) -> None:
         # A guard that is lost after this check cancels the call instead.
         if caller.guards and (error := caller.lost_error()):
             raise error

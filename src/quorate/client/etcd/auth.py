@@ -38,7 +38,7 @@ def may_be_token_error(cancel_reason: str) -> bool:
 
 
 class Authenticator:
-    """Logs in with a user's credentials and attaches the auth token to a gRPC channel."""
+    """Logs the etcd client in with a user name and password, and attaches the auth token to its gRPC channel."""
 
     def __init__(self, name: str, password: str) -> None:
         self._request = AuthenticateRequest(name=name, password=password).SerializeToString()

@@ -86,7 +86,7 @@ NOT_TRIED: Final = "no connection has been attempted yet"
 
 
 class _Connection:
-    """The gRPC channel to the current member, with the state that is needed to close it gracefully."""
+    """The etcd client's gRPC channel to one cluster member, with the state that is needed to close it gracefully."""
 
     def __init__(self, channel: Channel, member: str) -> None:
         self.channel = channel

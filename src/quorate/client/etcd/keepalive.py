@@ -15,7 +15,7 @@ PATH: Final = "/etcdserverpb.Lease/LeaseKeepAlive"
 
 
 class KeepAliveStream:
-    """Sends lease keep-alives on the current connection and matches the responses to their callers."""
+    """Sends all of an etcd client's lease keep-alives on one gRPC stream, and matches responses to their callers."""
 
     def __init__(self) -> None:
         self._pending: dict[int, deque[asyncio.Future[LeaseKeepAliveResponse]]] = {}

@@ -107,7 +107,7 @@ class Watch:
 
 
 class WatchStream:
-    """Runs all watches of a client on one gRPC stream, and recreates them on each new stream."""
+    """Multiplexes all watches of an etcd client over one gRPC stream, and resumes them after a reconnection."""
 
     def __init__(self, authenticator: Authenticator | None = None) -> None:
         self._authenticator = authenticator

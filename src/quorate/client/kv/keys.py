@@ -9,7 +9,7 @@ from quorate.client.etcd.errors import NotExecuted
 from quorate.client.kv.lease import AsyncLease, LeaseLike
 from quorate.client.kv.transaction import AsyncKVTransaction
 from quorate.client.kv.watch import AsyncWatch
-from quorate.client.shared.config import ClientOptions, Settings, make_settings
+from quorate.client.shared.config import ClientOptions, ClientSettings, make_settings
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import Entry, Key, Value, encode_key, encode_value, prefix_range_end
 from quorate.errors import Compacted, Conflict
@@ -50,7 +50,7 @@ class AsyncKVClient:
         self._context = ClientContext(make_settings(address, options))
 
     @classmethod
-    def with_settings(cls, settings: Settings) -> Self:
+    def with_settings(cls, settings: ClientSettings) -> Self:
         """Create a client from settings that are already resolved."""
         client = cls.__new__(cls)
         client._context = ClientContext(settings)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Protocol, Self
 
-from quorate.client.concurrency.handoff import Handoff, Release, current_statement, tracked_exit
+from quorate.client.concurrency.handoff import AcquisitionHandoff, Release, current_statement, tracked_exit
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, passthrough
 from quorate.client.concurrency.task_group import require_sync_callback
 from quorate.client.shared.context import ClientContext
@@ -135,7 +135,9 @@ class Lease(SyncWrapper[AsyncLease]):
         return self._portal.is_current_process and self._wrapped.alive
 
     def __enter__(self) -> Self:
-        Handoff(self.portal, current_statement(self)).run(self._wrapped.open, lambda _: self._wrapped.make_releaser())
+        AcquisitionHandoff(self.portal, current_statement(self)).run(
+            self._wrapped.open, lambda _: self._wrapped.make_releaser()
+        )
         return self
 
     @tracked_exit

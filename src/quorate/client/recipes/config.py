@@ -48,7 +48,7 @@ OnChange = TypeVar("OnChange", bound=Callable[[Settings], object])
 
 
 class _ConfigWatcher:
-    """Watches the keys of one configuration on behalf of all `AsyncConfig` objects of a client that use it."""
+    """Watches the keys of one live configuration in the cluster for all of a client's `AsyncConfig` objects."""
 
     def __init__(self, context: ClientContext, prefix: bytes) -> None:
         self._context = context
@@ -113,7 +113,7 @@ class _ConfigWatcher:
 
 
 class _SettingsMapping(Mapping[str, Any]):
-    """Implements the read-only `Mapping` interface on top of the `current` property."""
+    """The read-only `Mapping` interface to a live configuration's settings, shared by `Config` and `AsyncConfig`."""
 
     @property
     @abstractmethod

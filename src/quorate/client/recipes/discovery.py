@@ -24,7 +24,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
-from quorate.client.concurrency.handoff import Handoff, Release, current_statement, tracked_exit
+from quorate.client.concurrency.handoff import AcquisitionHandoff, Release, current_statement, tracked_exit
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_iterator, passthrough
 from quorate.client.concurrency.task_group import require_sync_callback
 from quorate.client.recipes.lock_base import RELEASE_TIMEOUT_S
@@ -42,7 +42,7 @@ RETRY_DELAY_S: Final = 0.2
 
 @dataclass(frozen=True, slots=True)
 class Instance:
-    """One registered instance of a service.
+    """One instance of an application's service, as registered for service discovery: its ID, address and details.
 
     Attributes:
         address: The address that the instance registered.
@@ -56,7 +56,7 @@ class Instance:
 
 
 class AsyncRegistration:
-    """Keeps this process listed as an instance of a service, for asyncio code.
+    """Keeps this process registered for service discovery as an instance of a service, for asyncio code.
 
     Create it with `AsyncClient.register`. See `quorate.client.recipes.discovery` for the guarantees.
 
@@ -167,7 +167,7 @@ class AsyncRegistration:
 
 
 class Registration(SyncWrapper[AsyncRegistration]):
-    """Keeps this process listed as an instance of a service, for blocking code.
+    """Keeps this process registered for service discovery as an instance of a service, for blocking code.
 
     Create it with `Client.register`. See `quorate.client.recipes.discovery` for the guarantees.
 
@@ -190,7 +190,9 @@ class Registration(SyncWrapper[AsyncRegistration]):
         return self._wrapped.id
 
     def __enter__(self) -> Self:
-        Handoff(self.portal, current_statement(self)).run(self._wrapped.open, lambda _: self._wrapped.make_releaser())
+        AcquisitionHandoff(self.portal, current_statement(self)).run(
+            self._wrapped.open, lambda _: self._wrapped.make_releaser()
+        )
         return self
 
     @tracked_exit
@@ -199,7 +201,7 @@ class Registration(SyncWrapper[AsyncRegistration]):
 
 
 class AsyncService:
-    """A view of the registered instances of a service, for asyncio code.
+    """A service discovery view of the instances that are registered under one name, for asyncio code.
 
     Create it with `AsyncClient.service`. While it is open, it caches the instances and keeps them up to date.
     Otherwise, each call reads from the cluster.
@@ -328,7 +330,7 @@ class AsyncService:
 
 
 class Service(SyncWrapper[AsyncService]):
-    """A view of the registered instances of a service, for blocking code.
+    """A service discovery view of the instances that are registered under one name, for blocking code.
 
     Create it with `Client.service`. While it is open, it caches the instances and keeps them up to date. Otherwise,
     each call reads from the cluster.

@@ -36,8 +36,8 @@ from quorate.wire.etcd.messages import Compare, DeleteRangeRequest, KeyValue, Pu
 ROUND_KEY: Final = b"round"
 
 
-class Participant(Claim):
-    """A claim on a double barrier, which is granted when it becomes a member of a round."""
+class BarrierClaim(Claim):
+    """A client's entry in the wait queue of a double barrier, which is granted when it is admitted to a round."""
 
     def __init__(self, etcd: EtcdClient, session: Session, key: bytes, prefix: bytes, count: int) -> None:
         super().__init__(etcd, session, key, prefix, count)
@@ -142,8 +142,8 @@ class AsyncDoubleBarrier(AsyncBaseLock):
         self._name = name
         self._count = count
 
-    def _new_claim(self, session: Session, name: bytes) -> Participant:
-        return Participant(self._context.etcd, session, self._prefix + name, self._prefix, self._count)
+    def _new_claim(self, session: Session, name: bytes) -> BarrierClaim:
+        return BarrierClaim(self._context.etcd, session, self._prefix + name, self._prefix, self._count)
 
     def _split_holders(self, queue: list[KeyValue]) -> tuple[list[KeyValue], list[KeyValue]]:
         members = round_members(
@@ -177,7 +177,7 @@ class AsyncDoubleBarrier(AsyncBaseLock):
             await self._wait_for_others(participant, self._timeout_s)
 
     async def _wait_for_others(self, participant: Claim | None, timeout_s: float | None) -> None:
-        assert isinstance(participant, Participant)
+        assert isinstance(participant, BarrierClaim)
         try:
             await participant.wait_for_others(timeout_s)
         except TimeoutError:

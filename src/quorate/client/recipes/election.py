@@ -33,7 +33,7 @@ from quorate.wire.etcd.messages import KeyValue
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """The leader of an election during one term."""
+    """The client that leads an application's election, identified by its fencing token and published value."""
 
     token: int
     """The term's fencing token, which is greater than those of all earlier terms."""

@@ -26,7 +26,7 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from quorate.client.concurrency.cancel_scope import CancelScope
-from quorate.client.concurrency.handoff import Handoff, Release, current_statement, tracked_exit
+from quorate.client.concurrency.handoff import AcquisitionHandoff, Release, current_statement, tracked_exit
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.etcd.errors import EtcdClientError
@@ -375,7 +375,7 @@ class Job(SyncWrapper[AsyncJob]):
 
         try:
             if (statement := current_statement(self)) is not None:
-                Handoff(portal, statement).supervise(release)
+                AcquisitionHandoff(portal, statement).supervise(release)
             job.interrupt_block = portal.add_guard(job)
             job.begin_block()
         except BaseException:

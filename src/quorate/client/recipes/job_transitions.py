@@ -52,7 +52,7 @@ class NewJob(NamedTuple):
     value: bytes
 
 
-class Producer:
+class JobProducer:
     """Adds jobs to one queue, batching the concurrent puts of a client into one transaction."""
 
     def __init__(self, context: ClientContext, root: bytes) -> None:
@@ -91,7 +91,7 @@ class Producer:
             await asyncio.sleep(RETRY_DELAY_S)
 
 
-class Consumer:
+class JobConsumer:
     """Takes jobs from one queue in batches, promotes delayed jobs and recovers the jobs of dead workers."""
 
     def __init__(self, context: ClientContext, policy: QueuePolicy, ttl_s: float) -> None:

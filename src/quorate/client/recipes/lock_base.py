@@ -17,7 +17,13 @@ from types import TracebackType
 from typing import ClassVar, Final, Self, TypeVar
 
 from quorate.client.concurrency.cancel_scope import CancelScope
-from quorate.client.concurrency.handoff import Handoff, Release, WithStatement, current_statement, tracked_exit
+from quorate.client.concurrency.handoff import (
+    AcquisitionHandoff,
+    Release,
+    WithStatement,
+    current_statement,
+    tracked_exit,
+)
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, passthrough
 from quorate.client.concurrency.task_group import require_sync_callback
 from quorate.client.recipes.wait_queue import Claim, Contender, range_oldest_first, revoke_claim
@@ -420,7 +426,7 @@ class BaseLock(SyncWrapper[H]):
             TypeError: `timeout` is a bool. Unlike `threading.Lock.acquire`, this method has no `blocking` parameter.
         """
         portal, lock = self.portal, self._wrapped
-        return Handoff(portal).run(partial(lock.acquire, timeout), lambda _: lock.make_releaser())
+        return AcquisitionHandoff(portal).run(partial(lock.acquire, timeout), lambda _: lock.make_releaser())
 
     def release(self) -> None:
         """Release the lock, so that the next waiter can acquire it.
@@ -449,7 +455,7 @@ class BaseLock(SyncWrapper[H]):
         def add_guard(_: int) -> None:
             lock.interrupt_block = portal.add_guard(lock)
 
-        Handoff(portal, statement).run(
+        AcquisitionHandoff(portal, statement).run(
             lock.acquire, lambda _: lock.make_releaser(partial(portal.remove_guard, lock)), add_guard
         )
         return self

@@ -34,7 +34,7 @@ from queue import Empty
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
 
-from quorate.client.concurrency.handoff import Handoff
+from quorate.client.concurrency.handoff import AcquisitionHandoff
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.etcd.errors import EtcdClientError
 from quorate.client.recipes.job import (
@@ -47,7 +47,7 @@ from quorate.client.recipes.job import (
     job_id_of,
     move_job_op,
 )
-from quorate.client.recipes.job_transitions import POLL_INTERVAL_S, Consumer, NewJob, Producer, TakeResult
+from quorate.client.recipes.job_transitions import POLL_INTERVAL_S, JobConsumer, JobProducer, NewJob, TakeResult
 from quorate.client.recipes.lock_base import AsyncBaseLock
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import decode_key, prefix_range_end
@@ -121,7 +121,7 @@ class AsyncQueue:
         self._context = context
         self._name = name
         self._policy = QueuePolicy(name, attempts, retry_after, context.settings.wall_clock)
-        self._consumer = Consumer(context, self._policy, ttl)
+        self._consumer = JobConsumer(context, self._policy, ttl)
         self._waiter_lock = AsyncBaseLock(
             context, f"the waiter lock of queue {name!r}", self._policy.root + b"line/", ttl, None
         )
@@ -149,7 +149,7 @@ class AsyncQueue:
         if len(data) > MAX_JOB_BYTES:
             raise ValueError(f"a job of {len(data)} bytes: expected {MAX_JOB_BYTES} at most; keep its data elsewhere")
         job = NewJob(self._policy.waiting_key(b"", delay), b"%03d" % (MAX_PRIORITY - priority), data)
-        return decode_key(await self._context.get_shared(Producer, self._policy.root).put(job))
+        return decode_key(await self._context.get_shared(JobProducer, self._policy.root).put(job))
 
     # --- taking ------------------------------------------------------------------------------
 
@@ -351,7 +351,7 @@ class Queue(SyncWrapper[AsyncQueue]):
 
     def _take(self, take: Callable[[AsyncQueue], Coroutine[Any, Any, AsyncJob]]) -> Job:
         portal, jobs = self.portal, list[Job]()
-        Handoff(portal).run(
+        AcquisitionHandoff(portal).run(
             partial(take, self._wrapped), AsyncJob.make_releaser, lambda taken: jobs.append(Job(taken, portal, self))
         )
         return jobs[0]

@@ -60,7 +60,7 @@ class RateLimitResult:
 
 
 class _ExpiryLeases:
-    """Provides the leases that expire unused limiter keys. They are never renewed.
+    """Provides etcd leases that are never renewed, so that the keys of idle rate limiters expire.
 
     All keys that a client writes within one window share a lease.
     """
@@ -85,7 +85,7 @@ class _ExpiryLeases:
 
 
 class _HitCounts(CasLoop):
-    """The key that stores a limiter's hit counts. It expires if it is not written for a while."""
+    """Updates a rate limiter's hit counts by compare-and-swap, in a key that expires when it is no longer written."""
 
     window_s = 1
     """The minimum time for which the key must survive after a write."""

@@ -40,7 +40,7 @@ H = TypeVar("H", AsyncPermit, Permit)
 
 
 class _PermitStacks(Generic[H]):
-    """Tracks the permits of open `with` blocks, in one stack for each task or thread."""
+    """Tracks the semaphore permits that open `with` blocks hold, in one stack for each task or thread."""
 
     def __init__(self) -> None:
         self._permits: dict[object, list[H]] = {}
@@ -136,7 +136,9 @@ class Semaphore(SyncWrapper[AsyncSemaphore]):
     def __init__(self, wrapped: AsyncSemaphore, portal: Portal) -> None:
         super().__init__(wrapped, portal)
         self._permits_by_statement: WeakKeyDictionary[WithStatement, Permit] = WeakKeyDictionary()
-        """A statement must release its own permit, because `Handoff` releases that one when the statement has ended."""
+        """A statement must release its own permit, because `AcquisitionHandoff` releases that one when the statement
+        has ended.
+        """
         self._permit_stacks: _PermitStacks[Permit] = _PermitStacks()
         """The permits that were acquired without a `with` statement, for example by `ExitStack`."""
 

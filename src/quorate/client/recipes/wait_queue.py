@@ -98,7 +98,10 @@ async def revoke_claim(etcd: EtcdClient, claim: KeyValue) -> bool:
 
 
 class Claim:
-    """This client's entry in a wait queue. Call `enqueue`, then `wait`, and always `withdraw` at the end."""
+    """This client's key in the FIFO wait queue of a distributed lock, semaphore or election.
+
+    Call `enqueue`, then `wait`, and always `withdraw` at the end.
+    """
 
     def __init__(self, etcd: EtcdClient, session: Session, key: bytes, conflict_prefix: bytes, capacity: int) -> None:
         """The claim is granted once fewer than `capacity` older claims start with `conflict_prefix`."""

@@ -15,7 +15,7 @@ R = TypeVar("R")
 
 
 class Batcher(Generic[Q, R]):
-    """Combines concurrent requests into batches and executes one batch at a time.
+    """Combines a client's requests that arrive while one batch is in flight, and executes them as the next batch.
 
     If all pending requests fit into one batch, a caller waits for at most two batches: the one in flight and its own.
     """

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from random import SystemRandom
 from typing import TYPE_CHECKING, Final, TypedDict
 
-from quorate.client.shared.tls import ReloadingContext
+from quorate.client.shared.tls import ReloadingTlsContext
 
 if TYPE_CHECKING:
     from quorate.runtime.random_source import RandomSource
@@ -25,7 +25,7 @@ _ADDRESS_HINT: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class ClientSettings:
     """The resolved configuration of a client, built from its address, options and environment variables."""
 
     endpoints: tuple[str, ...]
@@ -67,8 +67,8 @@ class ClientOptions(TypedDict, total=False):
     """Returns the Unix time in seconds, for delayed jobs and rate limiters. Defaults to `time.time`."""
 
 
-def make_settings(address: str | Sequence[str] | None, options: ClientOptions) -> Settings:
-    """Resolve a client's address and options into `Settings`.
+def make_settings(address: str | Sequence[str] | None, options: ClientOptions) -> ClientSettings:
+    """Resolve a client's address and options into `ClientSettings`.
 
     Raises:
         ValueError: The address or the timeout is invalid.
@@ -104,7 +104,7 @@ def make_settings(address: str | Sequence[str] | None, options: ClientOptions) -
     if "random" in options and not name:
         name = f"client-{random.randrange(0, 1 << 32):08x}"
     wall_clock = options.get("wall_clock", time.time)
-    return Settings(
+    return ClientSettings(
         tuple(endpoints), tls, user, password, validate_timeout(options.get("timeout", 10.0)), name, random, wall_clock
     )
 
@@ -145,4 +145,4 @@ def tls_context(options: ClientOptions) -> ssl.SSLContext:
         OSError: A file cannot be read.
         ssl.SSLError: A file is not valid PEM, or the key does not match the certificate.
     """
-    return ReloadingContext(options.get("ca"), options.get("cert"), options.get("key"))
+    return ReloadingTlsContext(options.get("ca"), options.get("cert"), options.get("key"))

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any, Final, TypeVar, cast
 
 from quorate.client.concurrency.task_group import BackgroundTasks
-from quorate.client.shared.config import Settings
+from quorate.client.shared.config import ClientSettings
 from quorate.client.shared.exactly_once import CommitResult, SessionEnded
 from quorate.client.shared.session import SessionPool
 from quorate.client.shared.telemetry import make_client
@@ -32,7 +32,7 @@ class ClientContext:
     A context must be used on a single event loop.
     """
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: ClientSettings) -> None:
         self.settings = settings
         self.random = settings.random
         self.etcd, self.observer = make_client(settings)
@@ -51,7 +51,7 @@ class ClientContext:
     async def commit(
         self, changes: Iterable[RequestOp], conditions: Iterable[Compare] = (), on_failure: Iterable[RequestOp] = ()
     ) -> CommitResult:
-        """Commit a transaction exactly once, using a new session if necessary. See `ExactlyOnce.commit`.
+        """Commit a transaction exactly once, using a new session if necessary. See `ExactlyOnceCommitter.commit`.
 
         The changes must not depend on the session's lease.
 

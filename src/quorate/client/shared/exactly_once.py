@@ -37,7 +37,7 @@ class SessionEnded(QuorateError):
 
 @dataclass(frozen=True, slots=True)
 class CommitResult:
-    """The outcome of an exactly-once transaction."""
+    """The outcome of an etcd transaction that the client committed exactly once: success, revision and responses."""
 
     succeeded: bool
     """Whether the conditions held and the changes were applied."""
@@ -47,8 +47,8 @@ class CommitResult:
     """The responses to `changes`, or to `on_failure`. Empty if the commit succeeded but its response was lost."""
 
 
-class _Slot:
-    """A key whose version shows whether the transaction that uses it has been applied."""
+class _DeduplicationSlot:
+    """An etcd key that a client's transaction checks and writes, so that a resend cannot apply it twice."""
 
     __slots__ = ("_lease", "_owner", "key", "version")
 
@@ -85,8 +85,8 @@ class _Slot:
         return 0 if items[0].value == _FENCED else items[0].mod_revision
 
 
-class ExactlyOnce:
-    """Commits the transactions of one session exactly once, even if they have to be resent.
+class ExactlyOnceCommitter:
+    """Makes a client session's etcd transactions safe to resend, by guarding each with a marker key's version.
 
     Its slots are keys under `prefix` that are attached to the session's lease and have `owner` as their value.
     """
@@ -98,10 +98,10 @@ class ExactlyOnce:
         self._lease = lease
         self._owner = owner
         self._is_live = is_live
-        self._free_slots: list[_Slot] = []
-        self._abandoned_slots: list[_Slot] = []
+        self._free_slots: list[_DeduplicationSlot] = []
+        self._abandoned_slots: list[_DeduplicationSlot] = []
         self._fence_lock = asyncio.Lock()
-        self._slots: list[_Slot] = []
+        self._slots: list[_DeduplicationSlot] = []
 
     async def commit(
         self,
@@ -147,7 +147,7 @@ class ExactlyOnce:
 
     async def _commit_with_slot(
         self,
-        slot: _Slot,
+        slot: _DeduplicationSlot,
         changes: list[RequestOp],
         conditions: list[Compare],
         on_failure: list[RequestOp],
@@ -172,12 +172,14 @@ class ExactlyOnce:
             else CommitResult(False, response.header.revision, response.responses[:-1])
         )
 
-    def _new_slot(self) -> _Slot:
-        slot = _Slot(self._prefix + b"%d" % (len(self._slots) + 1), self._lease, self._owner)
+    def _new_slot(self) -> _DeduplicationSlot:
+        slot = _DeduplicationSlot(self._prefix + b"%d" % (len(self._slots) + 1), self._lease, self._owner)
         self._slots.append(slot)
         return slot
 
-    async def _fence(self, slot: _Slot, deadline_s: float, ambiguous_error: OutcomeUnknown | None = None) -> int:
+    async def _fence(
+        self, slot: _DeduplicationSlot, deadline_s: float, ambiguous_error: OutcomeUnknown | None = None
+    ) -> int:
         """Make all outstanding copies fail. Return the revision at which one had already committed, or 0."""
         request = TxnRequest(
             compare=[slot.compare_version()], success=[slot.write_op(_FENCED)], failure=[slot.read_op()]

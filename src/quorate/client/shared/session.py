@@ -20,7 +20,7 @@ from weakref import WeakValueDictionary
 from quorate.client.concurrency.task_group import BackgroundTasks
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import ClientClosed, EtcdClientError, NotExecuted, OutcomeUnknown, Unavailable
-from quorate.client.shared.exactly_once import ExactlyOnce, SessionEnded
+from quorate.client.shared.exactly_once import ExactlyOnceCommitter, SessionEnded
 from quorate.client.shared.values import prefix_range_end
 from quorate.client.shared.watch_recovery import read_with_retries, wait_for_deletions
 from quorate.wire.etcd.messages import (
@@ -54,7 +54,7 @@ def mark_expired(leases: Iterable[int]) -> None:
 
 
 class Session:
-    """A lease that is renewed in the background and notifies its users when it ends.
+    """A client's etcd lease, renewed in the background, that owns its locks and jobs and notifies them of its end.
 
     Create it with `open_session`. It ends when it is closed, when the server revokes it, or when it cannot be renewed
     in time.
@@ -80,7 +80,7 @@ class Session:
         claims.
         """
         self._prefix = SESSIONS_PREFIX + b"%x/" % lease
-        self.exactly_once = ExactlyOnce(etcd, self._prefix, lease, owner, lambda: self.is_live)
+        self.exactly_once = ExactlyOnceCommitter(etcd, self._prefix, lease, owner, lambda: self.is_live)
         self.spawn(self._keep_alive())
         self.spawn(self._watch_for_end())
 
@@ -302,7 +302,7 @@ def _round_ttl(ttl_s: float) -> int:
 
 
 class SessionPool:
-    """The sessions of a client: a shared one for each TTL that its recipes use, and a dedicated one per lease."""
+    """A client's auto-renewed etcd leases: a shared one per TTL for recipes, and a dedicated one per user lease."""
 
     def __init__(self, etcd: EtcdClient, owner: bytes, timeout_s: float) -> None:
         self._etcd = etcd

@@ -22,7 +22,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from quorate.client.etcd.client import EtcdClient
-from quorate.client.shared.config import Settings
+from quorate.client.shared.config import ClientSettings
 from quorate.wire.etcd.protobuf import Message
 
 if TYPE_CHECKING:
@@ -34,8 +34,8 @@ FIRST_CONNECT_TIMEOUT_S: Final = 3.0
 """A client that has never reached a server reports an error after this time."""
 
 
-class Observer:
-    """The telemetry hooks of a client. This base class does nothing, and is used without OpenTelemetry."""
+class TelemetryObserver:
+    """No-op telemetry hooks for a client's requests, lock waits and lost locks, used when OpenTelemetry is absent."""
 
     def observe_call(self, method: str, server: str) -> AbstractContextManager[object]:
         return nullcontext()
@@ -47,7 +47,7 @@ class Observer:
         return
 
 
-class OpenTelemetryObserver(Observer):
+class OpenTelemetryObserver(TelemetryObserver):
     """Records requests, lock waits and lost locks as OpenTelemetry spans and metrics."""
 
     def __init__(self) -> None:
@@ -94,14 +94,14 @@ class OpenTelemetryObserver(Observer):
 class ObservedClient(EtcdClient):
     """An `EtcdClient` that reports each unary call to a telemetry observer."""
 
-    observer: Observer
+    observer: TelemetryObserver
 
     async def call(self, method: str, request: Message, response_type: type[M]) -> M:
         with self.observer.observe_call(f"etcdserverpb.{method}", self.member):
             return await super().call(method, request, response_type)
 
 
-def make_client(settings: Settings) -> tuple[EtcdClient, Observer]:
+def make_client(settings: ClientSettings) -> tuple[EtcdClient, TelemetryObserver]:
     """Create the etcd client and its observer, with OpenTelemetry if the program has imported it."""
     connection_args = (
         settings.endpoints,
@@ -113,7 +113,7 @@ def make_client(settings: Settings) -> tuple[EtcdClient, Observer]:
     )
     args = (*connection_args, FIRST_CONNECT_TIMEOUT_S)
     if "opentelemetry" not in sys.modules:
-        return EtcdClient(*args), Observer()
+        return EtcdClient(*args), TelemetryObserver()
     client = ObservedClient(*args)
     client.observer = OpenTelemetryObserver()
     return client, client.observer

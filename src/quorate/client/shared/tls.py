@@ -13,7 +13,7 @@ LOG: Final = logging.getLogger("quorate.client.tls")
 File: TypeAlias = str | os.PathLike[str] | None
 
 
-class ReloadingContext(ssl.SSLContext):
+class ReloadingTlsContext(ssl.SSLContext):
     """A TLS context that uses the current contents of the CA, certificate and key files for each connection.
 
     OpenSSL cannot remove a CA from a context, and a failed load can leave a context without a usable key. This class

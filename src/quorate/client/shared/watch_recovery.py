@@ -79,7 +79,7 @@ async def wait_for_deletions(
 
 
 class CheckedWatch:
-    """An iterator over the responses of a watch that raises `Compacted` instead of skipping events."""
+    """An etcd watch that raises `Compacted` if a compaction or a restore from backup would make it miss events."""
 
     def __init__(
         self, etcd: EtcdClient, request: WatchCreateRequest, read_header: ResponseHeader | None = None

@@ -32,7 +32,7 @@ from quorate.client.zookeeper.errors import (
 )
 from quorate.client.zookeeper.watches import Watcher, WatchEvent, WatchRegistry
 from quorate.runtime.random_source import RandomSource
-from quorate.wire.zookeeper.jute import Reader, pack_buffer
+from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.wire.zookeeper.protocol import (
     OPEN_ACL_UNSAFE,
     AclEntry,
@@ -287,7 +287,7 @@ class ZooKeeperClient:
         """
         record = Create(path.encode(), data, tuple(acl), _create_flags(ephemeral, sequential)).encode()
         body = await self._call(Op.CREATE, record, f"create {path}")
-        return Reader(body).string("path").decode()
+        return JuteReader(body).string("path").decode()
 
     async def create2(
         self,
@@ -300,7 +300,7 @@ class ZooKeeperClient:
     ) -> tuple[str, Stat]:
         """Create a znode like `create`, and return both its path and its stat."""
         record = Create(path.encode(), data, tuple(acl), _create_flags(ephemeral, sequential)).encode()
-        reader = Reader(await self._call(Op.CREATE2, record, f"create2 {path}"))
+        reader = JuteReader(await self._call(Op.CREATE2, record, f"create2 {path}"))
         return reader.string("path").decode(), Stat.decode(reader)
 
     async def create_container(
@@ -313,7 +313,7 @@ class ZooKeeperClient:
             NoNode: The parent does not exist.
         """
         record = Create(path.encode(), data, tuple(acl), _CONTAINER).encode()
-        reader = Reader(await self._call(Op.CREATE_CONTAINER, record, f"create_container {path}"))
+        reader = JuteReader(await self._call(Op.CREATE_CONTAINER, record, f"create_container {path}"))
         reader.string("path")
         return Stat.decode(reader)
 
@@ -335,7 +335,7 @@ class ZooKeeperClient:
             BadVersion: Its version is not `version`.
         """
         body = await self._call(Op.SET_DATA, SetData(path.encode(), data, version).encode(), f"set {path}")
-        return Stat.decode(Reader(body))
+        return Stat.decode(JuteReader(body))
 
     async def exists(self, path: str, watch: Watcher | None = None) -> Stat | None:
         """Return a znode's stat, or `None` if it does not exist.
@@ -346,7 +346,7 @@ class ZooKeeperClient:
             body = await self._read(Op.EXISTS, path, watch)
         except NoNode:
             return None
-        return Stat.decode(Reader(body))
+        return Stat.decode(JuteReader(body))
 
     async def get(self, path: str, watch: Watcher | None = None) -> tuple[bytes, Stat]:
         """Return a znode's data and stat. Null data is returned as empty bytes.
@@ -354,7 +354,7 @@ class ZooKeeperClient:
         Raises:
             NoNode: The znode does not exist.
         """
-        reader = Reader(await self._read(Op.GET_DATA, path, watch))
+        reader = JuteReader(await self._read(Op.GET_DATA, path, watch))
         return reader.buffer("data") or b"", Stat.decode(reader)
 
     async def get_children(self, path: str, watch: Watcher | None = None) -> list[str]:
@@ -363,12 +363,12 @@ class ZooKeeperClient:
         Raises:
             NoNode: The znode does not exist.
         """
-        reader = Reader(await self._read(Op.GET_CHILDREN, path, watch))
+        reader = JuteReader(await self._read(Op.GET_CHILDREN, path, watch))
         return [name.decode() for name in reader.strings("children")]
 
     async def get_children2(self, path: str, watch: Watcher | None = None) -> tuple[list[str], Stat]:
         """Return the names of a znode's children like `get_children`, together with the znode's stat."""
-        reader = Reader(await self._read(Op.GET_CHILDREN2, path, watch))
+        reader = JuteReader(await self._read(Op.GET_CHILDREN2, path, watch))
         names = [name.decode() for name in reader.strings("children")]
         return names, Stat.decode(reader)
 
@@ -383,7 +383,7 @@ class ZooKeeperClient:
             MultiFailed: An operation failed, so none was applied.
         """
         body = await self._call(Op.MULTI, pack_multi(tuple(transaction.items)), "multi")
-        results = read_multi_results(Reader(body))
+        results = read_multi_results(JuteReader(body))
         if any(result.error for result in results):
             raise MultiFailed(results)
         return results
@@ -394,7 +394,7 @@ class ZooKeeperClient:
         Raises:
             NoNode: The znode does not exist.
         """
-        reader = Reader(await self._call(Op.GET_ACL, pack_buffer(path.encode()), f"get_acl {path}"))
+        reader = JuteReader(await self._call(Op.GET_ACL, pack_buffer(path.encode()), f"get_acl {path}"))
         return read_acl(reader), Stat.decode(reader)
 
     async def set_acl(self, path: str, acl: Sequence[AclEntry], version: int = -1) -> Stat:
@@ -406,7 +406,7 @@ class ZooKeeperClient:
             InvalidACL: The ACL is invalid.
         """
         record = SetACL(path.encode(), tuple(acl), version).encode()
-        return Stat.decode(Reader(await self._call(Op.SET_ACL, record, f"set_acl {path}")))
+        return Stat.decode(JuteReader(await self._call(Op.SET_ACL, record, f"set_acl {path}")))
 
     # --- requests -------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ from struct import Struct
 from typing import Final, cast
 
 from quorate.client.zookeeper.errors import ConnectionLoss
-from quorate.wire.zookeeper.jute import JuteError, Reader
+from quorate.wire.zookeeper.jute import JuteError, JuteReader
 from quorate.wire.zookeeper.protocol import (
     NOTIFICATION_XID,
     PING_XID,
@@ -129,13 +129,13 @@ class ZooKeeperConnection(asyncio.Protocol):
 
     def _on_frame(self, frame: bytes) -> None:
         if not self.handshake.done():
-            self.handshake.set_result(ConnectResponse.decode(Reader(frame)))
+            self.handshake.set_result(ConnectResponse.decode(JuteReader(frame)))
             return
         if len(frame) < REPLY_HEADER.size:
             raise JuteError(f"reply: expected at least {REPLY_HEADER.size} bytes, found {len(frame)}")
         xid, zxid, code = REPLY_HEADER.unpack_from(frame)
         if xid == NOTIFICATION_XID:
-            self._on_event(WatcherEvent.decode(Reader(frame, REPLY_HEADER.size)))
+            self._on_event(WatcherEvent.decode(JuteReader(frame, REPLY_HEADER.size)))
             return
         if zxid > 0:
             self._on_zxid(zxid)

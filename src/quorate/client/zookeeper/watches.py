@@ -13,7 +13,7 @@ from quorate.wire.zookeeper.protocol import EventType, Op, SetWatches
 
 
 class WatchEvent(msgspec.Struct, frozen=True):
-    """The argument of a watch callback: the type of the event and the path of the znode.
+    """The event type and znode path that the ZooKeeper client passes to a watch callback.
 
     `event_type` is an `EventType`, or `SESSION_ENDED` if the watch will never fire.
     """
@@ -40,7 +40,7 @@ _KINDS_BY_EVENT: Final[Mapping[int, tuple[int, ...]]] = MappingProxyType(
 
 
 class WatchRegistry:
-    """Stores one-shot watch callbacks by watch kind and path, in registration order."""
+    """Stores a ZooKeeper client's one-shot watch callbacks, to dispatch events and restore watches on reconnect."""
 
     def __init__(self) -> None:
         self._watchers: tuple[dict[str, list[Watcher]], ...] = ({}, {}, {})

@@ -30,7 +30,7 @@ class InvalidConfigurationError(ValueError):
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True):
-    """The voters and learners of a group, each stored as a map from node ID to incarnation.
+    """The membership of a consensus group: its voters and learners, each as a map from node ID to incarnation.
 
     `old_voters` is empty except during joint consensus, when decisions need a majority of both the old and the new
     voters. Create instances with `make`, which sorts the IDs so that equal configurations have equal encodings.

@@ -23,7 +23,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class SaveState(msgspec.Struct, frozen=True, gc=False):
-    """A record that saves the protocol's hard state, such as Raft's term and vote.
+    """A WAL record that saves a consensus protocol's hard state, such as Raft's term and vote.
 
     The data is opaque to the storage layer. Each record replaces the previous one.
     """
@@ -32,7 +32,7 @@ class SaveState(msgspec.Struct, frozen=True, gc=False):
 
 
 class SaveEntry(msgspec.Struct, frozen=True, gc=False):
-    """A record that saves a log entry, replacing any entry that was saved earlier at the same index.
+    """A WAL record that saves a replicated log entry, replacing any earlier entry at the same index.
 
     Entries may be saved out of index order.
     """
@@ -41,13 +41,13 @@ class SaveEntry(msgspec.Struct, frozen=True, gc=False):
 
 
 class TruncateFrom(msgspec.Struct, frozen=True, gc=False):
-    """A record that discards the log entries at and after `index`."""
+    """A WAL record that discards the replicated log's entries at and after `index`."""
 
     index: int
 
 
 class CompactedThrough(msgspec.Struct, frozen=True, gc=False):
-    """A record stating that a durable snapshot covers the log up to and including `index`.
+    """A WAL record stating that a durable snapshot covers the replicated log up to and including `index`.
 
     `term` is the term of the entry at `index`. Entries at or before `index` need not be recovered. Later entries are
     retained.
@@ -63,7 +63,7 @@ Record: TypeAlias = SaveState | SaveEntry | TruncateFrom | CompactedThrough
 
 
 class InvalidStateError(ValueError):
-    """Raised when a protocol cannot interpret its recovered state. The node must not vote with such a state."""
+    """Raised when a consensus protocol cannot interpret its recovered state. The node must not vote with it."""
 
 
 def check_state_format(protocol: str, data: bytes, supported_version: int) -> None:

@@ -68,11 +68,11 @@ class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Tick(msgspec.Struct, frozen=True, gc=False):
-    """A timer event, which is due when `now_ms` reaches `Replica.deadline_ms()`. An early tick is harmless."""
+    """A consensus replica's timer event, due at `Replica.deadline_ms()`. An early tick is harmless."""
 
 
 class Receive(msgspec.Struct, frozen=True):
-    """An event that delivers a message from a peer. Messages may be lost, delayed, duplicated and reordered."""
+    """An event that gives a consensus replica a peer's message, which may be lost, late, duplicated or reordered."""
 
     sender: NodeId
     message: Message
@@ -100,7 +100,7 @@ class ReadIndex(msgspec.Struct, frozen=True, gc=False):
 
 
 class Persisted(msgspec.Struct, frozen=True, gc=False):
-    """An event reporting that the records of all steps up to and including `ticket` are durable."""
+    """An event that tells a consensus replica that its WAL records up to and including `ticket` are durable."""
 
     ticket: int
     sync_ms: int = 0
@@ -129,7 +129,7 @@ class SnapshotReceived(msgspec.Struct, frozen=True, gc=False):
 
 
 class SnapshotSent(msgspec.Struct, frozen=True, gc=False):
-    """An event reporting the end of a snapshot transfer to `peer`.
+    """An event that tells a consensus replica that its snapshot transfer to `peer` has succeeded or failed.
 
     `index` is the index of the snapshot that the peer received, or `None` if the transfer failed.
     """
@@ -193,14 +193,14 @@ Event: TypeAlias = (
 
 
 class Send(msgspec.Struct, frozen=True):
-    """An effect that sends a message to a peer. A replica never sends messages to itself."""
+    """A consensus replica's request that its node send a message to a peer, which is never the replica itself."""
 
     to: NodeId
     message: Message
 
 
 class SendSnapshot(msgspec.Struct, frozen=True, gc=False):
-    """An effect that sends the latest snapshot to a peer that needs entries which have been compacted.
+    """A consensus replica's request that its node send the latest snapshot to a peer that needs compacted entries.
 
     The node streams the snapshot in chunks over a separate connection.
     """
@@ -210,7 +210,7 @@ class SendSnapshot(msgspec.Struct, frozen=True, gc=False):
 
 
 class InstallSnapshot(msgspec.Struct, frozen=True, gc=False):
-    """An effect that replaces the store's contents with the received snapshot at `index`.
+    """A consensus replica's request that its node replace the local store with the received snapshot at `index`.
 
     Later entries follow in `Effects.committed`.
     """
@@ -227,7 +227,7 @@ class ReadIndexConfirmed(msgspec.Struct, frozen=True, gc=False):
 
 
 class Role(enum.Enum):
-    """The protocol-independent role of a node in its group.
+    """The role of a node in its consensus group, in terms that are common to Raft, Multi-Paxos and ZAB.
 
     `Status.protocol_state` has the protocol's own name for it.
     """
@@ -239,7 +239,7 @@ class Role(enum.Enum):
 
 
 class Rejection(enum.Enum):
-    """The reason why a replica rejected a request. Nothing was appended to the log, so it is safe to retry."""
+    """The reason why a consensus replica rejected a request. Nothing was appended, so it is safe to retry."""
 
     NOT_LEADER = "this node is not the leader of the group"
     OVERLOADED = "too many bytes are waiting to be committed"
@@ -266,7 +266,7 @@ class Leadership(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class Effects:
-    """The actions that a node must carry out after one step of a replica.
+    """The output of one step of a consensus replica: records to persist, messages to send and entries to apply.
 
     Each list is ordered. The module docstring specifies the order of persisting, sending and applying.
     """
@@ -297,7 +297,7 @@ class Effects:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A summary of a replica's state for status pages and metrics. A value of -1 means unknown."""
+    """A consensus replica's role, members and log indexes, for status pages and metrics. -1 means unknown."""
 
     role: Role
     leader: NodeId | None
@@ -323,7 +323,7 @@ class Status:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaConfig:
-    """The identity, initial membership, timeouts and size limits of a replica."""
+    """The identity, initial membership, timeouts and size limits of a consensus replica."""
 
     node_id: NodeId
     initial_configuration: Configuration

@@ -56,7 +56,7 @@ AnyRole: TypeAlias = BaseFollower[Any] | ElectionRole | BaseLeader[Any, Any]
 
 
 class BaseReplica(Generic[StateT]):
-    """Base class of all replicas, which dispatches each event to the current role and returns the effects.
+    """Base class of the Raft, Multi-Paxos and ZAB replicas, which dispatches each event to the current role.
 
     It implements `quorate.consensus.api.replica.Replica`.
     """

@@ -23,7 +23,7 @@ MAX_ROUND_TRIP_MS: Final = 1 << 20
 """A message that reports a longer round-trip time is invalid."""
 
 
-class AdaptiveTimeout:
+class AdaptiveElectionTimeout:
     """Derives the election timeout from the group's round-trip time and the local disk's sync time.
 
     The leader measures the round-trip time and sends it to its followers. The estimate survives role changes, so that a

@@ -16,7 +16,7 @@ def _entry_term(entry: Entry) -> int:
 
 
 class Log:
-    """An in-memory log of the contiguous entries from `base_index + 1` to `last_index`.
+    """The in-memory suffix of a Raft or ZAB log: the contiguous entries from `base_index + 1` to `last_index`.
 
     The entry at `base_index` has been compacted. Only its term, `base_term`, is retained.
     """

@@ -16,7 +16,7 @@ from quorate.runtime.random_source import RandomSource
 
 
 class LogState(ReplicaState):
-    """Replica state that appends to and truncates a gapless log, and tracks which prefix of it is durable."""
+    """The replica state common to Raft and ZAB, which turns log changes into WAL records and tracks durability."""
 
     log: Log
     quorum: Quorum

@@ -40,7 +40,7 @@ class ProgressState(enum.Enum):
 
 
 class Progress:
-    """A leader's view of one peer's log, including the messages that are in flight to it.
+    """A leader's replication progress for one peer: how far its log matches, and which messages are in flight.
 
     The peer has durably stored the leader's log up to `match_index`. `next_index` is the next entry to send.
     """

@@ -32,7 +32,7 @@ class PendingRead:
 
 @dataclass(frozen=True, slots=True)
 class _ReadBatch:
-    """The reads that one heartbeat round confirms, and the read index that they will receive."""
+    """The linearizable reads that one of the leader's heartbeat rounds confirms, and their read index."""
 
     round: int
     index: int

@@ -19,7 +19,7 @@ from quorate.consensus.api.quorums import PhasedQuorum
 from quorate.consensus.api.records import CompactedThrough, Entry, RecoveredState
 from quorate.consensus.api.replica import Effects, InstallSnapshot, Message, NodeId, ReplicaConfig
 from quorate.consensus.common.config_history import recover_config_history
-from quorate.consensus.common.election_timeout import AdaptiveTimeout
+from quorate.consensus.common.election_timeout import AdaptiveElectionTimeout
 from quorate.runtime.random_source import RandomSource
 
 QuorumFactory: TypeAlias = Callable[[Configuration], PhasedQuorum]
@@ -40,7 +40,7 @@ class MemoryLog(Protocol):
 
 
 class ReplicaState:
-    """Base class for the replica state that survives role changes. It also collects the effects of each step."""
+    """Base class for the log indexes, membership and pending effects that a consensus replica keeps across roles."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class ReplicaState:
         self.random = random
         self.now_ms = now_ms
         self.quorum_of = quorum_of
-        self.timing = AdaptiveTimeout(config.election_timeout_ms, config.max_election_timeout_ms)
+        self.timing = AdaptiveElectionTimeout(config.election_timeout_ms, config.max_election_timeout_ms)
         self.log = log
         self.compacted_index = recovered.compacted.index
         self.commit_index = recovered.compacted.index

@@ -19,7 +19,7 @@ _CHOSEN_BALLOT: Final = MAX_TERM_OR_INDEX + 1
 
 @dataclass(slots=True)
 class PromiseProgress:
-    """Tracks how much of one acceptor's promise has arrived, since a promise can span several messages."""
+    """A Multi-Paxos candidate's record of how much of one acceptor's promise, sent in parts, has arrived."""
 
     incarnation: str
     next_index: int

@@ -26,7 +26,7 @@ class PaxosMessage(Message, frozen=True, array_like=True, gc=False):
 
 
 class AcceptedValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The value that an acceptor last accepted in a slot, and the ballot under which it did so.
+    """The value that a Multi-Paxos acceptor last accepted in a slot, and the ballot under which it did so.
 
     Paxos Made Simple calls this the acceptor's highest-numbered proposal.
     """
@@ -36,7 +36,7 @@ class AcceptedValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class PreVote(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.PreVote"):
-    """A candidate's query whether an acceptor would promise `ballot`. It changes no state.
+    """A Multi-Paxos candidate's query whether an acceptor would promise `ballot`. It changes no state.
 
     `commit_index` is the candidate's commit index. An acceptor rejects the pre-vote if it has compacted slots after
     that index.
@@ -133,7 +133,7 @@ class Accepted(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.
 
 
 class Missing(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.Missing"):
-    """A follower's report that it lacks slots which the leader has sent, starting at `first_index`."""
+    """A Multi-Paxos follower's report that it lacks slots which the leader has sent, starting at `first_index`."""
 
     round: int
     first_index: int
@@ -143,7 +143,7 @@ class Missing(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.M
 
 
 class Chosen(PaxosMessage, frozen=True, array_like=True, gc=False, tag="paxos.Chosen"):
-    """A leader's notification that all slots up to `commit_index` are chosen. The receiver is known to have them."""
+    """A Multi-Paxos leader's notification that all slots up to `commit_index`, which the receiver has, are chosen."""
 
     commit_index: int
 

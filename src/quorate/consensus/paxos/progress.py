@@ -7,7 +7,7 @@ from quorate.consensus.common.progress import Progress, ProgressState
 
 
 class SlotProgress(Progress):
-    """A leader's view of one peer's slots: all slots up to `match_index`, plus those in `out_of_order`."""
+    """A Multi-Paxos leader's record of the slots that one peer has: all up to `match_index`, plus `out_of_order`."""
 
     __slots__ = ("out_of_order", "sent_index")
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from quorate.consensus.api.records import Entry
 
 
-class Slots:
-    """The Paxos slots from `base_index + 1` to `last_index`, each empty or holding its last accepted value.
+class SlotLog:
+    """The in-memory suffix of the Multi-Paxos log, where each slot is empty or holds its last accepted value.
 
     The entry at `base_index` has been compacted. `base_term` is the term with which it was delivered.
     """

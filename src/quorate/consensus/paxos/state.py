@@ -18,7 +18,7 @@ from quorate.consensus.common.state import QuorumFactory, ReplicaState
 from quorate.consensus.paxos.ballots import make_ballot, round_of
 from quorate.consensus.paxos.hard_state import decode_hard_state, encode_hard_state
 from quorate.consensus.paxos.messages import Accepted
-from quorate.consensus.paxos.slots import Slots
+from quorate.consensus.paxos.slots import SlotLog
 from quorate.runtime.random_source import RandomSource
 
 CHECKPOINT_SLOTS: Final = 1024
@@ -31,7 +31,7 @@ restarted server has to learn again.
 class PaxosState(ReplicaState):
     """A Multi-Paxos server's acceptor and learner state, which survives role changes."""
 
-    log: Slots
+    log: SlotLog
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class PaxosState(ReplicaState):
         quorum_of: QuorumFactory,
     ) -> None:
         compacted = recovered.compacted
-        log = Slots(compacted.index, compacted.term, recovered.entries)
+        log = SlotLog(compacted.index, compacted.term, recovered.entries)
         super().__init__(config, recovered, random, now_ms, log, quorum_of)
         hard_state = decode_hard_state(recovered.state)
         self.promised = hard_state.promised

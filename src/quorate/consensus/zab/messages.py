@@ -29,7 +29,7 @@ class ZabMessage(Message, frozen=True, array_like=True, gc=False):
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False, repr_omit_defaults=True):
-    """A vote for `node` in a leader election, with the current epoch and last zxid of that node.
+    """A vote for `node` in a ZAB leader election, with the current epoch and last zxid of that node.
 
     Votes are ordered by (current epoch, zxid, node ID), and the greatest vote wins.
     """
@@ -53,7 +53,7 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False, repr_omit_def
 
 
 class Notification(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Notification"):
-    """A server's vote in one round of leader election.
+    """The message in which a ZAB server announces its vote in one round of leader election.
 
     `looking` is false if the sender has left the election and settled on this vote.
     """
@@ -67,14 +67,14 @@ class Notification(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.
 
 
 class Leading(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Leading"):
-    """An established leader's response to a server that is looking for a leader."""
+    """An established ZAB leader's response to a server that is looking for a leader."""
 
 
 # --- Discovery (phase 1) -----------------------------------------------------------------
 
 
 class FollowerInfo(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.FollowerInfo"):
-    """A server's request to follow the receiver, which reports its accepted epoch (CEPOCH).
+    """A ZAB server's request to follow the receiver, which reports the sender's accepted epoch (CEPOCH).
 
     `promised_to` is the leader from which it accepted that epoch, or -1 for none.
     """
@@ -86,7 +86,7 @@ class FollowerInfo(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.
 
 
 class NewEpoch(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.NewEpoch"):
-    """A leader's request that a follower accept `epoch` (NEWEPOCH).
+    """A ZAB leader's request that a follower accept `epoch` (NEWEPOCH).
 
     `established` is true if the sender has finished discovery and already leads the epoch.
     """
@@ -95,7 +95,7 @@ class NewEpoch(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.NewE
 
 
 class AckEpoch(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.AckEpoch"):
-    """A follower's promise to reject earlier epochs, with its current epoch and last zxid (ACK-E)."""
+    """A ZAB follower's promise to reject earlier epochs, with its current epoch and last zxid (ACK-E)."""
 
     current_epoch: int
     term: int
@@ -109,7 +109,7 @@ class AckEpoch(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.AckE
 
 
 class LeaderMessage(ZabMessage, frozen=True, array_like=True, gc=False):
-    """Base class of the synchronization, proposal and ping messages, which only an established leader sends.
+    """Base class of the synchronization, proposal and ping messages, which only an established ZAB leader sends.
 
     `previous_term` and `previous_index` are the zxid of the leader's entry that precedes the message's contents.
     `round` is the leader's current heartbeat round (see `common.read_index`).
@@ -121,11 +121,11 @@ class LeaderMessage(ZabMessage, frozen=True, array_like=True, gc=False):
 
 
 class Truncate(LeaderMessage, frozen=True, array_like=True, gc=False, tag="zab.Truncate"):
-    """A leader's instruction to discard the entries after `previous_index`, which are not in its history (TRUNC)."""
+    """A ZAB leader's instruction to discard the entries after `previous_index`, which its history lacks (TRUNC)."""
 
 
 class Diff(LeaderMessage, frozen=True, array_like=True, gc=False, tag="zab.Diff"):
-    """A part of the leader's initial history, which consists of the entries from earlier epochs (DIFF)."""
+    """A batch of entries from earlier epochs that a ZAB leader sends to synchronize a follower (DIFF)."""
 
     entries: tuple[Entry, ...]
 
@@ -134,14 +134,14 @@ class Diff(LeaderMessage, frozen=True, array_like=True, gc=False, tag="zab.Diff"
 
 
 class NewLeader(LeaderMessage, frozen=True, array_like=True, gc=False, tag="zab.NewLeader"):
-    """The no-op entry that completes the leader's initial history and asks the follower to accept it (NEWLEADER)."""
+    """The no-op entry that ends a ZAB leader's initial history and asks the follower to accept it (NEWLEADER)."""
 
     entries: tuple[Entry, ...]
     """Contains only the epoch's no-op entry."""
 
 
 class Propose(LeaderMessage, frozen=True, array_like=True, gc=False, tag="zab.Propose"):
-    """A leader's proposal of new entries in its epoch, together with its commit index (PROPOSE)."""
+    """A ZAB leader's proposal of new entries in its epoch, together with its commit index (PROPOSE)."""
 
     commit_index: int
     entries: tuple[Entry, ...]
@@ -151,7 +151,7 @@ class Propose(LeaderMessage, frozen=True, array_like=True, gc=False, tag="zab.Pr
 
 
 class Ping(LeaderMessage, frozen=True, array_like=True, gc=False, tag="zab.Ping"):
-    """A leader's heartbeat, which also probes the follower's log.
+    """A ZAB leader's heartbeat, which also probes the follower's log.
 
     `round_trip_ms` is the leader's round-trip estimate (see `common.election_timeout`).
     """
@@ -161,7 +161,7 @@ class Ping(LeaderMessage, frozen=True, array_like=True, gc=False, tag="zab.Ping"
 
 
 class UpToDate(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.UpToDate"):
-    """A leader's notification that the initial history and all entries up to `commit_index` are committed (UPTODATE).
+    """A ZAB leader's notice that its initial history and entries up to `commit_index` are committed (UPTODATE).
 
     In the paper, this is the commit that follows ACK-LD.
     """
@@ -170,7 +170,7 @@ class UpToDate(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.UpTo
 
 
 class Commit(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Commit"):
-    """A leader's notification that the log is committed up to `commit_index`, which the receiver has (COMMIT)."""
+    """A ZAB leader's notification that the log is committed up to `commit_index`, which the receiver has (COMMIT)."""
 
     commit_index: int
 
@@ -179,7 +179,7 @@ class Commit(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Commit
 
 
 class Ack(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Ack"):
-    """A follower's acknowledgement that its history matches the leader's and is durable up to `index` (ACK)."""
+    """A ZAB follower's acknowledgement that its history matches the leader's and is durable up to `index` (ACK)."""
 
     round: int
     index: int
@@ -189,11 +189,11 @@ class Ack(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Ack"):
 
 
 class AckLeader(Ack, frozen=True, array_like=True, gc=False, tag="zab.AckLeader"):
-    """A follower's acknowledgement that the initial history and the new current epoch are durable (ACK-LD)."""
+    """A ZAB follower's acknowledgement that the initial history and the new current epoch are durable (ACK-LD)."""
 
 
 class OutOfSync(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.OutOfSync"):
-    """A follower's response when its history lacks the leader's entry at `rejected_index`.
+    """A ZAB follower's response when its history lacks the leader's entry at `rejected_index`.
 
     `hint_index` is the last index at which the follower's history could match, and `hint_term` is the epoch of its
     entry there.
@@ -212,14 +212,14 @@ class OutOfSync(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.Out
 
 
 class TransferRequest(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.HandOver"):
-    """A leader's request that a follower with its whole history take over and lead the next epoch."""
+    """A ZAB leader's request that a follower with its whole history take over and lead the next epoch."""
 
     def is_leadership_transfer(self) -> bool:
         return True
 
 
 class TakeOver(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.TakeOver"):
-    """A transfer target's request that the receiver follow it without an election."""
+    """A request from the target of a ZAB leadership transfer that the receiver follow it without an election."""
 
 
 class ReadIndexRequest(ZabMessage, frozen=True, array_like=True, gc=False, tag="zab.BarrierRequest"):

@@ -27,7 +27,7 @@ from quorate.security.principal import Principal
 
 
 class Call(Protocol):
-    """The interface through which a service reads one RPC's metadata and sends its response or error.
+    """The interface through which a gRPC service reads one call's metadata and sends its response or error.
 
     Responses are discarded once the call has ended, for example because it was cancelled or the connection was lost.
     The server automatically ends a call with DEADLINE_EXCEEDED when its deadline passes.
@@ -106,7 +106,7 @@ class Call(Protocol):
 
 
 class StreamHandler(Protocol):
-    """The callbacks that a service implements to receive the messages and state changes of one streaming call."""
+    """The callbacks that a gRPC service implements to receive the messages and state changes of a streaming call."""
 
     def on_message(self, message: bytes) -> None:
         """Handle one request message from the client."""
@@ -126,8 +126,8 @@ class StreamHandler(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Unary:
-    """A gRPC method with one request message and one response message.
+class UnaryMethod:
+    """The server's handler for a gRPC method with one request message and one response message.
 
     `handle(call, message)` responds with `Call.reply` or `Call.fail`, either immediately or later.
     """
@@ -136,8 +136,8 @@ class Unary:
 
 
 @dataclass(frozen=True, slots=True)
-class Streaming:
-    """A gRPC method with a streaming request, a streaming response or both.
+class StreamingMethod:
+    """The server's handler for a gRPC method with a streaming request, a streaming response or both.
 
     `open(call)` is called when the request headers arrive, and returns the handler for the call's events.
     """
@@ -145,7 +145,7 @@ class Streaming:
     open: Callable[[Call], StreamHandler]
 
 
-Method: TypeAlias = Unary | Streaming
+Method: TypeAlias = UnaryMethod | StreamingMethod
 
 
 @dataclass(frozen=True, slots=True)

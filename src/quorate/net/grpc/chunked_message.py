@@ -19,7 +19,7 @@ REFERENCE_BYTES: Final = 8
 
 
 class DeferredPart:
-    """A part of a message that is encoded when it is sent, from immutable items that the service already stores."""
+    """A part of a large gRPC response that is encoded only when it is sent, from immutable items already stored."""
 
     __slots__ = ("encode", "held_bytes", "size_bytes")
 

@@ -17,7 +17,7 @@ MAX_STALE_SLOTS: Final = 256
 
 
 class DeadlineQueue(Generic[T]):
-    """Calls `on_expired(item)` for each item whose deadline passes before the item is removed."""
+    """Tracks the deadlines of in-flight gRPC calls with one timer, and calls `on_expired(item)` when one passes."""
 
     def __init__(self, on_expired: Callable[[T], None]) -> None:
         self._on_expired = on_expired

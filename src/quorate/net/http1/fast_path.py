@@ -23,7 +23,7 @@ _CONTENT_LENGTH: Final = re.compile(r"[0-9]{1,9}")
 
 
 class SimpleRequestParser:
-    """Parses the simple HTTP/1.1 requests of one connection, reusing the result for repeated headers.
+    """A fast path that parses one connection's common HTTP/1.1 requests without h11, caching repeated headers.
 
     Connections that send identical headers usually share one mapping, so callers can cache by its identity.
     """

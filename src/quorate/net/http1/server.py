@@ -38,7 +38,7 @@ from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.server.output_budget import BufferBudget
 from quorate.net.server.protocol_sniffer import ProtocolSniffer
 from quorate.net.server.standalone_input_scheduler import default_input_scheduler
-from quorate.net.tls.credentials import Credentials
+from quorate.net.tls.credentials import TlsCredentials
 from quorate.net.tls.server import TlsAcceptor
 from quorate.security.principal import ANONYMOUS, Principal, principal_of
 
@@ -110,7 +110,7 @@ class HttpServer:
         self._all_closed = asyncio.Event()
 
     async def start(
-        self, host: str, port: int, credentials: Credentials | None = None, *, start_serving: bool = True
+        self, host: str, port: int, credentials: TlsCredentials | None = None, *, start_serving: bool = True
     ) -> None:
         """Listen on `host` and `port`.
 

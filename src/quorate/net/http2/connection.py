@@ -37,7 +37,7 @@ from quorate.net.http2.events import (
 from quorate.net.http2.flow_control import FrameSender, ResponseTemplate, Stream
 from quorate.net.http2.frame_reader import FrameReader, content_bounds
 from quorate.net.http2.headers import HeaderBlockDecoder, Headers
-from quorate.net.http2.limits import Limits, TokenBucket
+from quorate.net.http2.limits import Http2Limits, TokenBucket
 
 _CONTROL_TOKENS_PER_DATA_FRAME = 4
 """Control frames that the peer may send per DATA frame that it receives: two WINDOW_UPDATEs, a bandwidth-probing PING
@@ -84,7 +84,7 @@ class Http2Connection:
         ```
     """
 
-    def __init__(self, role: Role, limits: Limits) -> None:
+    def __init__(self, role: Role, limits: Http2Limits) -> None:
         assert limits.stream_window_bytes >= frames.DEFAULT_WINDOW_BYTES, (
             "the peer may use the default window before our SETTINGS"
         )
@@ -584,7 +584,7 @@ class Http2Connection:
             self._close_remote(stream)
 
     def on_control(self, frame_type: int, payload: bytes, flags: int, stream_id: int) -> None:
-        """Handle a frame that carries neither headers nor data. Each one counts against `Limits.control_burst`."""
+        """Handle a frame that carries neither headers nor data. Each one counts against `Http2Limits.control_burst`."""
         self._charge_control_budget()
         if frame_type == frames.WINDOW_UPDATE:
             self._on_window_update(payload, stream_id)

@@ -8,7 +8,7 @@ from quorate.net.http2.headers import Headers
 
 
 class RequestReceived:
-    """A client opened a stream by sending request headers (server only).
+    """An HTTP/2 event: a client opened a stream by sending request headers (server only).
 
     `data` holds the part of the body that arrived with the headers, which is often all of it. It must be acknowledged
     with `Http2Connection.acknowledge_data`, like the data of a `DataReceived` event.
@@ -24,7 +24,7 @@ class RequestReceived:
 
 
 class ResponseReceived(NamedTuple):
-    """The final response headers arrived (client only).
+    """An HTTP/2 event: the final response headers arrived (client only).
 
     If `end_stream` is set, they are the entire response, which gRPC calls Trailers-Only.
     """
@@ -35,7 +35,7 @@ class ResponseReceived(NamedTuple):
 
 
 class CompleteResponseReceived:
-    """The headers, body and trailers of a response arrived together (client only).
+    """An HTTP/2 event: the headers, body and trailers of a response arrived together (client only).
 
     This event is emitted only if `Http2Connection.coalesce_responses` is set.
     """
@@ -50,7 +50,7 @@ class CompleteResponseReceived:
 
 
 class DataReceived:
-    """Body data arrived on a stream. Padding is removed, and the data may be empty if `end_stream` is set."""
+    """An HTTP/2 event: body data arrived, without its padding. The data may be empty if `end_stream` is set."""
 
     __slots__ = ("data", "end_stream", "stream_id")
 
@@ -61,14 +61,14 @@ class DataReceived:
 
 
 class TrailersReceived(NamedTuple):
-    """Trailers arrived after the body, ending the peer's side of the stream."""
+    """An HTTP/2 event: trailers arrived after the body, ending the peer's side of the stream."""
 
     stream_id: int
     headers: Headers
 
 
 class StreamReset(NamedTuple):
-    """A stream was reset, either by the peer (`by_peer`) or locally because of a stream error.
+    """An HTTP/2 event: a stream was reset, either by the peer (`by_peer`) or locally because of a stream error.
 
     A client also gets this event, with REFUSED_STREAM, for each stream that a GOAWAY reports as unprocessed and thus
     safe to retry.
@@ -80,27 +80,27 @@ class StreamReset(NamedTuple):
 
 
 class StreamDrained(NamedTuple):
-    """All data that was blocked by flow control on this stream has moved to the output buffer."""
+    """An HTTP/2 event: all data that flow control had blocked on this stream has moved to the output buffer."""
 
     stream_id: int
 
 
 class SettingsReceived(NamedTuple):
-    """The peer's SETTINGS were applied. On a client, `Http2Connection.streams_available` may have changed."""
+    """An HTTP/2 event: the peer's SETTINGS were applied. A client's `streams_available` may have changed."""
 
 
 class SettingsAcknowledged(NamedTuple):
-    """The peer acknowledged the local SETTINGS, so the caller can cancel any timeout for them."""
+    """An HTTP/2 event: the peer acknowledged the local SETTINGS, so any timeout for them can be cancelled."""
 
 
 class PingAcknowledged(NamedTuple):
-    """The peer acknowledged a PING, echoing its 8-byte payload."""
+    """An HTTP/2 event: the peer acknowledged a PING, echoing its 8-byte payload."""
 
     payload: bytes
 
 
 class GoAwayReceived(NamedTuple):
-    """The peer sent GOAWAY and accepts no new streams. Streams up to `last_stream_id` continue."""
+    """An HTTP/2 event: the peer sent GOAWAY and accepts no new streams. Those up to `last_stream_id` continue."""
 
     last_stream_id: int
     code: int
@@ -108,7 +108,7 @@ class GoAwayReceived(NamedTuple):
 
 
 class ConnectionFailed(NamedTuple):
-    """The peer violated the protocol or exceeded a limit, which ends the connection.
+    """An HTTP/2 event: the peer violated the protocol or exceeded a limit, which ends the connection.
 
     This is always the last event. The output contains a GOAWAY frame, so write it and close the socket.
     """

@@ -6,11 +6,11 @@ from typing import Protocol
 
 from quorate.net.http2 import frames
 from quorate.net.http2.errors import ErrorCode, ProtocolError
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 
 
 class FrameHandler(Protocol):
-    """The callbacks through which a `FrameReader` delivers header blocks, DATA frames and control frames.
+    """The callbacks through which a `FrameReader` delivers HTTP/2 header blocks, DATA frames and control frames.
 
     Header blocks come without padding and priority fields, while DATA payloads are unmodified. Every other frame is a
     control frame. Each callback may raise `ProtocolError`.
@@ -33,7 +33,7 @@ class FrameHandler(Protocol):
 class FrameReader:
     """Splits HTTP/2 input into frames and complete header blocks for a `FrameHandler`, enforcing size limits."""
 
-    def __init__(self, limits: Limits, is_server: bool) -> None:
+    def __init__(self, limits: Http2Limits, is_server: bool) -> None:
         self._limits = limits
         self._buffer = bytearray()
         self._needed_bytes = frames.FRAME_HEADER_BYTES

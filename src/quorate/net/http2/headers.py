@@ -12,7 +12,7 @@ from hpack.table import HeaderTable
 
 from quorate.net.http2.errors import ErrorCode, ProtocolError
 from quorate.net.http2.hpack_fast_path import FIELD_OVERHEAD_BYTES, Field, HpackDecoder, header_list_bytes
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 
 _match_field_name = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+").fullmatch
 """Matches an RFC 9110 token without uppercase letters (RFC 9113, section 8.2.1)."""
@@ -174,7 +174,7 @@ class HeaderBlockDecoder:
     `block_cache` holds only blocks that were decoded with the current dynamic table and did not modify it.
     """
 
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, limits: Http2Limits) -> None:
         # A slightly oversized list only fails its stream, because the caller checks `Headers.list_bytes`. At this
         # higher limit decoding stops, which fails the connection.
         self._max_list_bytes = 2 * limits.max_header_list_bytes

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class Http2Limits:
     """The size and rate limits that an HTTP/2 connection imposes on its peer.
 
     Sizes are in bytes and rates in frames per second. A burst is the number of frames allowed before the rate applies.

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from quorate.net.http2 import frames
 from quorate.net.http2.errors import ErrorCode, ProtocolError
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 
 
-def encode_preface(limits: Limits, is_server: bool) -> bytes:
+def encode_preface(limits: Http2Limits, is_server: bool) -> bytes:
     """Return an endpoint's first bytes: the client preface if applicable, SETTINGS and the connection WINDOW_UPDATE."""
     values = [
         (frames.SETTINGS_INITIAL_WINDOW_SIZE, limits.stream_window_bytes),

@@ -57,7 +57,7 @@ class PeerEventHandler(Protocol):
 
 
 class FramedConnection(asyncio.Protocol):
-    """Base protocol for peer connections, which splits input into frames and records when data last arrived."""
+    """Base asyncio protocol for connections between nodes, which splits input into frames and records its arrival."""
 
     def __init__(self, max_frame_bytes: int) -> None:
         self.transport: asyncio.Transport | None = None

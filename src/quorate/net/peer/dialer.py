@@ -29,7 +29,7 @@ def dial_contexts(tls: NodeTls | None) -> tuple[TlsContext | None, ...]:
 
 
 class ClientHandshake:
-    """Produces the frames that the dialing node sends until the peer replies to its `Hello`."""
+    """The dialing node's side of the handshake between nodes, which produces the frames to send until a reply."""
 
     def __init__(
         self,

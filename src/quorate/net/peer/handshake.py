@@ -38,7 +38,7 @@ from quorate.net.peer.handshake_messages import (
     RejectionCode,
 )
 from quorate.net.peer.shared_secret_auth import SharedSecret
-from quorate.net.tls.credentials import Credentials, TlsContext
+from quorate.net.tls.credentials import TlsContext, TlsCredentials
 from quorate.runtime.format_version import NEWEST, OLDEST, UNVERSIONED
 from quorate.security.principal import ANONYMOUS, AuthMethod, Principal
 from quorate.storage.datadir.metadata import is_incarnation
@@ -51,20 +51,20 @@ _ADDRESS_PATTERN: Final = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):([
 
 
 class _FrameType(msgspec.Struct, frozen=True):
-    """The type tag of any handshake frame, decoded without the other fields."""
+    """The type tag of any frame in the handshake between nodes, decoded without the other fields."""
 
     type: str = ""
 
 
-class _Preamble(msgspec.Struct, frozen=True, tag="hello"):
-    """The fields that every version of `Hello` has, which distinguish a version mismatch from garbage."""
+class _HelloPreamble(msgspec.Struct, frozen=True, tag="hello"):
+    """The fields in every version of a peer's `Hello` message, which distinguish a version mismatch from garbage."""
 
     wire_version: int
     release: str = "unknown"
 
 
 _FRAME_TYPE_DECODER = msgspec.msgpack.Decoder(_FrameType)
-_PREAMBLE_DECODER = msgspec.msgpack.Decoder(_Preamble)
+_PREAMBLE_DECODER = msgspec.msgpack.Decoder(_HelloPreamble)
 _HELLO_DECODER = msgspec.msgpack.Decoder(Hello)
 _REPLY_DECODER = msgspec.msgpack.Decoder(HelloAck | HelloReject)
 _PROBE_REPLY_DECODER = msgspec.msgpack.Decoder(NodeInfo | HelloReject)
@@ -72,7 +72,7 @@ _PROBE_REPLY_DECODER = msgspec.msgpack.Decoder(NodeInfo | HelloReject)
 
 @dataclass(frozen=True, slots=True)
 class LocalIdentity:
-    """The identity that this node presents in a handshake. The fields are documented in `Hello`."""
+    """The cluster, node ID and versions that this node presents to its peers. `Hello` documents the fields."""
 
     cluster: str
     protocol: str
@@ -137,7 +137,7 @@ class NodeTls(Protocol):
     """The interface that supplies the current server credentials and client TLS context for peer connections."""
 
     @property
-    def credentials(self) -> Credentials:
+    def credentials(self) -> TlsCredentials:
         """The credentials for incoming connections."""
         ...
 

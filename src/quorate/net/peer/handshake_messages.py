@@ -107,7 +107,7 @@ class HelloReject(msgspec.Struct, frozen=True, tag="unwelcome"):
 
 
 class NodeInfo(msgspec.Struct, frozen=True, tag="portrait"):
-    """The reply to a probe, which identifies the node at an address. The fields are documented in `Hello`."""
+    """A node's reply to a probe of its peer port, which identifies it. The fields are documented in `Hello`."""
 
     wire_version: int
     release: str

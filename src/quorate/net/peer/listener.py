@@ -168,16 +168,16 @@ class _IncomingConnection(FramedConnection):
         self.listener.unregister(self)
 
 
-class TransferHandler(Protocol):
+class SnapshotFrameHandler(Protocol):
     """The callbacks through which the peer listener delivers the frames of incoming snapshot connections."""
 
-    def on_frame(self, connection: IncomingTransfer, peer: int, body: bytes) -> None: ...
+    def on_frame(self, connection: IncomingSnapshotConnection, peer: int, body: bytes) -> None: ...
 
-    def on_close(self, connection: IncomingTransfer) -> None: ...
+    def on_close(self, connection: IncomingSnapshotConnection) -> None: ...
 
 
-class IncomingTransfer(Protocol):
-    """The view of an incoming snapshot connection that a `TransferHandler` uses to reply or abort."""
+class IncomingSnapshotConnection(Protocol):
+    """The view of an incoming snapshot connection that a `SnapshotFrameHandler` uses to reply or abort."""
 
     transport: asyncio.Transport | None
 
@@ -191,7 +191,7 @@ class PeerListener:
         self,
         handshake: Handshake,
         events: PeerEventHandler,
-        transfers: TransferHandler,
+        transfers: SnapshotFrameHandler,
         decode_items: Callable[[bytes], list[Any]],
         max_frame_bytes: int,
         input_scheduler: InputScheduler | None = None,

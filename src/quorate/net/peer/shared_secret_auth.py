@@ -29,7 +29,7 @@ _WRONG_SECRET_MESSAGE: Final = "it does not know this cluster's secret: give eve
 
 
 class AuthRequest(msgspec.Struct, frozen=True, tag="opening"):
-    """The first authentication message, in which the dialing node sends a nonce and a proof of the secret."""
+    """The first message of shared-secret authentication between nodes: the dialing node's nonce and proof."""
 
     to_node: int
     """The id of the intended node, as in `Hello`."""
@@ -38,14 +38,14 @@ class AuthRequest(msgspec.Struct, frozen=True, tag="opening"):
 
 
 class AuthChallenge(msgspec.Struct, frozen=True, tag="challenge"):
-    """The accepting node's proof of the secret, with a fresh nonce that rules out a replayed `AuthRequest`."""
+    """The accepting node's proof of the cluster secret, with a fresh nonce to rule out a replayed `AuthRequest`."""
 
     nonce: bytes
     proof: bytes
 
 
 class AuthResponse(msgspec.Struct, frozen=True, tag="response"):
-    """The dialing node's proof for the challenge, together with its encoded `Hello`."""
+    """The dialing node's proof of the cluster secret in response to `AuthChallenge`, with its encoded `Hello`."""
 
     proof: bytes
     hello: bytes

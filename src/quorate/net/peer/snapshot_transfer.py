@@ -27,7 +27,7 @@ from quorate.net.peer.connection import read_frame
 from quorate.net.peer.dialer import dial
 from quorate.net.peer.handshake import Handshake
 from quorate.net.peer.handshake_messages import ConnectionPurpose, HandshakeError
-from quorate.net.peer.listener import IncomingTransfer
+from quorate.net.peer.listener import IncomingSnapshotConnection
 from quorate.storage.disk.api import File
 from quorate.storage.snapshots import CorruptSnapshotError, SnapshotInfo, SnapshotReceiver, SnapshotStore
 
@@ -62,7 +62,7 @@ class SnapshotChunk(msgspec.Struct, frozen=True, tag="chunk", gc=False):
 
 
 class SnapshotAck(msgspec.Struct, frozen=True, tag="taken"):
-    """The receiver's final reply, which confirms that the snapshot is durable or reports an error."""
+    """The final reply in a snapshot transfer, which confirms that the snapshot is durable or reports an error."""
 
     error_message: str | None = msgspec.field(name="problem")
     is_corrupt: bool = msgspec.field(default=False, name="damaged")
@@ -180,7 +180,7 @@ async def _send_chunks(
 
 
 class _IncomingSnapshot:
-    """The progress of one snapshot that is being received."""
+    """The progress of one snapshot file that is being received from a peer in chunks."""
 
     def __init__(self, peer: int, offer: SnapshotOffer, receiver: SnapshotReceiver) -> None:
         self.peer = peer
@@ -209,11 +209,11 @@ class SnapshotTransferHandler:
         self._on_received = on_received
         self._is_member = is_member
         self._decoder = msgspec.msgpack.Decoder(_TransferMessage)
-        self._incoming: dict[IncomingTransfer, _IncomingSnapshot] = {}
-        self._rejected: set[IncomingTransfer] = set()
+        self._incoming: dict[IncomingSnapshotConnection, _IncomingSnapshot] = {}
+        self._rejected: set[IncomingSnapshotConnection] = set()
         """Connections whose snapshot was rejected. Their in-flight chunks are ignored until the sender closes them."""
 
-    def on_frame(self, connection: IncomingTransfer, peer: int, body: bytes) -> None:
+    def on_frame(self, connection: IncomingSnapshotConnection, peer: int, body: bytes) -> None:
         """Handle an offer or a chunk.
 
         An invalid frame raises `FrameError` or `msgspec.DecodeError`, which closes the connection.
@@ -231,14 +231,14 @@ class SnapshotTransferHandler:
         else:
             self._on_chunk(connection, peer, incoming, message)
 
-    def on_close(self, connection: IncomingTransfer) -> None:
+    def on_close(self, connection: IncomingSnapshotConnection) -> None:
         self._rejected.discard(connection)
         incoming = self._incoming.pop(connection, None)
         if incoming is not None and incoming.finish_task is None:
             _log.warning("the transfer of a snapshot of group %d was interrupted", incoming.offer.group)
             incoming.receiver.abort()
 
-    def _on_offer(self, connection: IncomingTransfer, peer: int, offer: SnapshotOffer) -> None:
+    def _on_offer(self, connection: IncomingSnapshotConnection, peer: int, offer: SnapshotOffer) -> None:
         expected_service = self._services.get(offer.group)
         if expected_service != offer.service:
             self._reject(
@@ -266,7 +266,7 @@ class SnapshotTransferHandler:
             return
         self._incoming[connection] = _IncomingSnapshot(peer, offer, receiver)
 
-    def _supersede(self, connection: IncomingTransfer, offer: SnapshotOffer) -> bool:
+    def _supersede(self, connection: IncomingSnapshotConnection, offer: SnapshotOffer) -> bool:
         """Abort other transfers for the offer's group.
 
         If one is from a higher term, reject this offer instead and return False.
@@ -290,7 +290,7 @@ class SnapshotTransferHandler:
         return True
 
     def _on_chunk(
-        self, connection: IncomingTransfer, peer: int, incoming: _IncomingSnapshot, chunk: SnapshotChunk
+        self, connection: IncomingSnapshotConnection, peer: int, incoming: _IncomingSnapshot, chunk: SnapshotChunk
     ) -> None:
         if incoming.finish_task is not None or chunk.offset != incoming.received_bytes:
             raise FrameError(f"received a chunk at offset {chunk.offset}, expected offset {incoming.received_bytes}")
@@ -305,7 +305,7 @@ class SnapshotTransferHandler:
             loop = asyncio.get_running_loop()
             incoming.finish_task = loop.create_task(self._finish(connection, peer, incoming), name="snapshot-finish")
 
-    async def _finish(self, connection: IncomingTransfer, peer: int, incoming: _IncomingSnapshot) -> None:
+    async def _finish(self, connection: IncomingSnapshotConnection, peer: int, incoming: _IncomingSnapshot) -> None:
         try:
             await incoming.receiver.finish()
             await self._on_received(peer, incoming.offer)
@@ -315,11 +315,13 @@ class SnapshotTransferHandler:
             return
         self._send_ack(connection, None)
 
-    def _reject(self, connection: IncomingTransfer, error_message: str) -> None:
+    def _reject(self, connection: IncomingSnapshotConnection, error_message: str) -> None:
         self._rejected.add(connection)
         self._send_ack(connection, error_message)
 
-    def _send_ack(self, connection: IncomingTransfer, error_message: str | None, *, is_corrupt: bool = False) -> None:
+    def _send_ack(
+        self, connection: IncomingSnapshotConnection, error_message: str | None, *, is_corrupt: bool = False
+    ) -> None:
         transport = connection.transport
         if transport is not None:
             transport.write(FrameEncoder().encode(SnapshotAck(error_message, is_corrupt)))

@@ -123,7 +123,7 @@ def _set_inherited_options(listener: socket.socket, receive_buffer_bytes: int | 
 
 
 class _BatchAcceptor:
-    """Accepts a batch of waiting connections whenever the event loop has accepted one."""
+    """Accepts further waiting TCP connections in a batch whenever the event loop has accepted one."""
 
     def __init__(self, protocol_factory: ProtocolFactory) -> None:
         self.server: asyncio.Server | None = None

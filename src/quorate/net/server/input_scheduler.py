@@ -68,8 +68,8 @@ class ScheduledConnection(Protocol):
         ...
 
 
-class _Backlog:
-    """The queued input of one connection, which is consumed one adaptively sized quantum at a time."""
+class _InputBacklog:
+    """The received bytes of one client connection that wait for the `InputScheduler` to process them in quanta."""
 
     __slots__ = ("_connection", "_data", "_offset", "quantum_bytes")
 
@@ -123,11 +123,11 @@ class InputScheduler:
         """
         self.clock = clock
         self._call_soon = call_soon
-        self._small_queue: dict[ScheduledConnection, _Backlog] = {}
+        self._small_queue: dict[ScheduledConnection, _InputBacklog] = {}
         """Small input that arrived after the time budget was spent, in round-robin order."""
-        self._new_queue: dict[ScheduledConnection, _Backlog] = {}
+        self._new_queue: dict[ScheduledConnection, _InputBacklog] = {}
         """The first input of new connections."""
-        self._bulk_queue: dict[ScheduledConnection, _Backlog] = {}
+        self._bulk_queue: dict[ScheduledConnection, _InputBacklog] = {}
         """Large input, queued separately so that it does not delay the others."""
         self.backlog_budget = BufferBudget()
         """Limits the total size of the backlogs larger than `SMALL_INPUT_BYTES`."""
@@ -200,7 +200,7 @@ class InputScheduler:
             self.backlog_budget.update(backlog, 0)
             backlog.add(data)
         else:
-            backlog = _Backlog(connection, data)
+            backlog = _InputBacklog(connection, data)
             connection.has_queued_input = True
         if is_new:
             self._new_queue[connection] = backlog
@@ -230,7 +230,7 @@ class InputScheduler:
             self._run_queue(self._new_queue, TIME_BUDGET_S if self._small_queue else BULK_TIME_BUDGET_S)
             self._run_queue(self._bulk_queue, TIME_BUDGET_S if is_bulk_only else BULK_TIME_BUDGET_S)
 
-    def _run_queue(self, queue: dict[ScheduledConnection, _Backlog], budget_s: float) -> None:
+    def _run_queue(self, queue: dict[ScheduledConnection, _InputBacklog], budget_s: float) -> None:
         """Process one quantum per connection in round-robin order, until the queue is empty or `budget_s` is spent."""
         now_s = self.clock()
         deadline_s = now_s + budget_s

@@ -20,7 +20,7 @@ class BudgetedConnection(Protocol):
 
 
 class BufferBudget:
-    """Tracks buffered bytes per connection, and closes the slowest connections when the total exceeds a limit."""
+    """Caps a listener's total buffered request and response bytes by closing its slowest client connections."""
 
     def __init__(self) -> None:
         self.max_bytes = MAX_UNSENT_BYTES

@@ -9,7 +9,7 @@ TlsContext: TypeAlias = Any
 """An `ssl.SSLContext`. It is typed as `Any` because services are pure code and must not import `ssl`."""
 
 
-class Credentials:
+class TlsCredentials:
     """The reloadable TLS context and client trust policy of one listener."""
 
     def __init__(

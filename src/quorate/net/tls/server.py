@@ -22,7 +22,7 @@ from typing import Any, Final, cast
 
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.server.rejection_log import RejectionLogThrottle
-from quorate.net.tls.credentials import Credentials
+from quorate.net.tls.credentials import TlsCredentials
 
 _log = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ class TlsAcceptor:
 
     def __init__(
         self,
-        credentials: Credentials | ssl.SSLContext,
+        credentials: TlsCredentials | ssl.SSLContext,
         input_scheduler: InputScheduler,
         protocol_factory: Callable[[], asyncio.Protocol],
         handshake_timeout_s: float,
@@ -53,7 +53,7 @@ class TlsAcceptor:
             protocol_factory: Creates the application protocol once the handshake is complete.
             handshake_timeout_s: Seconds allowed for a handshake.
         """
-        self.credentials = credentials if isinstance(credentials, Credentials) else Credentials(credentials)
+        self.credentials = credentials if isinstance(credentials, TlsCredentials) else TlsCredentials(credentials)
         self.credentials.change_callbacks[self._close_untrusted] = None
         self.input_scheduler = input_scheduler
         self.protocol_factory = protocol_factory

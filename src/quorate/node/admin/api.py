@@ -6,7 +6,7 @@ from typing import Any, Protocol
 
 from quorate.net.peer.handshake import Handshake, LocalIdentity
 from quorate.node.config.config import NodeConfig
-from quorate.node.membership.peer_status import PeerStatus
+from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.leader_transfer import LeaderTransfer
 from quorate.node.replication.snapshotter import Snapshotter
@@ -14,14 +14,14 @@ from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
 
 
-class NodeApi(Protocol):
+class AdministeredNode(Protocol):
     """The view of a node that membership changes, leadership transfers and backups need.  `Node` implements it."""
 
     config: NodeConfig
     members: ClusterStore
     cluster_frontend: ClusterFrontend | None
     handshake: Handshake
-    peer_status: PeerStatus
+    peer_status: PeerTracker
     leader_transfer: LeaderTransfer
     snapshotter: Snapshotter
 

@@ -9,7 +9,7 @@ from typing import Final
 from quorate.consensus.api.replica import NodeId
 from quorate.net.peer.handshake_messages import HandshakeError
 from quorate.net.peer.probe import probe
-from quorate.node.admin.api import NodeApi
+from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.operations import (
     PROBE_TIMEOUT_S,
     AdminOperations,
@@ -32,9 +32,9 @@ _log = logging.getLogger(__name__)
 
 
 class ClusterApi:
-    """Performs membership changes and leadership transfers requested on a client port, using the admin operations."""
+    """Performs membership changes and leadership transfers that arrive on a client port, such as etcd's MemberAdd."""
 
-    def __init__(self, node: NodeApi, service: str, authorizer: Authorizer) -> None:
+    def __init__(self, node: AdministeredNode, service: str, authorizer: Authorizer) -> None:
         self._node = node
         self._operations = AdminOperations(node)
         self._service = service

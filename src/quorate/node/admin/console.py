@@ -62,21 +62,21 @@ iteration.
 
 
 class _LoginRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of `POST /-/login`: either a login link or a bearer token."""
+    """The body of the web console's `POST /-/login`: either a login link or a bearer token."""
 
     link: str = ""
     token: str = ""
 
 
 class _DeleteRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of `POST /delete`: the item to delete."""
+    """The body of the web console's `POST /delete`: the data browser item to delete."""
 
     service: str
     path: str
 
 
 class _UnlockRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """The body of `POST /unlock`: the lock holder's key and fencing token."""
+    """The body of the web console's `POST /unlock`: the key and fencing token of the lock holder to remove."""
 
     service: str
     path: str

@@ -28,7 +28,7 @@ from quorate.net.http1.messages import BadRequestError, Response, StreamingRespo
 from quorate.net.peer.handshake import LocalIdentity
 from quorate.net.peer.handshake_messages import HandshakeError, NodeInfo
 from quorate.net.peer.probe import probe
-from quorate.node.admin.api import NodeApi
+from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.server import Body, Handler, Route
 from quorate.node.config.address import parse_address, unreachable_reason
 from quorate.node.config.protocols import fixed_membership_reason
@@ -37,7 +37,7 @@ from quorate.node.replication.snapshotter import SnapshotError
 from quorate.services.api import OutboundResumer
 from quorate.services.membership.commands import NO_NODE, Add, Promote, Remove
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
-from quorate.services.membership.safety_check import Assessment, Transfer, assess_change
+from quorate.services.membership.safety_check import ChangeAssessment, Transfer, assess_change
 from quorate.storage.backup import BackupEncoder, BackupHeader
 from quorate.storage.snapshots import SnapshotInfo
 
@@ -47,7 +47,7 @@ READ_INDEX_TIMEOUT_S: Final = 10.0
 SNAPSHOT_TIMEOUT_S: Final = 600.0
 
 
-class _ChangeRequest(msgspec.Struct, forbid_unknown_fields=True):
+class _MembershipChangeRequest(msgspec.Struct, forbid_unknown_fields=True):
     """The body of `POST /members`: a membership change and its options."""
 
     change: str
@@ -70,7 +70,7 @@ class _TransferRequest(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class _EmptyRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """A request body that allows no fields, so that options such as `dry_run` are rejected instead of ignored."""
+    """An admin request body with no fields, so that options such as `dry_run` are rejected instead of ignored."""
 
 
 _Request = TypeVar("_Request")
@@ -84,10 +84,10 @@ class MembershipUnavailableError(Exception):
         self.status = status
 
 
-class ChangeResult(NamedTuple):
+class MembershipChangeResult(NamedTuple):
     """The result of a requested membership change, including its safety check."""
 
-    verdict: Assessment
+    verdict: ChangeAssessment
     version: int
     """The membership version after the request."""
     lines: list[str]
@@ -100,7 +100,7 @@ class ChangeResult(NamedTuple):
 class AdminOperations:
     """Performs membership changes, leadership transfers and backups on one node for the admin API."""
 
-    def __init__(self, node: NodeApi) -> None:
+    def __init__(self, node: AdministeredNode) -> None:
         self._node = node
 
     def routes(self) -> dict[Route, Handler]:
@@ -116,7 +116,7 @@ class AdminOperations:
     # --- membership --------------------------------------------------------------------------
 
     async def _handle_members(self, body: Body) -> Response:
-        request = _parse_body(body, _ChangeRequest)
+        request = _parse_body(body, _MembershipChangeRequest)
         try:
             result = await self.change_membership(_to_command(request), dry_run=request.dry_run, force=request.force)
         except MembershipUnavailableError as error:
@@ -132,7 +132,7 @@ class AdminOperations:
         dry_run: bool = False,
         force: bool = False,
         wait_timeout_s: float = CHANGE_WAIT_TIMEOUT_S,
-    ) -> ChangeResult:
+    ) -> MembershipChangeResult:
         """Check the safety of a membership change and, unless it is rejected, submit it to the cluster group.
 
         Args:
@@ -167,7 +167,7 @@ class AdminOperations:
                 rejection, version = outcome.problem, outcome.version
             except (ChangeRejectedError, OutcomeUnknownError) as error:
                 rejection, is_outcome_unknown = str(error), True
-        return ChangeResult(verdict, version, lines, rejection, is_outcome_unknown)
+        return MembershipChangeResult(verdict, version, lines, rejection, is_outcome_unknown)
 
     async def wait_for_bootstrap(self) -> None:
         """Wait, up to a timeout, until a newly bootstrapped cluster has committed its initial membership."""
@@ -175,7 +175,7 @@ class AdminOperations:
         while not self._node.members.version and asyncio.get_running_loop().time() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
 
-    async def _check_safety(self, change: Add | Promote | Remove, wait_timeout_s: float) -> Assessment:
+    async def _check_safety(self, change: Add | Promote | Remove, wait_timeout_s: float) -> ChangeAssessment:
         """Run the safety check, and retry while an earlier change is in progress or the learner may still catch up."""
         node = self._node
         deadline_s = asyncio.get_running_loop().time() + wait_timeout_s
@@ -328,7 +328,7 @@ def _parse_body(body: Body, request_type: type[_Request]) -> _Request:
         raise BadRequestError(str(error)) from error
 
 
-def _to_command(request: _ChangeRequest) -> Add | Promote | Remove:
+def _to_command(request: _MembershipChangeRequest) -> Add | Promote | Remove:
     if request.change in ("add", "replace") and not request.address:
         raise BadRequestError(f'{request.change} requires "address": "host:port", the peer address of the new node')
     match request.change:
@@ -377,7 +377,7 @@ def _check_new_node(node_info: NodeInfo, change: Add, local: LocalIdentity) -> s
 
 
 def _change_response(
-    verdict: Assessment, done: bool, version: int, lines: list[str], problem: str | None, status: HTTPStatus
+    verdict: ChangeAssessment, done: bool, version: int, lines: list[str], problem: str | None, status: HTTPStatus
 ) -> Response:
     return json_response(
         {

@@ -107,7 +107,7 @@ def _health_response(result: health.CheckResult) -> Response:
 
 
 class CachedResponse:
-    """Caches a response body that takes milliseconds to render, so that it is rendered at most ten times a second."""
+    """Caches an admin HTTP response body that is slow to render, rendering it at most ten times a second."""
 
     def __init__(self, render: Callable[[], bytes], now_ms: Callable[[], int]) -> None:
         self._render = render
@@ -215,7 +215,7 @@ class AdminRouter:
 
 
 class _OperationResult(msgspec.Struct):
-    """The fields of an operation's JSON response that determine its outcome in the audit log."""
+    """The fields of an admin operation's JSON response that determine its outcome in the audit log."""
 
     done: bool = True
     problem: str | None = None

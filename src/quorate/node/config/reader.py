@@ -30,7 +30,7 @@ RENAMED_KEYS: Mapping[str, str] = MappingProxyType(
 
 
 class SettingsReader:
-    """Reads values from a parsed TOML file and collects validation errors in `problems`."""
+    """Reads settings from a node's parsed TOML file, and collects all validation errors instead of raising."""
 
     def __init__(self, tree: Mapping[str, Any], directory: Path) -> None:
         """Create a reader that resolves relative paths against `directory`."""

@@ -27,7 +27,7 @@ class ApplyLimits:
 
 
 @dataclass(frozen=True, slots=True)
-class Environment:
+class NodeEnvironment:
     """The disk, clocks and random generator that a node uses, either real or simulated."""
 
     disk: Disk

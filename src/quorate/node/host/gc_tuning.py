@@ -41,7 +41,7 @@ def tune_collector() -> None:
 
 
 class GcScheduler:
-    """Schedules the garbage collections of the old generation and of frozen objects, to keep pauses short."""
+    """Schedules Python's garbage collections of old and frozen objects, to keep a node's pauses short."""
 
     def __init__(
         self, before_pause: Callable[[float], Awaitable[None]], cpu_clock: Callable[[], float] = time.thread_time

@@ -60,7 +60,7 @@ class RemovedFromClusterError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class JoinRequest:
-    """A connection attempt by a member whose data directory is new, or differs from the one recorded for its ID."""
+    """A pending join: a member connected with a data directory that is new or not the one recorded for its ID."""
 
     node: NodeId
     incarnation: str

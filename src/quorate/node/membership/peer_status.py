@@ -17,8 +17,8 @@ from quorate.runtime.format_version import OLDEST
 REPORT_INTERVAL_MS = 500
 
 
-class PeerStatus:
-    """Maintains a link to each known peer, and exchanges applied indexes and checksums with the peers."""
+class PeerTracker:
+    """Maintains a node's links to its peers, and tracks which are connected and how far each has applied the logs."""
 
     def __init__(
         self,

@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from quorate.consensus.api.replica import ChangeMembers, NodeId, Rejection, Role
 from quorate.node.config.config import NodeConfig
 from quorate.node.membership.peer_admission import JoinRequest, PeerAdmission
-from quorate.node.monitoring.metrics import Metrics
+from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.services.membership.commands import (
@@ -66,7 +66,7 @@ class MembershipReconciler:
         host: GroupHost,
         connected_incarnation: Callable[[NodeId], str | None],
         newest_membership_version: Callable[[], int],
-        metrics: Metrics,
+        metrics: NodeMetrics,
     ) -> None:
         self._config = config
         self._identity = identity

@@ -88,7 +88,7 @@ class LoadSample(msgspec.Struct, frozen=True, gc=False):
 
 
 class EventLog:
-    """A bounded in-memory history of cluster events and load samples."""
+    """A node's bounded in-memory history of cluster events and load samples, for the web console's timeline."""
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self._wall_ms = wall_ms

@@ -1,6 +1,6 @@
 """Collects a node's metrics and exports them in the Prometheus format (`GET /metrics`).
 
-`Metrics` holds the counters that are not part of the status document, and is cheap to update. On each scrape,
+`NodeMetrics` holds the counters that are not part of the status document, and is cheap to update. On each scrape,
 `PrometheusExporter` converts these counters and the status into metric families in a private registry.
 prometheus-client is imported only when an exporter is created, because the import takes as long as an entire
 `quorate status` command.
@@ -78,7 +78,7 @@ class Histogram:
         return buckets
 
 
-class Metrics:
+class NodeMetrics:
     """In-memory counters and histograms since the node started, which the node's components update."""
 
     def __init__(self, services: Sequence[str]) -> None:
@@ -172,7 +172,7 @@ class PrometheusExporter:
     """Renders a node's counters and status document in the Prometheus text format."""
 
     def __init__(
-        self, status: Callable[[], Mapping[str, Any]], metrics: Metrics, include_process_metrics: bool
+        self, status: Callable[[], Mapping[str, Any]], metrics: NodeMetrics, include_process_metrics: bool
     ) -> None:
         """Create an exporter.
 
@@ -192,7 +192,7 @@ class PrometheusExporter:
         return generate_latest(self._registry)
 
 
-def _create_collector(status: Callable[[], Mapping[str, Any]], metrics: Metrics) -> Collector:
+def _create_collector(status: Callable[[], Mapping[str, Any]], metrics: NodeMetrics) -> Collector:
     from prometheus_client.registry import Collector
 
     class NodeCollector(Collector):
@@ -324,7 +324,7 @@ def _service_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
     yield from (*families.values(), service_values)
 
 
-def _counter_metrics(metrics: Metrics) -> Iterator[Metric]:
+def _counter_metrics(metrics: NodeMetrics) -> Iterator[Metric]:
     from prometheus_client.metrics_core import CounterMetricFamily, HistogramMetricFamily
 
     elections = CounterMetricFamily(

@@ -33,7 +33,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
-from quorate.node.monitoring.metrics import Metrics
+from quorate.node.monitoring.metrics import NodeMetrics
 
 WINDOW_MS: Final = 10_000
 """How long stalls and slow fsyncs count toward a transfer."""
@@ -59,7 +59,7 @@ class StallCause(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class TransferAdvice:
-    """A recommendation to transfer leadership away from this node, with its cause."""
+    """The stall detector's advice that this node give up leadership because its disk or event loop is slow."""
 
     cause: StallCause
     message: str
@@ -67,7 +67,7 @@ class TransferAdvice:
 
 
 class _StallLogThrottle:
-    """Aggregates stalls of one kind, so that at most one warning is logged per interval."""
+    """Aggregates a node's event loop stalls or disk stalls, so that at most one warning is logged per interval."""
 
     def __init__(self) -> None:
         self._count = 0
@@ -90,11 +90,11 @@ class _StallLogThrottle:
 class StallDetector:
     """Tracks event loop stalls and slow fsyncs, and advises when this node should transfer leadership.
 
-    Report events through the `on_...` methods, and call `tick` about every 50 ms. The detector also updates `Metrics`.
-    On the hot path, a fast fsync costs only a bisection and a comparison.
+    Report events through the `on_...` methods, and call `tick` about every 50 ms. The detector also updates
+    `NodeMetrics`. On the hot path, a fast fsync costs only a bisection and a comparison.
     """
 
-    def __init__(self, election_timeout_ms: int, metrics: Metrics) -> None:
+    def __init__(self, election_timeout_ms: int, metrics: NodeMetrics) -> None:
         self._metrics = metrics
         self.slow_ms: Final = election_timeout_ms / 4
         self.dangerous_ms: Final = election_timeout_ms / 2

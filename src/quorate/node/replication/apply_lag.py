@@ -20,7 +20,7 @@ MAX_APPLY_WAIT_MS: Final = 250
 
 
 class ApplyLagGate:
-    """Tracks whether the other voters of a group have applied this node's most recent large command."""
+    """Delays the submitting node's next large command until connected voters apply its last one, or a timeout."""
 
     def __init__(self, group_id: int, node_id: NodeId, replica: Replica, host: GroupHost) -> None:
         self._group_id = group_id

@@ -31,7 +31,7 @@ past the index.
 
 
 class CorruptionChecker:
-    """Compares checksums of one group's store with those of the other voters, to detect corruption."""
+    """Detects a corrupt replica by comparing the voters' checksums of one group's store at the same log index."""
 
     def __init__(
         self,

@@ -22,7 +22,7 @@ ALLOCATE_INTERVAL_MS = 1000
 
 
 class DiskFullTracker:
-    """Tracks whether this node's disk or its peers' disks are full, and decides when to reject writes."""
+    """Tracks which nodes have a full disk, so that the leader rejects writes that no quorum can store."""
 
     def __init__(self, wal: WriteAheadLog, links: PeerTransport, schedule: Callable[[], None]) -> None:
         self._wal = wal

@@ -43,7 +43,7 @@ leader.
 
 
 @dataclass(slots=True)
-class _Block:
+class _FsyncBatch:
     """The records that one WAL fsync makes durable, and the messages and callbacks that wait for it."""
 
     has_records: bool = False
@@ -58,7 +58,7 @@ class _Block:
 
 
 class Driver:
-    """Executes the effects of all replicas on a node: writes the WAL, sends messages and applies committed entries.
+    """A node's main loop, which writes the WAL, sends messages and applies entries for all its consensus replicas.
 
     A disk failure or a bug stops the node through `on_failure`.
     """
@@ -84,7 +84,7 @@ class Driver:
         self._send_snapshot = send_snapshot
         self._on_failure = on_failure
         self._groups: Mapping[int, ReplicatedGroup] = {}
-        self._next_block = _Block()
+        self._next_block = _FsyncBatch()
         """The effects that have accumulated since the last WAL write."""
         self._flush_scheduled = False
         self._suppress_scheduling = False
@@ -247,7 +247,7 @@ class Driver:
             outbox.flush()
         if block.has_records and not self._try_write():
             return
-        self._next_block = _Block()
+        self._next_block = _FsyncBatch()
         if not block.has_records:
             self._on_block_durable(block)
             return
@@ -261,7 +261,7 @@ class Driver:
             self._on_block_durable(block)
             self._preallocate_segment()
 
-    async def _sync_in_thread(self, block: _Block) -> None:
+    async def _sync_in_thread(self, block: _FsyncBatch) -> None:
         start_s = self._clock()
         self._stall_detector.on_sync_started(self.now_ms())
         await self._wal.sync_async()
@@ -270,7 +270,7 @@ class Driver:
             self._on_block_durable(block)
             self._preallocate_segment()
 
-    def _record_sync_duration(self, block: _Block, duration_ms: float) -> None:
+    def _record_sync_duration(self, block: _FsyncBatch, duration_ms: float) -> None:
         block.sync_ms = int(duration_ms)
         self._sync_policy.observe(duration_ms)
         self._stall_detector.on_sync_finished(self.now_ms(), duration_ms)
@@ -295,7 +295,7 @@ class Driver:
         if error is not None:
             self._fail(error)
 
-    def _on_block_durable(self, block: _Block) -> None:
+    def _on_block_durable(self, block: _FsyncBatch) -> None:
         """Send the messages that waited for the block to become durable, and notify the replicas."""
         if block.messages:
             now_ms = self.now_ms()

@@ -26,7 +26,7 @@ from quorate.consensus.api.replica import (
     Role,
 )
 from quorate.net.peer.connection import Direction
-from quorate.node.host.environment import Environment
+from quorate.node.host.environment import NodeEnvironment
 from quorate.node.replication.apply_lag import ApplyLagGate
 from quorate.node.replication.corruption_check import CorruptionChecker
 from quorate.node.replication.group_host import GroupHost
@@ -40,7 +40,7 @@ from quorate.node.replication.messages import (
     ServiceMessage,
 )
 from quorate.node.replication.proposals import FrontendCallbacks, ProposalQueue
-from quorate.node.replication.read_consistency import ConsistentReads
+from quorate.node.replication.read_consistency import ReadConsistencyGate
 from quorate.node.replication.snapshot_header import SnapshotHeader
 from quorate.runtime.random_source import RandomSource
 from quorate.services.api import (
@@ -62,7 +62,7 @@ APPLY_BUDGET_S = 0.0005
 
 
 class ReplicatedGroup:
-    """Connects one group's replica to its store and frontend: applies committed entries and serves consistent reads.
+    """One consensus group on one node, which applies committed entries to a service's store and serves its reads.
 
     It implements `quorate.services.api.Group` for the frontend.
     """
@@ -76,7 +76,7 @@ class ReplicatedGroup:
         recovered: RecoveredState,
         store: Store,
         host: GroupHost,
-        environment: Environment,
+        environment: NodeEnvironment,
         leader_wait_timeout_ms: int,
     ) -> None:
         """Build the replica from `recovered`, the group's state in the WAL.
@@ -144,7 +144,7 @@ class ReplicatedGroup:
         self._queued_reads: list[Callable[[bool], None]] = []
         self._in_flight_reads: dict[int, list[Callable[[bool], None]]] = {}
         self._confirmed_reads: list[tuple[int, list[Callable[[bool], None]]]] = []
-        self._reads = ConsistentReads(host.clock, self.read_index, self.session_token)
+        self._reads = ReadConsistencyGate(host.clock, self.read_index, self.session_token)
 
     @property
     def frontend(self) -> Frontend:

@@ -31,7 +31,7 @@ BoundedInt: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=MAX_TERM_OR_INDEX)]
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An ordered list of commands from one frontend, with the ID by which the originating node finds their waiters."""
+    """Commands that one node proposes together for the replicated log, with an ID by which it finds their waiters."""
 
     origin: int
     boot_id: int
@@ -41,7 +41,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Payload(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The content of a log entry that carries commands: a timestamp and one or more batches."""
+    """The content of a replicated log entry: a timestamp and one or more batches of commands."""
 
     time_ms: BoundedInt
     """Unix time on the leader's clock. It is clamped before stores see it, so that it never decreases."""
@@ -53,14 +53,14 @@ class Payload(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Forward(Message, frozen=True, array_like=True, tag="Forward", gc=False):
-    """A follower's request that the leader of `term` append a batch to the log. It is never retransmitted."""
+    """A follower's request, never retransmitted, that the leader of `term` append a batch of commands to the log."""
 
     term: int
     batch: Batch
 
 
 class ForwardRejected(Message, frozen=True, array_like=True, tag="ForwardRefused", gc=False):
-    """The response to a `Forward` whose batch was not appended to the log.
+    """Tells a follower that the batch of commands that it forwarded to the leader was not appended to the log.
 
     If `disk_full` is false, the node is no longer the leader or does not know the sender as a member.
     """
@@ -89,7 +89,7 @@ class PauseForwarding(Message, frozen=True, array_like=True, tag="Hold", gc=Fals
 
 
 class ForwardingPaused(Message, frozen=True, array_like=True, tag="Held", gc=False):
-    """The response to `PauseForwarding`: no command that the sender forwarded in this term is still in flight."""
+    """A follower's confirmation, before a leadership transfer, that none of its forwarded commands is in flight."""
 
     term: int
 
@@ -110,7 +110,7 @@ class ChecksumRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Checksum(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The response to a `ChecksumRequest`: the checksum of one part of the store at one log index."""
+    """A replica's checksum of one part of its store at one log index, sent in response to a `ChecksumRequest`."""
 
     index: int
     part_name_crc: int
@@ -139,7 +139,7 @@ class BootstrapPeers(Message, frozen=True, array_like=True, tag="Met", gc=False)
 
 
 class Stopping(Message, frozen=True, array_like=True, tag="Stopping", gc=False):
-    """Announces that the sender is shutting down gracefully and no longer accepts leadership."""
+    """Tells the peers that the sending node is shutting down gracefully and no longer accepts leadership."""
 
 
 class StatusRequest(Message, frozen=True, array_like=True, tag="Look", gc=False):
@@ -151,7 +151,7 @@ class StatusRequest(Message, frozen=True, array_like=True, tag="Look", gc=False)
 
 
 class StatusResponse(Message, frozen=True, array_like=True, tag="Report", gc=False):
-    """The response to a `StatusRequest`: the sender's status, recent events and metric samples."""
+    """A peer's response to a `StatusRequest`: its status, recent events and metric samples for the web console."""
 
     status: bytes
     """The node status, encoded as JSON."""
@@ -187,7 +187,7 @@ NODE_MESSAGES: Final = frozenset(get_args(NodeMessage))
 
 
 class PayloadCodec:
-    """Encodes and decodes log entry payloads, and caches those that were decoded for validation."""
+    """Encodes and decodes the command payloads of log entries, and caches those decoded for validation."""
 
     def __init__(self) -> None:
         self.encode = msgspec.msgpack.Encoder().encode
@@ -230,7 +230,7 @@ def items_decoder(protocols: Iterable[ConsensusProtocol]) -> msgspec.msgpack.Dec
     return msgspec.msgpack.Decoder(list[tuple[int, message_type]])
 
 
-class FrameReader:
+class PeerFrameDecoder:
     """Decodes and validates frames from peers, ensuring that each group receives only messages of its own protocol."""
 
     def __init__(self, protocols: Mapping[int, ConsensusProtocol], payload_codec: PayloadCodec) -> None:

@@ -26,7 +26,7 @@ EXPEDITE_WINDOW_MS: Final = 100
 
 
 class Outbox:
-    """Queues outgoing peer messages and tracks how urgently they must be sent.
+    """Batches a node's outgoing peer messages into frames, and tracks how urgently they must be sent.
 
     Messages that must wait for an fsync stay in the driver until it has completed.
     """

@@ -75,7 +75,7 @@ MAX_PAUSE_MS = 2_000
 
 
 class _Submission(NamedTuple):
-    """Commands that were submitted together and have not been proposed or forwarded yet."""
+    """Commands that a frontend submitted together, waiting to be proposed to the log or forwarded to the leader."""
 
     commands: Sequence[bytes]
     waiters: Sequence[Waiter]
@@ -86,7 +86,7 @@ class _Submission(NamedTuple):
 
 @dataclass(slots=True)
 class _InFlightBatch:
-    """The waiters and the size of a batch that has been proposed or forwarded but not applied yet."""
+    """The waiters and size of a command batch that was proposed or forwarded to the leader but not applied yet."""
 
     waiters: Sequence[Waiter]
     weight_bytes: int
@@ -94,8 +94,8 @@ class _InFlightBatch:
     """The term restriction of the original submission."""
 
 
-class _Pause(NamedTuple):
-    """The state of a node that holds back new commands because leadership is about to be transferred."""
+class _TransferPause(NamedTuple):
+    """The deadline and requester of a pause in proposing commands, which precedes a leadership transfer."""
 
     until_ms: int
     requested_by: tuple[NodeId, int] | None
@@ -112,7 +112,7 @@ class FrontendCallbacks:
 
 
 class ProposalQueue:
-    """Queues one group's commands, proposes or forwards them in batches, and tracks them until they are applied."""
+    """Batches a group's commands, proposes them or forwards them to the leader, and tracks them until applied."""
 
     def __init__(
         self,
@@ -160,7 +160,7 @@ class ProposalQueue:
         self._leaderless_since_ms: int | None = None
         """The time since which commands have been pending with no reachable leader."""
         self._overloaded = False
-        self._pause: _Pause | None = None
+        self._pause: _TransferPause | None = None
         self._callbacks: FrontendCallbacks | None = None
 
     def attach(self, callbacks: FrontendCallbacks) -> None:
@@ -420,12 +420,12 @@ class ProposalQueue:
 
     def pause(self) -> None:
         """Hold back this node's new commands until `resume` is called or the leader changes."""
-        self._pause = _Pause(self._host.now_ms() + MAX_PAUSE_MS, None)
+        self._pause = _TransferPause(self._host.now_ms() + MAX_PAUSE_MS, None)
 
     def on_pause_forwarding(self, sender: NodeId, request: PauseForwarding, leadership: Leadership) -> None:
         """Pause at the leader's request, and confirm once none of this node's batches is in flight."""
         if (leadership.leader, leadership.term) == (sender, request.term):
-            self._pause = _Pause(self._host.now_ms() + MAX_PAUSE_MS, (sender, request.term))
+            self._pause = _TransferPause(self._host.now_ms() + MAX_PAUSE_MS, (sender, request.term))
             self._confirm_pause_if_drained()
 
     def on_resume_forwarding(self, sender: NodeId, request: ResumeForwarding) -> None:

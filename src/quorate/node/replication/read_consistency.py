@@ -18,8 +18,8 @@ from typing import Final
 from quorate.services.api import ConsistencyLevel, ReadInfo, ReadOptions
 
 
-class ConsistentReads:
-    """Decides when a read can be served from one group's local store at the requested consistency level."""
+class ReadConsistencyGate:
+    """Delays a read of a replica's local store until it meets the strong, bounded, session or eventual level."""
 
     def __init__(
         self,

@@ -17,7 +17,7 @@ from quorate.net.peer.handshake import Handshake
 from quorate.net.peer.handshake_messages import HandshakeError
 from quorate.net.peer.snapshot_transfer import SnapshotOffer, SnapshotTransferError, SuspectSnapshotError, send_snapshot
 from quorate.net.peer.transport import PeerTransport
-from quorate.node.monitoring.metrics import Metrics
+from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.replication.decode_check import decoding
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
@@ -56,7 +56,7 @@ class Snapshotter:
         host: GroupHost,
         links: PeerTransport,
         handshake: Handshake,
-        metrics: Metrics,
+        metrics: NodeMetrics,
         threshold_bytes: int,
         on_failure: Callable[[BaseException], None],
     ) -> None:

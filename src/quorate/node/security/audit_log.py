@@ -57,7 +57,7 @@ class AuditRecord(msgspec.Struct, omit_defaults=True):
 
 
 class AuditLog:
-    """Buffers audit records and appends them to a rotating file from a thread. Implements `AuditSink`."""
+    """Appends records of who made each request to a rotating file from a thread, dropping them on overload."""
 
     def __init__(self, config: NodeConfig, wall_ms: Callable[[], int]) -> None:
         """Create the audit log. Raises OSError if `audit.file` is set and cannot be written."""

@@ -24,7 +24,7 @@ from urllib.parse import urlsplit
 from quorate.net.http1.messages import Request, Response, json_response
 from quorate.node.config.config import NodeConfig
 from quorate.node.security.bearer_tokens import TokenFile
-from quorate.node.security.browser_sessions import BrowserSessions
+from quorate.node.security.browser_sessions import BrowserSessionSigner
 from quorate.security.certificate_identity import IdentityKind
 from quorate.security.principal import AuthMethod, Principal
 
@@ -69,7 +69,7 @@ class Authorizer:
         self._tokens = {
             kind: TokenFile(f"admin.{kind}_token_file", kind, path) for kind, path in files.items() if path is not None
         }
-        self.browser_sessions = BrowserSessions(self._tokens)
+        self.browser_sessions = BrowserSessionSigner(self._tokens)
         caller_token_file = config.objects.token_file
         self.caller_tokens = (
             None if caller_token_file is None else TokenFile("objects.token_file", "caller", caller_token_file)

@@ -32,7 +32,7 @@ Purpose: TypeAlias = Literal["link", "cookie", "look", "change"]
 
 
 class SessionCredentials(NamedTuple):
-    """The cookie and the two session keys that a browser receives when it logs in."""
+    """The cookie and the read and write keys that a browser receives when it logs in to the web console."""
 
     cookie: str
     read_key: str
@@ -75,8 +75,8 @@ def _is_valid(purpose: Purpose, credential: str, token: bytes, now_s: float) -> 
     return int.from_bytes(header[:5], "big") > now_s and hmac.compare_digest(signature, _sign(purpose, token, header))
 
 
-class BrowserSessions:
-    """Issues and verifies the signed links, cookies and session keys of the web console."""
+class BrowserSessionSigner:
+    """Issues and verifies the web console's signed login links, cookies and keys, without storing sessions."""
 
     def __init__(self, tokens: Mapping[IdentityKind, TokenFile], clock: Callable[[], float] = time.time) -> None:
         """Create the session manager. `clock` returns Unix time in seconds."""

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from quorate.net.tls.credentials import Credentials
+from quorate.net.tls.credentials import TlsCredentials
 from quorate.node.config.config import NodeConfig
 from quorate.node.security.audit_log import AuditLog
 from quorate.node.security.authorizer import Authorizer
@@ -42,7 +42,7 @@ class SecurityContext:
                 files.credentials.on_rejected = partial(audit.record_rejected_connection, listener)
         return cls(authorizer, tls, secret, audit)
 
-    def credentials(self, listener: str) -> Credentials | None:
+    def credentials(self, listener: str) -> TlsCredentials | None:
         """Return a listener's TLS credentials, or None if it uses plaintext."""
         files = self.tls.get(listener)
         return files.credentials if files is not None else None

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from quorate.net.grpc.alpn import ALPN_PROTOCOLS
 from quorate.net.tls.contexts import EncryptedKeyError, peer_client_context, server_context
-from quorate.net.tls.credentials import Credentials
+from quorate.net.tls.credentials import TlsCredentials
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.security import TlsConfig, is_loopback
 from quorate.security.certificate_identity import CertificateIdentity
@@ -25,8 +25,8 @@ _log = logging.getLogger(__name__)
 MIN_SECRET_BYTES: Final = 32
 
 
-class ClientPolicy(enum.Enum):
-    """The kind of client that a listener serves, which determines the certificates that it requires."""
+class ClientCertPolicy(enum.Enum):
+    """Whether a TLS listener serves clients, administrators or peers, which decides the certificates it requires."""
 
     CLIENTS = "clients"
     """Service clients, which need a certificate only if `client_ca` is set."""
@@ -39,9 +39,9 @@ class ClientPolicy(enum.Enum):
 def load_tls_files(config: NodeConfig) -> dict[str, TlsFiles]:
     """Load the files of each listener that uses TLS. Raises OSError, naming the setting, if one is unusable."""
     policies = {
-        **dict.fromkeys(config.services, ClientPolicy.CLIENTS),
-        "peer": ClientPolicy.NODES,
-        "admin": ClientPolicy.ADMINS,
+        **dict.fromkeys(config.services, ClientCertPolicy.CLIENTS),
+        "peer": ClientCertPolicy.NODES,
+        "admin": ClientCertPolicy.ADMINS,
     }
     files = {}
     for listener, policy in policies.items():
@@ -53,7 +53,9 @@ def load_tls_files(config: NodeConfig) -> dict[str, TlsFiles]:
             protocols = ALPN_PROTOCOLS if listener == "etcd" else ()
             allows_plaintext = is_local_admin or listener in config.insecure
             identity = (
-                CertificateIdentity(config.cluster, "node", str(config.node)) if policy is ClientPolicy.NODES else None
+                CertificateIdentity(config.cluster, "node", str(config.node))
+                if policy is ClientCertPolicy.NODES
+                else None
             )
             files[listener] = TlsFiles(
                 listener, tls, policy, allows_plaintext=allows_plaintext, protocols=protocols, identity=identity
@@ -86,7 +88,7 @@ class TlsFiles:
         self,
         listener: str,
         tls: TlsConfig,
-        policy: ClientPolicy,
+        policy: ClientCertPolicy,
         *,
         allows_plaintext: bool = False,
         protocols: tuple[str, ...] = (),
@@ -106,13 +108,13 @@ class TlsFiles:
         """`client_context` is for this node's outgoing peer connections."""
         self.expiry_s = _read_expiry(tls.cert)
         """When the certificate expires, in Unix seconds."""
-        self.credentials = Credentials(context, allows_plaintext=allows_plaintext, is_trusted=is_trusted)
+        self.credentials = TlsCredentials(context, allows_plaintext=allows_plaintext, is_trusted=is_trusted)
         self.trusted_cas = _fingerprints(context)
         """SHA-256 fingerprints of the CAs whose certificates the listener accepts."""
 
     @property
     def _ca_path(self) -> Path | None:
-        return self._tls.client_ca if self._policy is ClientPolicy.CLIENTS else self._tls.ca
+        return self._tls.client_ca if self._policy is ClientCertPolicy.CLIENTS else self._tls.ca
 
     def refresh(self, *, force: bool = False) -> None:
         """Reload the files if they have changed or `force` is set.
@@ -150,17 +152,17 @@ class TlsFiles:
     def _load_contexts(self) -> tuple[ssl.SSLContext, Callable[[bytes], bool], ssl.SSLContext | None]:
         """Return the server context, the trust check and, for the peer listener, the client context. Raises OSError."""
         tls, ca_path = self._tls, self._ca_path
-        ca_key = "client_ca" if self._policy is ClientPolicy.CLIENTS else "ca"
+        ca_key = "client_ca" if self._policy is ClientCertPolicy.CLIENTS else "ca"
         for name, path in (("cert", tls.cert), ("key", tls.key), (ca_key, ca_path)):
             try:
                 if path is not None:
                     path.read_bytes()
             except OSError as error:
                 raise OSError(f"tls.{name}: {path} cannot be read: {error.strerror}") from error
-        verify_mode = ssl.CERT_OPTIONAL if self._policy is ClientPolicy.ADMINS else ssl.CERT_REQUIRED
+        verify_mode = ssl.CERT_OPTIONAL if self._policy is ClientCertPolicy.ADMINS else ssl.CERT_REQUIRED
         try:
             context = server_context(tls.cert, tls.key, ca_path, verify_mode=verify_mode, protocols=self._protocols)
-            is_node = self._policy is ClientPolicy.NODES and ca_path is not None
+            is_node = self._policy is ClientCertPolicy.NODES and ca_path is not None
             client_context = (
                 peer_client_context(tls.cert, tls.key, ca_path) if is_node and ca_path is not None else None
             )

@@ -30,10 +30,10 @@ class RevisionNotAssigned(BaseException):
 
 
 class PendingRevision:
-    """Placeholder for the revision of a state that is not committed yet.
+    """Placeholder for the revision of a replicated object whose latest state is not committed yet.
 
-    The store assigns a revision when it applies a commit, but batching and pipelining run code before that.  Code that
-    reads the placeholder is abandoned, and runs again after the commit.  Other code keeps the benefit of batching.
+    The store assigns a revision when it applies a commit, but batching and pipelining run code before that. Code that
+    reads the placeholder is abandoned, and runs again after the commit. Other code keeps the benefit of batching.
     """
 
     __slots__ = ("was_read",)

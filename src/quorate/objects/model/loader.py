@@ -24,7 +24,7 @@ class LoadError(Exception):
 
 
 class UserCode:
-    """The object classes and transactions that a worker serves, indexed by their names in URLs."""
+    """The object classes and transactions loaded from a user's Python file, indexed by their names in URLs."""
 
     def __init__(self, definitions: Iterable[object], source: bytes = b"", title: str = "objects") -> None:
         """Collect the classes and transactions among `definitions`, and ignore all other values.

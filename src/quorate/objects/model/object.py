@@ -21,7 +21,7 @@ from quorate.objects.model.reflection import object_type_of
 
 @dataclass_transform(kw_only_default=True, eq_default=False)
 class Object(ObjectBase):
-    """Base class for objects whose state is replicated across the cluster.
+    """Base class for objects whose methods run on the leader and whose resulting state is replicated.
 
     Annotated class attributes declare the state, as in a dataclass. Each object is identified by its class and a string
     key. If every field has a default, an object needs no explicit creation: the first call starts from the defaults.

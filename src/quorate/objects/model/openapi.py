@@ -23,7 +23,7 @@ class Problem(msgspec.Struct):
 
 
 class Listed(msgspec.Struct):
-    """One object in a list response."""
+    """The key, revision and state of one replicated object in the HTTP API's list response."""
 
     key: str
     revision: int
@@ -31,7 +31,7 @@ class Listed(msgspec.Struct):
 
 
 class Page(msgspec.Struct):
-    """One page of the objects of a class, in key order."""
+    """One page of the HTTP API's response that lists the objects of a class, in key order."""
 
     objects: list[Listed]
     next: str | None
@@ -96,7 +96,7 @@ def build_openapi(
 
 
 class _SchemaRegistry:
-    """Collects types and generates their JSON schemas in one pass, so that they share components."""
+    """Generates the JSON schemas of user types for OpenAPI in one pass, so that they share components."""
 
     def __init__(self, types: list[Any]) -> None:
         self._types = types

@@ -60,7 +60,7 @@ class _StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class RemoteFunction:
-    """A method or transaction function, with the JSON codecs for its arguments and return value."""
+    """A user's object method or transaction function, with the JSON codecs for its arguments and return value."""
 
     def __init__(self, function: Callable[..., Any], label: str) -> None:
         """Inspect the signature. If it is unsupported, raise a `TypeError` whose message begins with `label`."""

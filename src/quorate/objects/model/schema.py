@@ -22,7 +22,7 @@ _SAMPLE_VALUES: Final[Mapping[Any, Any]] = MappingProxyType({int: 1, float: 1.5,
 
 
 class StateSchema(msgspec.Struct, frozen=True):
-    """The version and the field types of one object class."""
+    """The version and field types of one replicated object class, recorded to detect incompatible code changes."""
 
     name: str
     version: int
@@ -33,7 +33,7 @@ class StateSchema(msgspec.Struct, frozen=True):
 
 
 class Schema(msgspec.Struct, frozen=True):
-    """The schema of a user's file: its object classes, keyed by their names in URLs, and its transactions."""
+    """The object classes and transactions of a user's file, recorded to detect incompatible code changes."""
 
     digest: str
     classes: dict[str, StateSchema]

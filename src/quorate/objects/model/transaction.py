@@ -21,7 +21,7 @@ O = TypeVar("O", bound=Object)  # noqa: E741
 
 
 class ObjectReader(Protocol):
-    """A callback that fetches an object's state for a running transaction."""
+    """A callback that fetches a replicated object's state from the node for a running transaction."""
 
     async def __call__(self, target: ObjectName, /) -> ObjectState: ...
 

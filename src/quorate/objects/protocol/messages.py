@@ -37,7 +37,7 @@ UNKNOWN_TARGET: Final = "Unknown"
 
 
 class Problem(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Describes why a call or transaction failed."""
+    """The error code, name and message of a failed method call or transaction on replicated objects."""
 
     code: str
     """A machine-readable category, such as "object_error" (user code raised an `ObjectError`), "not_found", "invalid",
@@ -95,7 +95,7 @@ class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A method call with its arguments. An empty method name reads the object's fields."""
+    """A call of a replicated object's method, with its arguments. An empty method name reads the object's fields."""
 
     method: str
     arguments: bytes
@@ -121,7 +121,7 @@ class CallBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="cal
 
 
 class CallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The result of one call in a batch."""
+    """The worker's result for one method call in a batch: its value or error, and the tasks that it scheduled."""
 
     value: bytes = b""
     """The return value, as JSON."""
@@ -221,7 +221,7 @@ class OutboundRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 
 
 class OutboundResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="sent"):
-    """The worker's response to an `OutboundRequest`."""
+    """The HTTP status that the worker reports to the node after sending a scheduled task's outbound request."""
 
     work_id: int
     status: int = 0

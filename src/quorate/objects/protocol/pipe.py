@@ -21,8 +21,8 @@ FLUSH_BYTES: Final = 1 << 14
 """A batch that reaches either limit is flushed immediately, so that the other process can start working on it."""
 
 
-class Pipe(asyncio.Protocol):
-    """One end of the connection between a node and a worker, which batches and frames messages."""
+class WorkerPipe(asyncio.Protocol):
+    """One end of the connection between a node and its worker process, which batches and frames messages."""
 
     def __init__(self, message_type: Any, on_message: Callable[[Any], None], on_closed: Callable[[], None]) -> None:
         """Create a pipe that decodes incoming messages as `message_type`."""

@@ -13,7 +13,7 @@ _LAYOUT: Final = struct.Struct("<QQQ")
 
 
 class ProgressMarker:
-    """A shared memory region in which a worker publishes its heartbeat count and its current work item."""
+    """Shared memory through which a node sees its worker's heartbeat and current call, even if the worker hangs."""
 
     def __init__(self, fd: int) -> None:
         """Map the file descriptor `fd`, which must refer to a file of `SIZE` bytes."""

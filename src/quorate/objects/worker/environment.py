@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from quorate.objects.protocol.messages import OutboundRequest
-from quorate.objects.worker.executor import Environment
+from quorate.objects.worker.executor import WorkerEnvironment
 
 POST_TIMEOUT_S: Final = 30.0
 MAX_CONCURRENT_POSTS: Final = 32
@@ -23,15 +23,15 @@ server.
 """
 
 
-def real_environment(on_progress: Callable[[int, int], None] = lambda work_id, call_index: None) -> Environment:
-    """Return the production `Environment`, which reports the running work item to `on_progress`."""
+def real_environment(on_progress: Callable[[int, int], None] = lambda work_id, call_index: None) -> WorkerEnvironment:
+    """Return the production `WorkerEnvironment`, which reports the running work item to `on_progress`."""
     thread_pool = ThreadPoolExecutor(MAX_CONCURRENT_POSTS)
 
     async def post(outbound: OutboundRequest) -> int:
         # urllib honors the proxy and certificate settings in the environment variables.
         return await asyncio.get_running_loop().run_in_executor(thread_pool, _send_request, outbound)
 
-    return Environment(lambda: time.time_ns() // 1_000_000, secrets.randbits, post, on_progress)
+    return WorkerEnvironment(lambda: time.time_ns() // 1_000_000, secrets.randbits, post, on_progress)
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):

@@ -61,8 +61,8 @@ _BASE32_DIGITS: Final = "0123456789abcdefghjkmnpqrstvwxyz"
 
 
 @dataclass(frozen=True, slots=True)
-class Environment:
-    """The clocks, randomness and HTTP client that an `Executor` uses, either real or simulated."""
+class WorkerEnvironment:
+    """The clocks, randomness and HTTP client with which a worker runs user code, either real or simulated."""
 
     now_ms: Callable[[], int]
     random_bits: Callable[[int], int]
@@ -75,7 +75,7 @@ class Environment:
 
 
 class _CachedObject:
-    """A decoded object instance together with its encoded state."""
+    """A replicated object that a worker keeps decoded between calls, together with its encoded state."""
 
     __slots__ = ("cache_tag", "instance", "state")
 
@@ -95,13 +95,13 @@ class _CachedObject:
             return False
 
 
-class Executor:
-    """Runs a node's call batches, transactions and outbound HTTP requests, and returns the results uncommitted.
+class UserCodeExecutor:
+    """Runs method calls, transactions and outbound HTTP requests in a worker, and returns the results uncommitted.
 
     It blocks the event loop while a method runs.
     """
 
-    def __init__(self, code: UserCode, environment: Environment, send: Callable[[FromWorker], None]) -> None:
+    def __init__(self, code: UserCode, environment: WorkerEnvironment, send: Callable[[FromWorker], None]) -> None:
         self._code = code
         self._environment = environment
         self._send_to_node = send
@@ -380,7 +380,7 @@ class Executor:
 
 
 class _TrackedCoroutine(Coroutine[Any, Any, None]):
-    """Wraps a coroutine to report progress around each step, so that time spent suspended is not counted."""
+    """Wraps a coroutine in a worker to report progress around each step, so that suspended time is not counted."""
 
     def __init__(self, inner: Coroutine[Any, Any, None], on_progress: Callable[[int, int], None], work_id: int) -> None:
         self._inner = inner

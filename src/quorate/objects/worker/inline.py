@@ -7,16 +7,16 @@ from collections.abc import Callable
 
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import FromWorker, ToWorker
-from quorate.objects.worker.executor import Environment, Executor
+from quorate.objects.worker.executor import UserCodeExecutor, WorkerEnvironment
 
 
 class InlineWorker:
     """A `Worker` that runs user code in the node's own event loop instead of a separate process."""
 
-    def __init__(self, code: UserCode, environment: Environment) -> None:
+    def __init__(self, code: UserCode, environment: WorkerEnvironment) -> None:
         self._code = code
         self._environment = environment
-        self._executor: Executor | None = None
+        self._executor: UserCodeExecutor | None = None
 
     async def start(self, on_message: Callable[[FromWorker], None]) -> None:
         loop = asyncio.get_running_loop()
@@ -24,7 +24,7 @@ class InlineWorker:
         def deliver(message: FromWorker) -> None:
             loop.call_soon(on_message, message)
 
-        self._executor = Executor(self._code, self._environment, deliver)
+        self._executor = UserCodeExecutor(self._code, self._environment, deliver)
         loop.call_soon(on_message, self._code.catalogue)
 
     def send(self, message: ToWorker) -> None:

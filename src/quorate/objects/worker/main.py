@@ -25,10 +25,10 @@ from typing import Final, NoReturn, Protocol
 from quorate.objects.model.loader import LoadError, UserCode, load
 from quorate.objects.model.schema import schema_of
 from quorate.objects.protocol.messages import FromWorker, ToWorker
-from quorate.objects.protocol.pipe import Pipe
+from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.protocol.progress_marker import EXIT_RESTART, ProgressMarker
 from quorate.objects.worker.environment import real_environment
-from quorate.objects.worker.executor import Environment, Executor
+from quorate.objects.worker.executor import UserCodeExecutor, WorkerEnvironment
 from quorate.runtime.log_config import LogConfig, configure_logging
 
 _log = logging.getLogger(__name__)
@@ -70,7 +70,8 @@ def main() -> None:
                 serve(code, real_environment(marker.set_current_work), marker, time_limit_s, _RealSystem(socket_fd))
             )
         finally:
-            # A task started by user code has stopped the loop. Exit before `asyncio.Runner` cancels all transactions,
+            # A task started by user code has stopped the loop. Exit before `asyncio.PlanRunner` cancels all
+            # transactions,
             # which would report them as failed.
             _crash()
 
@@ -98,10 +99,10 @@ def _loop_factory() -> type[asyncio.AbstractEventLoop] | None:
     return loop_type
 
 
-class System(Protocol):
-    """The operating system services that `serve` uses.  The simulator has its own implementation."""
+class WorkerSystem(Protocol):
+    """The operating system services that a worker process uses. The simulator has its own implementation."""
 
-    async def connect(self, pipe: Pipe) -> None:
+    async def connect(self, pipe: WorkerPipe) -> None:
         """Connect the pipe to the node."""
         ...
 
@@ -123,13 +124,13 @@ class System(Protocol):
 
 
 class _RealSystem:
-    """Implements `System` with the real operating system."""
+    """Connects a worker process to its node, checks its memory and exits it, using the real operating system."""
 
     def __init__(self, socket_fd: int) -> None:
         self._socket_fd = socket_fd
         self._process_id = os.getpid()
 
-    async def connect(self, pipe: Pipe) -> None:
+    async def connect(self, pipe: WorkerPipe) -> None:
         await asyncio.get_running_loop().create_connection(lambda: pipe, sock=socket.socket(fileno=self._socket_fd))
 
     def exit(self, code: int) -> None:
@@ -151,7 +152,7 @@ class _RealSystem:
 
 
 async def serve(
-    code: UserCode, environment: Environment, marker: ProgressMarker, time_limit_s: float, system: System
+    code: UserCode, environment: WorkerEnvironment, marker: ProgressMarker, time_limit_s: float, system: WorkerSystem
 ) -> None:
     """Run the main loop of a worker process: execute the node's requests, and write heartbeats to the marker."""
 
@@ -161,13 +162,13 @@ async def serve(
         except BaseException as error:
             system.fail(error)  # exit, or the node would wait for a response forever
 
-    pipe = Pipe(ToWorker, on_message, lambda: system.exit(EXIT_RESTART))
+    pipe = WorkerPipe(ToWorker, on_message, lambda: system.exit(EXIT_RESTART))
 
     def send(message: FromWorker) -> None:
         system.exit_if_forked()
         pipe.send(message)
 
-    executor = Executor(code, environment, send)
+    executor = UserCodeExecutor(code, environment, send)
     await system.connect(pipe)
     send(code.catalogue)
     while True:

@@ -28,8 +28,8 @@ MAX_KEYS_PER_SESSION: Final = 20
 HOLDER_CHANGED: Final = "this client no longer holds it, so nothing was released"
 
 
-class Entry(msgspec.Struct, omit_defaults=True):
-    """One row of a listing: a key, or a directory (a key prefix that ends at a slash)."""
+class ListingEntry(msgspec.Struct, omit_defaults=True):
+    """One row in the console's data browser: a key, or a directory (a key prefix that ends at a slash)."""
 
     name: str
     path: str
@@ -38,16 +38,16 @@ class Entry(msgspec.Struct, omit_defaults=True):
     has_value: bool = True
 
 
-class EntryPage(msgspec.Struct):
-    """One page of a directory listing or of search results."""
+class ListingPage(msgspec.Struct):
+    """One page of a directory listing or of search results in the console's data browser."""
 
-    entries: list[Entry]
+    entries: list[ListingEntry]
     next: str = ""
     """The `start` argument for the next page, or empty if this is the last page."""
 
 
 class PastVersion(msgspec.Struct):
-    """One version in the history of a key."""
+    """One version in the history of a key, as the console's data browser shows it."""
 
     revision: int
     at_ms: int
@@ -57,7 +57,7 @@ class PastVersion(msgspec.Struct):
 
 
 class KeyDetails(msgspec.Struct):
-    """A key with its value, metadata and history."""
+    """A key with its value, metadata and history, as the console's data browser shows it."""
 
     path: str
     size_bytes: int
@@ -69,8 +69,8 @@ class KeyDetails(msgspec.Struct):
     """The versions of the key, newest first, including the current one."""
 
 
-class Claim(msgspec.Struct):
-    """A client's entry in the wait queue of a lock or another recipe, as a holder or as a waiter."""
+class ClaimView(msgspec.Struct):
+    """A holder or waiter of a lock or another recipe, as the console's data browser shows it."""
 
     owner: str
     """The description that the client gave of itself."""
@@ -80,14 +80,14 @@ class Claim(msgspec.Struct):
     since_ms: int = 0
 
 
-class WaitQueue(msgspec.Struct):
-    """The holders and waiters of a lock, election, semaphore, queue or similar recipe."""
+class WaitQueueView(msgspec.Struct):
+    """The holders and waiters of a lock, election or similar recipe, as the console's data browser shows them."""
 
     kind: str
     """One of lock, election, rwlock, semaphore, barrier, service or queue."""
     name: str
     path: str
-    claims: list[Claim]
+    claims: list[ClaimView]
     """The oldest claims, oldest first."""
     holders: int
     """How many claims, counted from the front, are holders."""
@@ -97,8 +97,8 @@ class WaitQueue(msgspec.Struct):
     """For a queue, the number of items in each state: waiting, later, taken and dead."""
 
 
-class Session(msgspec.Struct):
-    """A client session or lease, with the keys that are deleted when it ends."""
+class SessionView(msgspec.Struct):
+    """A client session or lease and the keys that end with it, as the console's data browser shows them."""
 
     session: str
     timeout_ms: int
@@ -110,8 +110,8 @@ class Session(msgspec.Struct):
     """The node that the client is connected to, if known."""
 
 
-class Watch(msgspec.Struct):
-    """A watched key or range, and the number of this node's clients that watch it."""
+class WatchView(msgspec.Struct):
+    """A watched key or range and its number of clients on this node, as the console's data browser shows them."""
 
     path: str
     is_range: bool
@@ -119,18 +119,18 @@ class Watch(msgspec.Struct):
 
 
 class SessionOverview(msgspec.Struct):
-    """A listing of a service's sessions and of the watches on this node."""
+    """A service's sessions and the watches on this node, as the console's data browser lists them."""
 
-    sessions: list[Session]
+    sessions: list[SessionView]
     count: int
     """Total number of sessions, including those that are not listed."""
-    watches: list[Watch]
+    watches: list[WatchView]
 
 
 class DataBrowser(Protocol):
     """The interface through which the web console inspects a service's data, deletes keys and releases locks."""
 
-    async def entries(self, directory: bytes, start: bytes, search: bytes) -> EntryPage:
+    async def entries(self, directory: bytes, start: bytes, search: bytes) -> ListingPage:
         """Return one page of the direct children of `directory`, beginning at `start`.
 
         If `search` is not empty, return the keys at any depth whose names contain it instead.
@@ -141,7 +141,7 @@ class DataBrowser(Protocol):
         """Return the details of the key at `path`, or `None` if it does not exist."""
         ...
 
-    async def wait_queues(self) -> list[WaitQueue]: ...
+    async def wait_queues(self) -> list[WaitQueueView]: ...
 
     async def sessions(self) -> SessionOverview: ...
 

@@ -25,15 +25,15 @@ from quorate.services.common.browse import (
     MAX_VALUE_BYTES,
     MAX_WAIT_QUEUES,
     PAGE_SIZE,
-    Claim,
-    Entry,
-    EntryPage,
+    ClaimView,
     KeyDetails,
+    ListingEntry,
+    ListingPage,
     PastVersion,
-    Session,
     SessionOverview,
-    WaitQueue,
-    Watch,
+    SessionView,
+    WaitQueueView,
+    WatchView,
     as_text,
 )
 from quorate.services.etcd.mvcc.key_value import KeyVersion
@@ -112,11 +112,11 @@ class EtcdBrowser:
 
     # --- keys --------------------------------------------------------------------------------
 
-    async def entries(self, directory: bytes, start: bytes, search: bytes) -> EntryPage:
+    async def entries(self, directory: bytes, start: bytes, search: bytes) -> ListingPage:
         end = _range_end(directory)
         if search:
             return await self._search(directory, max(directory, start), end, search)
-        store, page = self._store, EntryPage([])
+        store, page = self._store, ListingPage([])
         cursor: bytes | None = max(directory, start)
         while cursor is not None and (keys := store.keys(cursor, end, 1)):
             if len(page.entries) == PAGE_SIZE:
@@ -128,23 +128,23 @@ class EtcdBrowser:
                 subdirectory = directory + name + slash
                 cursor = _range_end(subdirectory)
                 count = store.count(subdirectory, cursor)
-                page.entries.append(Entry(as_text(name + slash), as_text(subdirectory), count, has_value=False))
+                page.entries.append(ListingEntry(as_text(name + slash), as_text(subdirectory), count, has_value=False))
                 if len(page.entries) % DIRECTORY_BATCH_SIZE == 0:
                     await asyncio.sleep(0)
             else:
                 cursor = key + b"\0"
-                page.entries.append(Entry(as_text(name), as_text(key)))
+                page.entries.append(ListingEntry(as_text(name), as_text(key)))
         return page
 
-    async def _search(self, directory: bytes, cursor: bytes, end: bytes | None, search: bytes) -> EntryPage:
-        page = EntryPage([])
+    async def _search(self, directory: bytes, cursor: bytes, end: bytes | None, search: bytes) -> ListingPage:
+        page = ListingPage([])
         while keys := self._store.keys(cursor, end, SCAN_BATCH_SIZE):
             for key in keys:
                 if search in key[len(directory) :]:
                     if len(page.entries) == PAGE_SIZE:
                         page.next = as_text(key)
                         return page
-                    page.entries.append(Entry(as_text(key[len(directory) :]), as_text(key)))
+                    page.entries.append(ListingEntry(as_text(key[len(directory) :]), as_text(key)))
             cursor = keys[-1] + b"\0"
             await asyncio.sleep(0)
         return page
@@ -199,7 +199,7 @@ class EtcdBrowser:
 
     # --- locks, elections, queues ------------------------------------------------------------
 
-    async def wait_queues(self) -> list[WaitQueue]:
+    async def wait_queues(self) -> list[WaitQueueView]:
         claims: dict[tuple[str, bytes, bytes], list[KeyVersion]] = {}
         scanned = 0
         for lease in [*self._store.leases.values()]:
@@ -237,10 +237,10 @@ class EtcdBrowser:
                 outcome = await self._replicate(commands.REVOKE + commands.REVOKE_BODY.pack(claim.lease))
         return outcome.message if isinstance(outcome, EtcdError) else None
 
-    def _describe_recipe(self, kind: str, name: bytes, path: bytes, claims: list[KeyVersion]) -> WaitQueue:
+    def _describe_recipe(self, kind: str, name: bytes, path: bytes, claims: list[KeyVersion]) -> WaitQueueView:
         claims.sort(key=lambda claim: claim.create_revision)
         claim_infos = [
-            Claim(
+            ClaimView(
                 as_text(claim.value[:200]),
                 as_text(claim.key),
                 claim.create_revision,
@@ -250,13 +250,13 @@ class EtcdBrowser:
             for claim in claims[:MAX_CLAIMS_PER_QUEUE]
         ]
         counts = self._count_queue_items(path) if kind == "queue" else {}
-        return WaitQueue(
+        return WaitQueueView(
             kind, as_text(name), as_text(path), claim_infos, _count_holders(kind, path, claims), len(claims), counts
         )
 
-    def _idle_queues(self, listed_paths: set[str]) -> list[WaitQueue]:
+    def _idle_queues(self, listed_paths: set[str]) -> list[WaitQueueView]:
         """Return the queues that have no waiting consumer, and so were not found through a lease."""
-        queues: list[WaitQueue] = []
+        queues: list[WaitQueueView] = []
         cursor, end = QUEUES_PREFIX, _range_end(QUEUES_PREFIX)
         while len(queues) < MAX_WAIT_QUEUES and (keys := self._store.keys(cursor, end, 1)):
             name, _, _ = keys[0][len(QUEUES_PREFIX) :].partition(b"/")
@@ -275,7 +275,7 @@ class EtcdBrowser:
     async def sessions(self) -> SessionOverview:
         leases = self._store.leases
         sessions = [
-            Session(
+            SessionView(
                 f"{lease.lease_id:x}",
                 lease.ttl_s * 1000,
                 [*map(as_text, sorted(keys)[:MAX_KEYS_PER_SESSION])],
@@ -288,7 +288,7 @@ class EtcdBrowser:
             (watch.watch_filter.key, watch.watch_filter.end) for watch in self._watch_manager.list_watchers(MAX_WATCHES)
         )
         watches = [
-            Watch(as_text(key), end != SINGLE_KEY, clients)
+            WatchView(as_text(key), end != SINGLE_KEY, clients)
             for (key, end), clients in watch_counts.most_common(MAX_SESSIONS)
         ]
         return SessionOverview(sessions, len(leases), watches)

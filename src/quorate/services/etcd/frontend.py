@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from quorate.consensus.api.replica import Leadership, NodeId
-from quorate.net.grpc.api import Call, Method, ServerOptions, Streaming, Unary
+from quorate.net.grpc.api import Call, Method, ServerOptions, StreamingMethod, UnaryMethod
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.services.api import FrontendConfig, Group, RejectReason
@@ -199,11 +199,11 @@ class EtcdFrontend:
         require_leader, auth_interceptor = self._require_leader, self._auth_interceptor
         methods: Mapping[str, Method] = {
             **{
-                path: Unary(require_leader.unary(auth_interceptor.unary(path, handle)))
+                path: UnaryMethod(require_leader.unary(auth_interceptor.unary(path, handle)))
                 for path, handle in unary.items()
             },
             **{
-                path: Streaming(require_leader.streaming(auth_interceptor.streaming(path, open_stream)))
+                path: StreamingMethod(require_leader.streaming(auth_interceptor.streaming(path, open_stream)))
                 for path, open_stream in streaming.items()
             },
         }
@@ -211,7 +211,7 @@ class EtcdFrontend:
         elections = LockElectionServer(methods).methods()
         methods = {
             **methods,
-            **{path: Streaming(require_leader.streaming(open_stream)) for path, open_stream in elections.items()},
+            **{path: StreamingMethod(require_leader.streaming(open_stream)) for path, open_stream in elections.items()},
         }
         # Without TLS no client has a certificate, so requests skip the check.
         return methods if self._config.credentials is None else restrict_observers(methods, self._config.audit)

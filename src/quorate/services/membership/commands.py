@@ -47,7 +47,7 @@ class Command(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FormCluster(Command, frozen=True, tag="Form"):
-    """Creates version 1 of the membership from the founding members and the incarnations with which they met."""
+    """A command that creates version 1 of the cluster membership from the founding members and their incarnations."""
 
     cluster_id: str
     members: list[Member]
@@ -55,7 +55,7 @@ class FormCluster(Command, frozen=True, tag="Form"):
 
 
 class Add(Command, frozen=True, tag="Add"):
-    """Adds a node as a learner. If `replaces` is set, it takes over that member's vote as soon as it can."""
+    """A membership command that adds a learner, which takes over the vote of `replaces` if that is set."""
 
     expected_version: int
     node: int
@@ -66,21 +66,21 @@ class Add(Command, frozen=True, tag="Add"):
 
 
 class Promote(Command, frozen=True, tag="Promote"):
-    """Promotes a learner to a voter."""
+    """A membership command that promotes a learner to a voter."""
 
     expected_version: int
     node: int
 
 
 class Remove(Command, frozen=True, tag="Remove"):
-    """Removes a member, and cancels its promotion or its replacement of another member if that is in progress."""
+    """A membership command that removes a member, and cancels its pending promotion or replacement of another."""
 
     expected_version: int
     node: int
 
 
 class Swap(Command, frozen=True, tag="Swap"):
-    """Promotes a learner and removes the voter that it replaces, in a single membership version."""
+    """A membership command that promotes a learner and removes the voter that it replaces, in a single version."""
 
     expected_version: int
     node: int
@@ -123,7 +123,7 @@ class UpdateAddresses(Command, frozen=True, tag="Moved"):
 
 
 class VersionReached(Command, frozen=True, tag="Reached"):
-    """Records that a group has committed the configuration of the given membership version."""
+    """A command that records that a consensus group has committed the configuration of a membership version."""
 
     group: int
     version: int

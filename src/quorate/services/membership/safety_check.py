@@ -21,7 +21,7 @@ MAX_LAG_ENTRIES: Final = 1_000
 
 
 class Transfer(msgspec.Struct, frozen=True):
-    """A request to transfer leadership to a node. The leader's replica executes it, not the cluster group."""
+    """A leadership transfer to assess like a membership change. The leader executes it, not the cluster group."""
 
     target: int
 
@@ -47,8 +47,8 @@ class QuorumSummary(msgspec.Struct, frozen=True):
     """
 
 
-class Assessment(msgspec.Struct, frozen=True):
-    """The predicted effect of a membership change, including whether it is invalid or dangerous."""
+class ChangeAssessment(msgspec.Struct, frozen=True):
+    """The predicted effect of a membership change on the quorum, including whether it is invalid or dangerous."""
 
     before: QuorumSummary
     after: QuorumSummary
@@ -68,7 +68,7 @@ class Assessment(msgspec.Struct, frozen=True):
 
 def assess_change(
     state: ClusterStore, change: Change, reachable: Collection[int], lag: Mapping[int, int | None]
-) -> Assessment:
+) -> ChangeAssessment:
     """Assess a membership change or a leadership transfer, without modifying `state`.
 
     Args:
@@ -107,12 +107,12 @@ def assess_change(
 
 def _build_assessment(
     before: QuorumSummary, after: QuorumSummary, problem: str | None, danger: str | None, lines: list[str]
-) -> Assessment:
+) -> ChangeAssessment:
     if problem is not None:
         lines = [f"refused: {problem}"]
     elif danger is not None:
         lines = [*lines, f"DANGER: {danger}"]
-    return Assessment(before, after, problem, danger, lines)
+    return ChangeAssessment(before, after, problem, danger, lines)
 
 
 def _summarize_quorum(voters: Sequence[int], learners: Sequence[int], reachable: Collection[int]) -> QuorumSummary:

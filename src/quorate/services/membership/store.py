@@ -59,7 +59,7 @@ class InvalidChangeError(Exception):
     """A membership command is invalid in the current state. It is raised before anything has been changed."""
 
 
-class _State(msgspec.Struct, frozen=True, array_like=True):
+class _MembershipState(msgspec.Struct, frozen=True, array_like=True):
     """The serialized form of the whole membership state, with the fields in encoding order."""
 
     format: int
@@ -210,7 +210,7 @@ class ClusterStore:
     def serialize(self) -> bytes:
         """Encode the whole state. Equal states produce equal bytes."""
         return msgspec.msgpack.encode(
-            _State(
+            _MembershipState(
                 _FORMAT,
                 self.cluster_id,
                 self.version,
@@ -238,7 +238,7 @@ class ClusterStore:
         """
         format_version.check_array_item("the list of members", data, 0, _FORMAT)
         try:
-            state = msgspec.msgpack.decode(data, type=_State)
+            state = msgspec.msgpack.decode(data, type=_MembershipState)
         except (msgspec.DecodeError, ValueError) as error:
             raise ValueError(f"invalid membership state: {error}") from error
         self.cluster_id, self.version = state.cluster_id, state.version

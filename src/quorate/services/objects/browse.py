@@ -11,11 +11,11 @@ from quorate.services.api import ConsistencyLevel, ReadOptions
 from quorate.services.common.browse import (
     MAX_VALUE_BYTES,
     PAGE_SIZE,
-    Entry,
-    EntryPage,
     KeyDetails,
+    ListingEntry,
+    ListingPage,
     SessionOverview,
-    WaitQueue,
+    WaitQueueView,
     as_text,
 )
 from quorate.services.objects.execution.result import KeyPage, RequestResult
@@ -27,7 +27,7 @@ SEARCH_BATCH_SIZE: Final = 1_000
 
 
 class ObjectAccess(Protocol):
-    """The operations on objects that the console's browser needs.  `ObjectsFrontend` implements them."""
+    """The operations on replicated objects that the console's data browser needs from `ObjectsFrontend`."""
 
     @property
     def catalogue(self) -> Catalogue | None:
@@ -53,27 +53,29 @@ class ObjectsBrowser:
     def __init__(self, frontend: ObjectAccess) -> None:
         self._frontend = frontend
 
-    async def entries(self, directory: bytes, start: bytes, search: bytes) -> EntryPage:
+    async def entries(self, directory: bytes, start: bytes, search: bytes) -> ListingPage:
         if search:
             return await self._search(search)
         if not directory:
             type_names = () if self._frontend.catalogue is None else self._frontend.catalogue.type_names
-            return EntryPage([Entry(f"{type_name}/", f"{type_name}/", has_value=False) for type_name in type_names])
+            return ListingPage(
+                [ListingEntry(f"{type_name}/", f"{type_name}/", has_value=False) for type_name in type_names]
+            )
         type_name = directory.decode("utf-8", "replace").rstrip("/")
         page = await self._frontend.list(type_name, start.decode("utf-8", "replace"), PAGE_SIZE, LOCAL_READ)
-        entries = [Entry(as_text(key.encode()), as_text(f"{type_name}/{key}".encode())) for key in page.keys]
-        return EntryPage(entries, entries[-1].name if page.has_more else "")
+        entries = [ListingEntry(as_text(key.encode()), as_text(f"{type_name}/{key}".encode())) for key in page.keys]
+        return ListingPage(entries, entries[-1].name if page.has_more else "")
 
-    async def _search(self, search: bytes) -> EntryPage:
+    async def _search(self, search: bytes) -> ListingPage:
         """Return the first page of objects, across all classes, whose paths contain `search`."""
-        matches: list[Entry] = []
+        matches: list[ListingEntry] = []
         start = b""
         while len(matches) < PAGE_SIZE and (keys := self._frontend.keys(start, SEARCH_BATCH_SIZE)):
             paths = [as_text(path) for key in keys if search in (path := key.replace(b"\0", b"/", 1))]
-            matches += [Entry(path, path) for path in paths]
+            matches += [ListingEntry(path, path) for path in paths]
             start = keys[-1] + b"\0"
             await asyncio.sleep(0)
-        return EntryPage(matches[:PAGE_SIZE])
+        return ListingPage(matches[:PAGE_SIZE])
 
     async def item(self, path: bytes, with_value: bool) -> KeyDetails | None:
         target = _parse_path(path)
@@ -84,7 +86,7 @@ class ObjectsBrowser:
         value = as_text(result.value[:MAX_VALUE_BYTES]) if with_value and result.problem is None else None
         return KeyDetails(as_text(path), len(row[1]), value, {"revision": row[0]})
 
-    async def wait_queues(self) -> list[WaitQueue]:
+    async def wait_queues(self) -> list[WaitQueueView]:
         return []
 
     async def unlock(self, path: bytes, token: int) -> str | None:

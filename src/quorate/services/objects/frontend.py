@@ -65,7 +65,7 @@ MAX_PAGE_BYTES: Final = 4 << 20
 
 
 class Listener(Protocol):
-    """A server that accepts client connections and passes their requests to the frontend."""
+    """The interface of a server that accepts client connections and passes their requests to `ObjectsFrontend`."""
 
     async def start(self) -> None:
         """Bind the address without accepting connections yet. Raises `OSError` if that fails."""

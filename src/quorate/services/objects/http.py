@@ -88,7 +88,7 @@ _READ_FIELDS: Final = Call("", b"{}")
 
 
 class RequestExecutor(Protocol):
-    """The operations that the HTTP listener needs. `ObjectsFrontend` implements them."""
+    """The operations on replicated objects that the HTTP listener needs from `ObjectsFrontend`."""
 
     @property
     def catalogue(self) -> Catalogue | None:

@@ -17,7 +17,7 @@ from typing import Any, Final, cast
 from quorate.services.api import AuditSink
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteError, Reader
+from quorate.wire.zookeeper.jute import JuteError, JuteReader
 from quorate.wire.zookeeper.protocol import (
     MULTI_HEADER,
     NOTIFICATION_XID,
@@ -119,7 +119,7 @@ class AuditProtocol(asyncio.Protocol):
 
 
 class _ObservedTransport:
-    """A transport wrapper that passes all written bytes to a callback before it forwards them."""
+    """A transport wrapper that lets the audit log see the bytes that are written to a ZooKeeper client."""
 
     def __init__(self, transport: asyncio.BaseTransport, on_write: Callable[[bytes], None]) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -138,7 +138,7 @@ class _ObservedTransport:
 
 
 class _FrameSplitter:
-    """Splits one direction of a connection into length-prefixed frames, and skips the initial handshake frame."""
+    """Splits one direction of a ZooKeeper connection into frames for the audit log, and skips the handshake."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
@@ -165,7 +165,7 @@ class _FrameSplitter:
 
 def _describe_target(op: int, frame: bytes) -> object:
     """Return the request's path, a list of operations for a multi, or `None` if the request is malformed."""
-    reader = Reader(frame, REQUEST_HEADER.size)
+    reader = JuteReader(frame, REQUEST_HEADER.size)
     try:
         if op not in (Op.MULTI, Op.MULTI_READ):
             return _format_path(reader.string("path"))
@@ -175,7 +175,7 @@ def _describe_target(op: int, frame: bytes) -> object:
     return [*operations[:MAX_LOGGED_OPERATIONS], *(["..."] if len(operations) > MAX_LOGGED_OPERATIONS else [])]
 
 
-def _describe_operations(reader: Reader) -> Iterator[str]:
+def _describe_operations(reader: JuteReader) -> Iterator[str]:
     """Yield the name and path of each operation in a multi or multiRead. Raise `JuteError` if it is malformed."""
     while True:
         op, done = reader.int32("type"), reader.boolean("done")

@@ -3,8 +3,8 @@
 The frontend connects these parts:
 
 - `Connection` parses requests and answers reads, using the shared `ServerContext`.
-- `Scheduler` batches the work of all connections once per event loop iteration.
-- `Submitter` submits writes to the replication group.
+- `ConnectionScheduler` batches the work of all connections once per event loop iteration.
+- `CommandSubmitter` submits writes to the replication group.
 - `ConnectionRegistry` tracks the open connections.
 - `SessionManager` opens, keeps alive and expires sessions.
 
@@ -44,9 +44,9 @@ from quorate.services.zookeeper.server.container_reaper import ContainerReaper
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import encode_event
 from quorate.services.zookeeper.server.pending_requests import PendingConnect, PendingExpiry, Waiter
-from quorate.services.zookeeper.server.scheduler import Scheduler
+from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.server.session_manager import SessionManager
-from quorate.services.zookeeper.server.submitter import Submitter
+from quorate.services.zookeeper.server.submitter import CommandSubmitter
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.session import SessionTimeouts
 from quorate.services.zookeeper.store.store import Store
@@ -83,9 +83,9 @@ class ZooKeeperFrontend:
         self.watches = self.context.watches
         self.counters = self.context.counters
         self.pipeline = self.context.pipeline
-        self.scheduler = Scheduler(store, self.context.input_scheduler, self._submit_pending)
+        self.scheduler = ConnectionScheduler(store, self.context.input_scheduler, self._submit_pending)
         self.connections = ConnectionRegistry(self.context)
-        self._submitter = Submitter(self.context)
+        self._submitter = CommandSubmitter(self.context)
         self.sessions = SessionManager(
             self.context, self.connections, self.scheduler, self._submitter, session_timeouts
         )

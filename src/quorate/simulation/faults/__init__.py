@@ -25,11 +25,11 @@ from quorate.simulation.faults.leader_churn import LeaderChurn
 from quorate.simulation.faults.members import MEMBER_FAULTS
 from quorate.simulation.faults.network import (
     ConnectionReset,
-    Delay,
-    Duplication,
+    LinkDelay,
+    MessageDuplication,
     MessageLoss,
+    MessageReordering,
     PacketLoss,
-    Reordering,
     SplitReads,
 )
 from quorate.simulation.faults.partitions import (
@@ -43,13 +43,13 @@ from quorate.simulation.faults.partitions import (
 from quorate.simulation.faults.snapshots import ForcedSnapshot
 
 _ALL: tuple[Fault, ...] = (
-    Delay(),
+    LinkDelay(),
     PacketLoss(),
     ConnectionReset(),
     SplitReads(),
     MessageLoss(),
-    Duplication(),
-    Reordering(),
+    MessageDuplication(),
+    MessageReordering(),
     HalvesPartition(),
     IsolationPartition(),
     OneWayPartition(),

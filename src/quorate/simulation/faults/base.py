@@ -18,7 +18,7 @@ from quorate.simulation.runtime.plan import Injection
 
 @dataclass(frozen=True, slots=True)
 class FaultContext:
-    """The cluster and the time window for which fault injections are generated.
+    """The simulated nodes, clients and time window from which a fault picks its random targets and times.
 
     All injections start and end between `begin_s` and `end_s`.
     """
@@ -60,7 +60,7 @@ class FaultContext:
 
 @dataclass(frozen=True, slots=True)
 class FaultSequence:
-    """A scripted combination of faults whose order and timing provoke a specific situation.
+    """A scripted series of simulator faults whose order and timing provoke a specific situation.
 
     Attributes:
         faults: Names of the faults that the sequence uses.
@@ -79,7 +79,7 @@ class FaultSequence:
 
 
 class Fault(Protocol):
-    """The interface of a failure type, which generates random injections before a run and applies them during it."""
+    """The interface of a simulator fault type, which plans random injections before a run and then applies them."""
 
     @property
     def name(self) -> str: ...

@@ -12,7 +12,7 @@ from quorate.simulation.runtime.plan import Injection
 
 
 class WriteBurst:
-    """Makes half of the clients write without waiting for responses.
+    """A simulator fault that makes half of the clients write without waiting for responses.
 
     The clients read the times from the plan, so injecting this fault only records it.
     """

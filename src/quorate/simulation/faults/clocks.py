@@ -12,7 +12,7 @@ from quorate.simulation.runtime.plan import Injection
 
 
 class ClockDrift:
-    """Makes each target's clocks run slightly fast or slow, by a fraction of up to `amount`."""
+    """A simulator fault that makes each target's clocks run fast or slow, by a fraction of up to `amount`."""
 
     name = "clock-skew"
     description = "clocks run up to two percent fast or slow, each at its own rate"
@@ -33,7 +33,7 @@ class ClockDrift:
 
 
 class ClockJump:
-    """Moves the wall clocks of the target nodes forward or backward by `amount` milliseconds."""
+    """A simulator fault that moves the target nodes' wall clocks forward or backward by `amount` milliseconds."""
 
     name = "clock-jump"
     description = "wall clocks jump forward or backward, by milliseconds to hours"

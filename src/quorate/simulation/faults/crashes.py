@@ -40,7 +40,7 @@ def _crash_clients(world: World, injection: Injection, *, power_loss: bool) -> l
 
 
 class Crash:
-    """Kills processes as SIGKILL does, and restarts them when the fault ends."""
+    """A simulator fault that kills processes as SIGKILL does, and restarts them when it ends."""
 
     name = "crash"
     description = "processes are killed between event loop iterations, and restarted"
@@ -58,7 +58,7 @@ class Crash:
 
 
 class CrashDuringRead:
-    """Kills and quickly restarts a follower each time it requests a read index from the leader."""
+    """A simulator fault that kills and quickly restarts a follower each time it requests a read index."""
 
     name = "crash-during-read"
     description = "a node is killed and restarted whenever it has just requested a read index from its leader"
@@ -89,7 +89,7 @@ class CrashDuringRead:
 
 
 class PowerLoss:
-    """Cuts the power of machines, which can lose their unsynced writes, and restarts them when the fault ends."""
+    """A simulator fault that powers machines off, which can lose unsynced writes, and restarts them when it ends."""
 
     name = "power-loss"
     description = "machines lose power, which can discard unsynced writes"
@@ -107,7 +107,7 @@ class PowerLoss:
 
 
 class PowerLossDuringIo:
-    """Cuts the power of nodes in the middle of a sequence of disk operations."""
+    """A simulator fault that cuts the power of nodes in the middle of a sequence of disk operations."""
 
     name = "power-loss-during-io"
     description = "machines lose power during a disk operation"
@@ -131,7 +131,7 @@ class PowerLossDuringIo:
 
 
 class GracefulStop:
-    """Stops nodes as SIGTERM does, and restarts them when the fault ends."""
+    """A simulator fault that stops nodes as SIGTERM does, and restarts them when it ends."""
 
     name = "graceful-stop"
     description = "nodes are stopped gracefully (SIGTERM) and restarted"
@@ -148,7 +148,7 @@ class GracefulStop:
 
 
 class Pause:
-    """Suspends nodes or clients as SIGSTOP does, and resumes them when the fault ends."""
+    """A simulator fault that suspends nodes or clients as SIGSTOP does, and resumes them when it ends."""
 
     name = "pause"
     description = "nodes or clients are paused for a while (SIGSTOP)"

@@ -19,7 +19,7 @@ WAL_DIR, SNAPSHOT_DIR = "log", "snapshots"
 
 
 class SlowDisk:
-    """Makes syncs on the target nodes take up to `amount` seconds."""
+    """A simulator fault that makes disk syncs on the target nodes take up to `amount` seconds."""
 
     name = "slow-disk"
     description = "syncs take from milliseconds up to half a second"
@@ -36,7 +36,7 @@ class SlowDisk:
 
 
 class PersistentSlowDisk:
-    """Makes syncs slow for the rest of the run, including the healing phase.
+    """A simulator fault that makes disk syncs slow for the rest of the run, including the healing phase.
 
     A cluster whose only problem is slow disks must still elect a leader and make progress.
     """
@@ -59,7 +59,7 @@ class PersistentSlowDisk:
 
 
 class FullDisk:
-    """Leaves only `amount` bytes of free space on the disks of the target nodes."""
+    """A simulator fault that leaves only `amount` bytes free on the disks of the target nodes."""
 
     name = "full-disk"
     description = "little or no disk space is left"
@@ -76,7 +76,7 @@ class FullDisk:
 
 
 class FailingDisk:
-    """Makes syncs on the target nodes fail with an I/O error."""
+    """A simulator fault that makes disk syncs on the target nodes fail with an I/O error."""
 
     name = "failing-disk"
     description = "syncs fail with I/O errors"
@@ -92,7 +92,7 @@ class FailingDisk:
 
 
 class PowerLossAfterDirChange:
-    """Cuts the power of nodes shortly after a file is created, renamed or removed.
+    """A simulator fault that cuts the power of nodes shortly after a file is created, renamed or removed.
 
     These are the hard cases for recovery, but they are too rare among other disk operations to be hit at random.
     """
@@ -119,7 +119,7 @@ class PowerLossAfterDirChange:
 
 
 class Corruption:
-    """Flips bits in the files of a stopped node, wherever the design guarantees to detect or tolerate it.
+    """A simulator fault that flips bits in a stopped node's files, where this must be detected or tolerated.
 
     A node that detects the corruption quarantines its data directory and must be resynced. Until it votes again, the
     other nodes must form a quorum without it.

@@ -21,7 +21,7 @@ POLL_INTERVAL_S = 0.01
 
 
 class LeaderChurn:
-    """Isolates, pauses or kills each new leader shortly after it is elected."""
+    """A simulator fault that isolates, pauses or kills each new leader shortly after it is elected."""
 
     name = "leader-churn"
     description = "each new leader is soon isolated, paused or killed, and returns when a successor is deposed"

@@ -24,7 +24,7 @@ PROMOTED, FORCED, WITH_POWER_LOSS = 1.0, 1.0, 1.0
 
 
 class LeaderTransfer:
-    """Repeatedly transfers the leadership of the service group, the cluster group or both."""
+    """A simulator fault that repeatedly transfers the leadership of the service group, the cluster group or both."""
 
     name = "leader-transfer"
     description = "leaders transfer leadership to any voter, or to the one that is furthest behind"
@@ -51,7 +51,7 @@ class LeaderTransfer:
 
 
 class AddMember:
-    """Starts a spare node, adds it as a learner and usually promotes it."""
+    """A simulator fault that starts a spare node, adds it as a learner and usually promotes it."""
 
     name = "add-member"
     description = "a spare node is started, added as a learner and usually promoted"
@@ -84,7 +84,7 @@ class AddMember:
 
 
 class RemoveMember:
-    """Removes a member from the cluster, sometimes overriding the safety check."""
+    """A simulator fault that removes a member from the cluster, sometimes overriding the safety check."""
 
     name = "remove-member"
     description = "a member is removed, sometimes even if the cluster can then tolerate no failure"
@@ -114,7 +114,7 @@ class RemoveMember:
 
 
 class ReplaceMember:
-    """Adds a spare node that replaces an existing member once it has caught up."""
+    """A simulator fault that adds a spare node, which replaces an existing member once it has caught up."""
 
     name = "replace-member"
     description = "a spare node is added, and replaces a member as a voter once it has caught up"
@@ -145,7 +145,7 @@ class ReplaceMember:
 
 
 class Wipe:
-    """Crashes a node and erases its data directory, provided that an intact quorum remains."""
+    """A simulator fault that crashes a node and erases its data directory, provided an intact quorum remains."""
 
     name = "wipe"
     description = "a stopped node loses its data directory, but an intact quorum always remains"
@@ -167,7 +167,7 @@ class Wipe:
 
 
 class CrashDuringReconfig:
-    """Crashes the leader or a learner as soon as a membership change starts.
+    """A simulator fault that crashes the leader or a learner as soon as a membership change starts.
 
     Joint consensus is too brief to be hit by faults whose times are fixed before the run.
     """

@@ -35,8 +35,8 @@ def _random_target(random: Random, context: FaultContext) -> str:
     return random.choice(["all", "all", context.random_victim(random), context.random_client(random)])
 
 
-class Delay:
-    """Multiplies the latency of the target's links by `amount`."""
+class LinkDelay:
+    """A simulator fault that multiplies the latency of the target's network links by `amount`."""
 
     name = "delay"
     description = "network latency increases many times over"
@@ -53,7 +53,7 @@ class Delay:
 
 
 class PacketLoss:
-    """Loses packets on the target's links with probability `amount`, which causes retransmission delays."""
+    """A simulator fault that loses the target's TCP packets with probability `amount`, delaying their data."""
 
     name = "packet-loss"
     description = "packets are lost, and TCP retransmits them after a delay"
@@ -70,7 +70,7 @@ class PacketLoss:
 
 
 class ConnectionReset:
-    """Resets the connections on one of the target's links about every `amount` seconds."""
+    """A simulator fault that resets the connections on one of the target's links about every `amount` seconds."""
 
     name = "connection-reset"
     description = "connections are reset, and their data in flight is lost"
@@ -97,7 +97,7 @@ class ConnectionReset:
 
 
 class SplitReads:
-    """Makes socket reads return only part of the available data, with probability `amount`."""
+    """A simulator fault that makes socket reads return only part of the available data, with probability `amount`."""
 
     name = "split-reads"
     description = "reads return only part of the data that has arrived"
@@ -112,7 +112,7 @@ class SplitReads:
 
 
 class MessageLoss:
-    """Drops individual consensus messages with probability `amount`."""
+    """A simulator fault that drops individual consensus messages with probability `amount`."""
 
     name = "message-loss"
     description = "individual consensus messages are lost"
@@ -128,8 +128,8 @@ class MessageLoss:
         return undo
 
 
-class Duplication:
-    """Delivers consensus messages a second time after a delay, with probability `amount`."""
+class MessageDuplication:
+    """A simulator fault that delivers consensus messages again after a delay, with probability `amount`."""
 
     name = "duplication"
     description = "consensus messages are delivered a second time after a delay"
@@ -146,8 +146,8 @@ class Duplication:
         return undo
 
 
-class Reordering:
-    """Delays consensus messages with probability `amount`, so that later ones overtake them."""
+class MessageReordering:
+    """A simulator fault that delays consensus messages with probability `amount`, so later ones overtake them."""
 
     name = "reordering"
     description = "consensus messages are delivered out of order"

@@ -38,7 +38,7 @@ def _maybe_with_clients(random: Random) -> float:
 
 
 class HalvesPartition:
-    """Splits the nodes into two groups that cannot communicate."""
+    """A simulator fault that splits the nodes into two groups that cannot communicate."""
 
     name = "partition-halves"
     description = "the nodes split into two groups that cannot communicate"
@@ -62,7 +62,7 @@ class HalvesPartition:
 
 
 class IsolationPartition:
-    """Cuts one node off from all other nodes, and sometimes from the clients."""
+    """A simulator fault that cuts one node off from all other nodes, and sometimes from the clients."""
 
     name = "partition-isolation"
     description = "one node is cut off from all other nodes"
@@ -83,7 +83,7 @@ class IsolationPartition:
 
 
 class OneWayPartition:
-    """Blocks either the inbound or the outbound traffic between one node and its peers."""
+    """A simulator fault that blocks either the inbound or the outbound traffic between one node and its peers."""
 
     name = "partition-one-way"
     description = "one node can receive from its peers but not send to them, or the reverse"
@@ -103,7 +103,7 @@ class OneWayPartition:
 
 
 class BridgePartition:
-    """Splits the nodes into two groups, except for one bridge node that can reach both."""
+    """A simulator fault that splits the nodes into two groups, except for one bridge node that can reach both."""
 
     name = "partition-bridge"
     description = "two groups of nodes are cut off from each other, but one node can reach both"
@@ -126,7 +126,7 @@ class BridgePartition:
 
 
 class FlappingPartition:
-    """Repeatedly isolates and reconnects one node."""
+    """A simulator fault that repeatedly isolates and reconnects one node."""
 
     name = "partition-flapping"
     description = "one node is repeatedly cut off and reconnected"
@@ -161,7 +161,7 @@ class FlappingPartition:
 
 
 class ClientPartition:
-    """Blocks traffic between one client and some nodes, in one or both directions."""
+    """A simulator fault that blocks traffic between one client and some nodes, in one or both directions."""
 
     name = "partition-client"
     description = "a client is cut off from some nodes, in one or both directions"

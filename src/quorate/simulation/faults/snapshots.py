@@ -12,7 +12,7 @@ from quorate.simulation.runtime.plan import Injection
 
 
 class ForcedSnapshot:
-    """Makes the target nodes take a snapshot of all their groups."""
+    """A simulator fault that makes the target nodes take a snapshot of all their groups."""
 
     name = "snapshot"
     description = "nodes take a snapshot, as if requested with POST /snapshot"

@@ -15,7 +15,7 @@ from quorate.simulation.runtime.violation import Violation
 
 
 class Workload(Protocol):
-    """The interface through which a run starts and stops its clients, and collects their progress and violations.
+    """The interface through which the simulator starts and stops clients and collects progress and violations.
 
     They are unaware of faults.
     """
@@ -87,7 +87,7 @@ class ServiceUnderTest(ObservedService, Protocol):
 
 
 class CampaignService(ServiceUnderTest, Protocol):
-    """The interface of a service under test that declares the coverage that a campaign of many seeds must reach."""
+    """The interface of a simulated service that declares the coverage that a campaign of many seeds must reach."""
 
     supports_write_burst: bool
     """Whether the `write-burst` fault makes some clients write without waiting for responses."""

@@ -1,7 +1,7 @@
 """A cluster of real nodes on simulated machines, with operations to start, stop, kill and inspect them.
 
 Each node has its own machine and disk. The node's code is unaware of the simulation: it gets an event loop, an
-`Environment` and a configuration, as in production.
+`NodeEnvironment` and a configuration, as in production.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from quorate.consensus.api.replica import ConsensusProtocol
 from quorate.consensus.registry import PROTOCOLS
 from quorate.node.config.address import Address
 from quorate.node.config.config import LimitsConfig, ListenConfig, NodeConfig, StorageConfig
-from quorate.node.host.environment import ApplyLimits, Environment
+from quorate.node.host.environment import ApplyLimits, NodeEnvironment
 from quorate.node.node import HostedService, Node
 from quorate.node.rejoin import start_node
 from quorate.node.replication.group import ReplicatedGroup
@@ -141,7 +141,7 @@ class SimulatedCluster:
         random = Random(self._random.getrandbits(64))
         # Virtual time does not pass within an iteration, so use a zero budget to apply one batch per iteration.
         apply_limits = ApplyLimits(batch_size=APPLY_BATCH_SIZE, time_budget_s=0.0)
-        environment = Environment(
+        environment = NodeEnvironment(
             self.disks[node], machine.wall_ms, machine.clock, random, monitor_loop_lag=False, apply_limits=apply_limits
         )
         hosted = HostedService(SERVICE_GROUP, self._service(node), node_host(node), CLIENT_PORT)

@@ -23,7 +23,7 @@ Undo: TypeAlias = Callable[[], None]
 
 
 class CombinedSetting:
-    """A numeric setting whose effective value combines the values of all faults that are active on it."""
+    """A simulated network, disk or clock parameter whose value combines those of all faults active on it."""
 
     def __init__(self, combine: Callable[[Iterable[float]], float], apply: Callable[[float], None]) -> None:
         """`combine` must return the fault-free value for an empty input. `apply` receives each new value."""
@@ -46,7 +46,7 @@ class CombinedSetting:
 
 
 class FaultState:
-    """The faults that are currently active on a cluster's network, machines and disks.
+    """Applies and undoes a simulated cluster's network, clock and disk faults, which may overlap.
 
     Hosts are IP addresses, nodes are IDs, and rates of loss or duplication are probabilities from 0 to 1.
     """

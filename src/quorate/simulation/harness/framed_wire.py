@@ -21,8 +21,8 @@ REQUEST_HEADER: Final = Struct(">Q")
 REPLY_HEADER: Final = Struct(">QB")
 
 
-class Status(enum.IntEnum):
-    """The outcome of a command, as reported in a reply."""
+class ReplyStatus(enum.IntEnum):
+    """The outcome of a command, as reported in a reply of the simulator's framed client protocol."""
 
     DONE = 0
     REFUSED = 1
@@ -39,12 +39,12 @@ def encode_request(request_id: int, command: bytes) -> bytes:
     return LENGTH_PREFIX.pack(REQUEST_HEADER.size + len(command)) + REQUEST_HEADER.pack(request_id) + command
 
 
-def encode_reply(request_id: int, status: Status, result: bytes) -> bytes:
+def encode_reply(request_id: int, status: ReplyStatus, result: bytes) -> bytes:
     return LENGTH_PREFIX.pack(REPLY_HEADER.size + len(result)) + REPLY_HEADER.pack(request_id, status) + result
 
 
 class FrameDecoder:
-    """Splits a byte stream into frame bodies.
+    """Splits the byte stream of the simulator's client protocol into length-prefixed frames.
 
     The buffer is unbounded, so a caller that stops taking frames must also stop reading from the socket.
     """
@@ -91,7 +91,7 @@ def _labels(data: bytes, from_client: bool) -> Iterator[str]:
                 yield f"call #{request_id} {body[header.size :]!r}"
             else:
                 request_id, status = header.unpack_from(body)
-                yield f"{Status(status).name.lower()} #{request_id} {body[header.size :]!r}"
+                yield f"{ReplyStatus(status).name.lower()} #{request_id} {body[header.size :]!r}"
     except ValueError:
         # The data starts in the middle of a frame.
         yield f"{len(data)} bytes"

@@ -28,7 +28,7 @@ class TraceRecorder(Protocol):
 
 
 class RunHistory:
-    """The operations that all clients of one run have recorded."""
+    """The operations that all clients of one simulated run have recorded for the linearizability checker."""
 
     def __init__(self, coverage: Counter[str], record_trace: TraceRecorder) -> None:
         self.coverage = coverage
@@ -46,7 +46,7 @@ class RunHistory:
 
 
 class ClientHistory:
-    """Records one client's operations in the run's history.
+    """Records one simulated client's operations for the linearizability checker.
 
     `progress` is called for each operation that succeeds.
     """
@@ -86,7 +86,7 @@ class ClientHistory:
 
 
 class _Outcome(enum.Enum):
-    """How an operation ended: success, definite failure or unknown."""
+    """How a simulated client's recorded operation ended: success, definite failure or unknown."""
 
     OK = "ok"
     FAIL = "fail"
@@ -94,7 +94,10 @@ class _Outcome(enum.Enum):
 
 
 class OpenOperation:
-    """An operation in progress. Call `ok`, `fail` or `unknown` exactly once before the block ends."""
+    """A simulated client's operation whose outcome is not yet recorded in the history.
+
+    Call `ok`, `fail` or `unknown` exactly once before the block ends.
+    """
 
     def __init__(self, client: ClientHistory, f: str, argument: JsonValue, key: str | None) -> None:
         self._client = client

@@ -27,7 +27,7 @@ from quorate.services.membership.commands import Add, Promote, Remove
 from quorate.services.membership.safety_check import assess_change
 from quorate.services.membership.store import ClusterStore, MembershipResult
 from quorate.simulation.harness.cluster import SERVICE_GROUP, SimulatedCluster
-from quorate.simulation.invariants.observer import Observer
+from quorate.simulation.invariants.observer import InvariantObserver
 from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runtime.violation import Violation
 from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, read_identity
@@ -37,20 +37,26 @@ MIN_VOTERS = 2
 
 
 @dataclass(frozen=True, slots=True)
-class _PendingChange:
-    """A requested removal that may still be committed, with the version it applies to and the resulting voters."""
+class _PendingRemoval:
+    """A member removal that the simulated operator requested and that may still be committed.
+
+    It holds the configuration version that the removal applies to, and the resulting voters.
+    """
 
     version: int
     target: Configuration
 
 
-class Operator:
-    """Requests membership changes and leadership transfers, and checks that nodes agree on the membership."""
+class SimulatedOperator:
+    """A simulated administrator that changes members, transfers leadership and decides which nodes may lose data.
+
+    It also checks that the nodes agree on the membership.
+    """
 
     def __init__(
         self,
         cluster: SimulatedCluster,
-        observer: Observer,
+        observer: InvariantObserver,
         coverage: Counter[str],
         on_violation: Callable[[Violation], None],
     ) -> None:
@@ -62,7 +68,7 @@ class Operator:
         self._on_violation = on_violation
         self._agreement = StateHashChecker(on_violation)
         self._random = Random(f"{cluster.simulation.seed}/operator")
-        self._pending_changes: list[_PendingChange] = []
+        self._pending_changes: list[_PendingRemoval] = []
         self._targets: dict[int, Configuration] = {}
         """The target configuration first seen for each membership version."""
         self._removed: dict[str, int] = {}
@@ -220,7 +226,7 @@ class Operator:
             )
             if len(target.voters) < MIN_VOTERS or not self._is_survivable(target):
                 return
-            self._pending_changes.append(_PendingChange(store.version, target))
+            self._pending_changes.append(_PendingRemoval(store.version, target))
         frontend.submit(change).add_done_callback(self._on_change_result)
 
     def _is_survivable(self, target: Configuration) -> bool:

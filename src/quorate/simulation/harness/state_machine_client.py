@@ -12,7 +12,7 @@ from typing import Final, cast
 
 from quorate.errors import OutcomeUnknown, Refused
 from quorate.runtime.random_source import RandomSource
-from quorate.simulation.harness.framed_wire import REPLY_HEADER, FrameDecoder, FrameError, Status, encode_request
+from quorate.simulation.harness.framed_wire import REPLY_HEADER, FrameDecoder, FrameError, ReplyStatus, encode_request
 
 CONNECT_TIMEOUT_S: Final = 1.0
 """Timeout for connecting to one server, after which the next one is tried."""
@@ -20,7 +20,7 @@ RETRY_DELAY_S: Final = 0.05
 
 
 class StateMachineClient:
-    """Sends each command to a replicated state machine at most once, and switches servers after a failure.
+    """A simulated client that sends each state machine command at most once, and switches servers after a failure.
 
     Calls can run concurrently, and their commands are sent in the order of the calls. The client moves to the next
     server after a rejection, a lost connection or a timeout. It reads only the event loop's clock.
@@ -59,10 +59,10 @@ class StateMachineClient:
         except TimeoutError:
             self._retire_connection(connection)
             raise OutcomeUnknown(f"no response within {self._timeout_s:g} s") from None
-        if status is Status.REFUSED:
+        if status is ReplyStatus.REFUSED:
             self._retire_connection(connection)
             raise Refused(result.decode(errors="replace"))
-        if status is Status.UNKNOWN:
+        if status is ReplyStatus.UNKNOWN:
             self._retire_connection(connection)
             raise OutcomeUnknown("the server does not know whether the command was applied")
         return result
@@ -116,18 +116,18 @@ class StateMachineClient:
 
 
 class _Connection(asyncio.Protocol):
-    """A connection to one server, which matches responses to requests by ID."""
+    """A simulated state machine client's connection to one server, which matches responses to requests by ID."""
 
     transport: asyncio.Transport
 
     def __init__(self) -> None:
         self.is_open = False
         self._decoder = FrameDecoder(REPLY_HEADER)
-        self._pending: dict[int, asyncio.Future[tuple[Status, bytes]]] = {}
+        self._pending: dict[int, asyncio.Future[tuple[ReplyStatus, bytes]]] = {}
         self._retired = False
 
-    def send(self, request_id: int, command: bytes) -> asyncio.Future[tuple[Status, bytes]]:
-        response: asyncio.Future[tuple[Status, bytes]] = asyncio.get_running_loop().create_future()
+    def send(self, request_id: int, command: bytes) -> asyncio.Future[tuple[ReplyStatus, bytes]]:
+        response: asyncio.Future[tuple[ReplyStatus, bytes]] = asyncio.get_running_loop().create_future()
         self._pending[request_id] = response
         response.add_done_callback(lambda _: self._on_request_done(request_id))
         self.transport.write(encode_request(request_id, command))
@@ -155,7 +155,7 @@ class _Connection(asyncio.Protocol):
                 request_id, status = REPLY_HEADER.unpack_from(body)
                 response = self._pending.get(request_id)
                 if response is not None and not response.done():
-                    response.set_result((Status(status), body[REPLY_HEADER.size :]))
+                    response.set_result((ReplyStatus(status), body[REPLY_HEADER.size :]))
         except (FrameError, ValueError):
             self.transport.abort()
 

@@ -24,7 +24,7 @@ WRITE_BURST: Final = "write-burst"
 """Name of the only fault that the clients carry out themselves."""
 
 
-class Clients(Protocol):
+class WorkloadClients(Protocol):
     """The interface through which `SimulatedWorkload` runs a service's numbered clients and its final inspection."""
 
     async def run_client(self, number: int) -> None:
@@ -51,12 +51,12 @@ class Clients(Protocol):
 
 
 class SimulatedWorkload(ABC):
-    """Base class for workloads that boots the client machines and tracks their progress.
+    """Base class for the simulator's built-in workloads, which boots client machines and tracks their progress.
 
     A subclass for each service checks the recorded results in `violations`.
     """
 
-    def __init__(self, simulation: Simulation, clients: Clients, plan: Plan) -> None:
+    def __init__(self, simulation: Simulation, clients: WorkloadClients, plan: Plan) -> None:
         self._simulation = simulation
         self._clients = clients
         self._client_numbers = range(plan.clients) if plan.client_numbers is None else plan.client_numbers

@@ -22,8 +22,8 @@ from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.replication.snapshotter import CorruptDataError
 from quorate.simulation.harness.cluster import SimulatedCluster, client_host, node_host
 from quorate.simulation.harness.fault_state import FaultState, Undo
-from quorate.simulation.harness.operator import Operator, members_of
-from quorate.simulation.invariants.observer import Observer
+from quorate.simulation.harness.operator import SimulatedOperator, members_of
+from quorate.simulation.invariants.observer import InvariantObserver
 from quorate.simulation.runtime.message_faults import MessageFaults
 from quorate.simulation.runtime.plan import RENAMED_FAULTS, Injection
 from quorate.simulation.runtime.scheduler import Simulation
@@ -55,7 +55,7 @@ class World:
         self,
         simulation: Simulation,
         cluster: SimulatedCluster,
-        observer: Observer,
+        observer: InvariantObserver,
         clients: int,
         on_violation: Callable[[Violation], None],
         *,
@@ -72,7 +72,7 @@ class World:
         """The supervisor's generator. Faults use `random_for`, so that they do not affect each other."""
         self.in_service: dict[int, None] = dict.fromkeys(cluster.initial_members)
         """Nodes that should be running, starting with the initial members."""
-        self.operator = Operator(cluster, observer, self.coverage, on_violation)
+        self.operator = SimulatedOperator(cluster, observer, self.coverage, on_violation)
         self._on_violation = on_violation
         self._holds: dict[int, dict[int, None]] = {node: {} for node in cluster.all_node_ids}
         """For each node, the IDs of the `hold_down` calls that currently prevent it from starting."""

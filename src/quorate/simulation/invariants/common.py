@@ -102,7 +102,7 @@ NodeIncarnation: TypeAlias = tuple[NodeId, str]
 
 @dataclass(slots=True)
 class NodeView:
-    """The checker's model of one node, reconstructed from the events and effects of its replica."""
+    """The invariant checker's model of one simulated node, reconstructed from its replica's events and effects."""
 
     node: NodeId
     durable: LogModel

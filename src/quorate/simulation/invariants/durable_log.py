@@ -6,7 +6,7 @@ from quorate.consensus.api.records import Entry, Record, RecoveredState, SaveEnt
 
 
 class LogModel:
-    """The hard state and log entries that result from applying one node's WAL records for one group, in order.
+    """The invariant checker's in-memory model of the hard state and log in one node's WAL for one group.
 
     The cost of a record is proportional to the number of entries that it adds or removes, not to the length of the log.
     """

@@ -36,7 +36,10 @@ def check_leadership_transfer(group: GroupInvariants, view: NodeView, target: No
 
 
 class PreVoteChecker:
-    """Checks the pre-vote rules for one group. "Term" means the term in Raft and the ballot in Paxos."""
+    """Checks that a simulated group's pre-votes neither disrupt a healthy leader nor raise the term needlessly.
+
+    "Term" means the term in Raft and the ballot in Paxos.
+    """
 
     def __init__(self) -> None:
         self._leader_contact: dict[NodeId, tuple[NodeView, NodeId, int]] = {}

@@ -12,7 +12,7 @@ from quorate.simulation.runtime.violation import Violation
 
 
 class FollowerReadChecker:
-    """Checks that the followers in one group ignore read index responses that carry another process's nonce."""
+    """Checks that simulated followers ignore read index responses to requests sent before they restarted."""
 
     def __init__(self, counts: CoverageCounts) -> None:
         self._counts = counts

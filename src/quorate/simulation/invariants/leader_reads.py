@@ -35,7 +35,10 @@ READ_RESPONSES: Final = (raft.ReadIndexResponse, paxos.ReadIndexResponse, zab.Re
 
 
 class LeaderReadChecker:
-    """Checks the reads that a leader confirms during one term. Call `on_step` for every step, including the first."""
+    """Checks that a simulated leader confirms reads only with a current read index and a new heartbeat quorum.
+
+    An instance covers one term. Call `on_step` for every step, including the first.
+    """
 
     def __init__(self, term: int, noop_index: int, counts: CoverageCounts) -> None:
         self._term = term

@@ -21,7 +21,7 @@ CHECK_NAME = "configuration transition"
 
 
 @dataclass(slots=True)
-class ChangeCounts:
+class MembershipChangeCounts:
     """Counts the committed membership changes of a run by type. The field names are used as coverage keys."""
 
     configuration_changes: int = 0
@@ -35,13 +35,13 @@ class ChangeCounts:
 
 
 class ConfigurationHistory:
-    """Records and validates the sequence of membership configurations that one group commits.
+    """Checks that each membership configuration that a simulated group commits safely follows the previous one.
 
     Call `set_initial` with the first configuration and `commit` with each later one.
     """
 
     def __init__(self) -> None:
-        self.counts = ChangeCounts()
+        self.counts = MembershipChangeCounts()
         self.latest = NO_CONFIGURATION
         self.index = 0
         """The log index of `latest`."""

@@ -1,8 +1,8 @@
 """Wraps every simulated replica to check invariants after each step and to drop, delay or duplicate its messages.
 
-A node receives its protocols as an argument (`Node(..., protocols)`). Those returned by `Observer.protocols` build the
-real replicas and wrap each in an `ObservedReplica`. The wrapper passes every step to the group's checkers, and may
-drop, delay or duplicate incoming messages:
+A node receives its protocols as an argument (`Node(..., protocols)`). Those returned by `InvariantObserver.protocols`
+build the real replicas and wrap each in an `ObservedReplica`. The wrapper passes every step to the group's checkers,
+and may drop, delay or duplicate incoming messages:
 
 ```python
 observer = Observer(voters, stop_the_run)
@@ -41,9 +41,9 @@ from quorate.consensus.api.replica import (
 from quorate.consensus.registry import PROTOCOLS
 from quorate.runtime.random_source import RandomSource
 from quorate.simulation.invariants.common import CoverageCounts, GroupInvariants
-from quorate.simulation.invariants.membership import ChangeCounts
+from quorate.simulation.invariants.membership import MembershipChangeCounts
 from quorate.simulation.invariants.registry import GroupCheckers, ProtocolInvariants, create_checkers
-from quorate.simulation.runtime.message_faults import Delivery, MessageFaults
+from quorate.simulation.runtime.message_faults import DeliveryDecision, MessageFaults
 from quorate.simulation.runtime.violation import Violation
 from quorate.simulation.tracing.labels import message_label, term_label
 
@@ -54,7 +54,7 @@ TraceCallback: TypeAlias = Callable[[NodeId, str, str], None]
 """Records a trace event. It is called with (node, kind, text)."""
 
 
-class Observer:
+class InvariantObserver:
     """Attaches invariant checkers to all groups on all nodes of one simulated run, and collects their coverage."""
 
     def __init__(
@@ -127,7 +127,7 @@ class Observer:
 
     def coverage(self) -> dict[str, int]:
         """Return the coverage counters of the run, summed over all groups."""
-        totals = asdict(CoverageCounts()) | asdict(ChangeCounts())
+        totals = asdict(CoverageCounts()) | asdict(MembershipChangeCounts())
         for group in self.groups.values():
             for name, count in (asdict(group.counts) | asdict(group.history.counts)).items():
                 totals[name] += count
@@ -143,9 +143,12 @@ class Observer:
 
 @dataclass(frozen=True, slots=True)
 class _NodeStart:
-    """The context that all replicas share for one start of one node. See `Observer.protocols` for the fields."""
+    """The context that the simulator's observed replicas share during one incarnation of a node.
 
-    observer: Observer
+    See `InvariantObserver.protocols` for the fields.
+    """
+
+    observer: InvariantObserver
     node: NodeId
     group_ids: Iterator[int]
     true_s: Callable[[], float]
@@ -176,7 +179,7 @@ def _wrap_protocol(protocol: ConsensusProtocol, start: _NodeStart) -> ConsensusP
 
 
 class ObservedReplica:
-    """A `Replica` wrapper that checks and traces every step, and injects faults into incoming messages."""
+    """A simulator wrapper that checks and traces a `Replica`'s steps, and injects faults into incoming messages."""
 
     def __init__(
         self, replica: Replica, group_id: int, protocol_name: str, checkers: GroupCheckers, start: _NodeStart
@@ -260,7 +263,7 @@ class ObservedReplica:
         finally:
             self._delayed_event = None
 
-    def _trace_delivery(self, trace: TraceCallback, delivery: Delivery, message: Message) -> None:
+    def _trace_delivery(self, trace: TraceCallback, delivery: DeliveryDecision, message: Message) -> None:
         label = message_label(message)
         if not delivery.immediate:
             outcome = "lost" if delivery.delay_s is None else "delayed"

@@ -65,8 +65,8 @@ and mostly repeats that of earlier messages.
 
 
 @dataclass(slots=True)
-class _Acceptor:
-    """The promises and acceptances of one node's process, both as written and as durable."""
+class _AcceptorView:
+    """The Paxos invariant checker's view of one node's promises and acceptances, both written and durable."""
 
     view: NodeView
     state: HardState
@@ -89,7 +89,7 @@ class PaxosInvariants:
         self._checked_index = 0
         """The committed log has been checked through this index."""
         self._hard_state_cache: dict[bytes | None, HardState] = {}
-        self._acceptors: dict[NodeId, _Acceptor] = {}
+        self._acceptors: dict[NodeId, _AcceptorView] = {}
         self._promises: dict[int, set[NodeIncarnation]] = {}
         """Maps each ballot to the acceptors that promised it durably."""
         self._values: dict[tuple[int, int], int] = {}
@@ -151,7 +151,7 @@ class PaxosInvariants:
 
     # --- acceptors ---------------------------------------------------------------------------
 
-    def _start_acceptor(self, view: NodeView) -> _Acceptor:
+    def _start_acceptor(self, view: NodeView) -> _AcceptorView:
         """Create the model of a node that has just started.
 
         Unsynced writes that survived a crash now count as durable.
@@ -160,13 +160,13 @@ class PaxosInvariants:
         state = self._decode_state(durable.state)
         terms = {index: entry.term for index, entry in durable.entries.items()}
         ballots = {index: _accepted_ballot(state, index, term) for index, term in terms.items()}
-        acceptor = self._acceptors[view.node] = _Acceptor(view, state, ballots, terms, state, dict(terms))
+        acceptor = self._acceptors[view.node] = _AcceptorView(view, state, ballots, terms, state, dict(terms))
         self._record_promise(acceptor, state)
         for index, term in terms.items():
             self._record_vote(acceptor, index, term)
         return acceptor
 
-    def _write(self, acceptor: _Acceptor, records: Sequence[Record]) -> None:
+    def _write(self, acceptor: _AcceptorView, records: Sequence[Record]) -> None:
         for record in records:
             if isinstance(record, SaveEntry):
                 index, term = record.entry.index, record.entry.term
@@ -191,7 +191,7 @@ class PaxosInvariants:
                 _discard_through(acceptor.terms, record.index)
                 _discard_through(acceptor.ballots, record.index)
 
-    def _check_accept(self, acceptor: _Acceptor, index: int, term: int) -> None:
+    def _check_accept(self, acceptor: _AcceptorView, index: int, term: int) -> None:
         """Check and record the acceptance of a slot's value, at the time when the node writes it."""
         node, state = acceptor.view.node, acceptor.state
         ballot = _accepted_ballot(state, index, term)
@@ -220,7 +220,7 @@ class PaxosInvariants:
                 f"ballot {chosen[1]}",
             )
 
-    def _persist(self, acceptor: _Acceptor, ticket: int) -> None:
+    def _persist(self, acceptor: _AcceptorView, ticket: int) -> None:
         unsynced, terms = acceptor.unsynced, acceptor.durable_terms
         while unsynced and unsynced[0][0] <= ticket:
             for record in unsynced.popleft()[1]:
@@ -239,11 +239,11 @@ class PaxosInvariants:
                 elif isinstance(record, CompactedThrough):
                     _discard_through(terms, record.index)
 
-    def _record_promise(self, acceptor: _Acceptor, state: HardState) -> None:
+    def _record_promise(self, acceptor: _AcceptorView, state: HardState) -> None:
         view = acceptor.view
         self._promises.setdefault(state.promised, set()).add((view.node, view.incarnation))
 
-    def _record_vote(self, acceptor: _Acceptor, index: int, term: int) -> None:
+    def _record_vote(self, acceptor: _AcceptorView, index: int, term: int) -> None:
         """Record a durable acceptance.
 
         Slots that the node knows to be chosen are skipped, as it discards their ballots.
@@ -274,7 +274,7 @@ class PaxosInvariants:
 
     # --- leaders -----------------------------------------------------------------------------
 
-    def _check_leader_step(self, acceptor: _Acceptor, effects: Effects) -> None:
+    def _check_leader_step(self, acceptor: _AcceptorView, effects: Effects) -> None:
         view = acceptor.view
         ballot, configuration = view.leadership.term, view.configuration
         if ballot not in self._configuration_by_ballot:
@@ -301,7 +301,7 @@ class PaxosInvariants:
                 f"which are not a phase 1 quorum of {configuration}",
             )
 
-    def _count_recovered_slots(self, acceptor: _Acceptor, ballot: int, effects: Effects) -> None:
+    def _count_recovered_slots(self, acceptor: _AcceptorView, ballot: int, effects: Effects) -> None:
         """Update coverage for a leader's first step, which proposes a value for each open slot and then a no-op."""
         saved = [record.entry for record in effects.records if isinstance(record, SaveEntry)]
         gaps = sum(entry.term == ballot for entry in saved) - 1
@@ -311,7 +311,7 @@ class PaxosInvariants:
         self.counts["phase 1 with open slots"] += gaps + reproposed > 0
         self.counts["configurations learned in phase 1"] += any(is_configuration(entry.payload) for entry in saved)
 
-    def _check_outgoing(self, acceptor: _Acceptor, send: Send, status: Callable[[], Status]) -> None:
+    def _check_outgoing(self, acceptor: _AcceptorView, send: Send, status: Callable[[], Status]) -> None:
         view, message = acceptor.view, send.message
         if type(message) is ReadIndexRequest:
             self._follower_reads.on_request_sent(view, message.read_nonce)
@@ -387,7 +387,7 @@ def _accepted_ballot(state: HardState, index: int, term: int) -> int:
     return state.reaccepted.get((index, term), term)
 
 
-def _check_promise_contents(acceptor: _Acceptor, message: Promise) -> None:
+def _check_promise_contents(acceptor: _AcceptorView, message: Promise) -> None:
     """Check that one part of a promise reports every accepted value in the slots that it covers."""
     reported = {value.entry.index: (value.entry.term, value.ballot) for value in message.accepted}
     first, last = message.first_index, message.last_index

@@ -47,7 +47,7 @@ from quorate.simulation.runtime.violation import Violation
 
 @dataclass(slots=True)
 class _LeaderTerm:
-    """A leader's log state at the time of its election, and the checker for the reads in its term."""
+    """The Raft invariant checker's record of one leader's term: its log state when elected, and its read checker."""
 
     term: int
     noop_index: int

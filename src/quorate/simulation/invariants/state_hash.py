@@ -14,7 +14,7 @@ from quorate.simulation.runtime.violation import Violation
 
 
 class StateHashChecker:
-    """Compares checksums of one group's store across all nodes and restarts, and reports any divergence."""
+    """Compares checksums of one group's store across all simulated nodes and restarts, and reports divergence."""
 
     def __init__(
         self,

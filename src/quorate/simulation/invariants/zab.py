@@ -74,7 +74,7 @@ HistoryRank: TypeAlias = tuple[int, int, int]
 
 @dataclass(slots=True)
 class _LeaderEpoch:
-    """A leader's no-op entry and its progress during one epoch, and the checker for its reads."""
+    """The ZAB invariant checker's record of one leader's epoch: its no-op entry, progress and read checker."""
 
     noop_entry: Entry
     commit_index: int

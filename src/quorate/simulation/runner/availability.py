@@ -34,7 +34,7 @@ MAX_QUORUM_CONTACT_AGE_MS = 5_000
 
 @dataclass(frozen=True, slots=True)
 class FailureState:
-    """One combination of node and link failures in a cluster's network graph."""
+    """One combination of failed nodes and links, used to test availability predictions in the simulator."""
 
     size: int
     live_nodes: frozenset[int]

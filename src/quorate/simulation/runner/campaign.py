@@ -35,8 +35,8 @@ FULL_COVERAGE_MIN_RUNS = 100
 DETERMINISM_CHECK = "determinism"
 
 
-class Runner(Protocol):
-    """The signature of a function that executes one plan, such as `quorate.simulation.runner.run.run` or a fake.
+class PlanRunner(Protocol):
+    """The signature of a function that executes one simulation plan and returns its result.
 
     It must be a module-level function so that worker processes can call it.
     """
@@ -46,7 +46,7 @@ class Runner(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """The result of a run without its trace, small enough to be sent between processes."""
+    """The result of a simulator run without its trace, small enough to be sent between processes."""
 
     plan: Plan
     check: str = ""
@@ -59,7 +59,7 @@ class Summary:
     real_s: float = 0.0
 
 
-def run_and_summarize(run: Runner, plan: Plan) -> Summary:
+def run_and_summarize(run: PlanRunner, plan: Plan) -> Summary:
     """Execute a plan and return its summary. Exceptions from `run` other than `Violation` propagate."""
     started_s = time.perf_counter()
     try:
@@ -104,7 +104,7 @@ def do_nothing() -> None:
 
 def run_campaign(
     plans: Iterable[Plan],
-    run: Runner,
+    run: PlanRunner,
     jobs: int,
     *,
     keep_going: bool = False,
@@ -149,7 +149,7 @@ def run_campaign(
 
 @dataclass(slots=True)
 class _PlanQueue:
-    """Chooses the next plan for each idle worker, and schedules the reruns that check determinism."""
+    """Chooses the next simulation plan for each idle worker process, and schedules reruns that check determinism."""
 
     plans: Iterator[Plan]
     jobs: int
@@ -192,7 +192,7 @@ class _PlanQueue:
 
 @dataclass(slots=True)
 class CampaignTotals:
-    """The aggregated results of a campaign, independent of the order in which its runs finished."""
+    """The aggregated coverage and failures of many simulator runs, independent of the order they finished in."""
 
     runs: int = 0
     simulated_s: float = 0.0

@@ -44,7 +44,7 @@ CPU_POLL_INTERVAL_S = 0.5
 
 @dataclass(frozen=True, slots=True)
 class TaskFailure:
-    """Describes why a task produced no result: it hung, its process died, or it raised an exception."""
+    """Why a `ProcessPool` task produced no result: it hung, its process died, or it raised an exception."""
 
     reason: str
     """`HANG`, "died", or "error" followed by the name of the exception class."""
@@ -53,7 +53,7 @@ class TaskFailure:
 
 @dataclass(slots=True)
 class _RunningTask(Generic[T]):
-    """A task that has been submitted to a worker and has not finished, with its time limits."""
+    """A task that a `ProcessPool` worker is running, with its time limits."""
 
     task: T
     deadline: float
@@ -62,14 +62,14 @@ class _RunningTask(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class _Worker:
-    """A worker process and the parent's end of the pipe to it."""
+    """One of the simulator's `ProcessPool` worker processes, and the parent's end of the pipe to it."""
 
     process: BaseProcess
     connection: Connection
 
 
 class ProcessPool(Generic[T, R]):
-    """Runs tasks in up to `jobs` worker processes, and replaces any worker that hangs or dies.
+    """Runs simulations in parallel worker processes, and replaces any worker that hangs or dies.
 
     Each process is started when it receives its first task. `function` is called in the workers, so it must be a
     module-level function or a `functools.partial` of one. The function, its tasks and its results must be picklable.
@@ -197,7 +197,7 @@ def _worker_main(connection: Connection, function: Callable[[T], R]) -> None:
 
 
 class _CpuWatchdog:
-    """Exits the process when its CPU time reaches a deadline. It runs in a thread because a hung task cannot check."""
+    """A thread that exits a `ProcessPool` worker when a hung task exceeds its CPU time limit."""
 
     def __init__(self) -> None:
         self.deadline_s: float | None = None

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from quorate.simulation.runner.campaign import CampaignTotals, Runner, Summary, summarize_result
+from quorate.simulation.runner.campaign import CampaignTotals, PlanRunner, Summary, summarize_result
 from quorate.simulation.runner.shrink import active_clients
 from quorate.simulation.runtime.plan import Injection, Plan, RunResult
 from quorate.simulation.runtime.violation import Violation
@@ -33,7 +33,7 @@ MESSAGE_PREFIX = "  message  "
 
 @dataclass(frozen=True, slots=True)
 class RecordingOptions:
-    """Specifies a run to record, the files to write, and how to draw its sequence diagram."""
+    """Specifies a simulator run to trace, the files to write, and how to draw its sequence diagram."""
 
     plan: Plan
     command: str
@@ -49,7 +49,7 @@ class RecordingOptions:
 
 @dataclass(frozen=True, slots=True)
 class RecordedRun:
-    """The result of recording a run: its summary, its text diagram and any errors from writing files."""
+    """The result of tracing a simulator run: its summary, its text diagram and any errors from writing files."""
 
     summary: Summary
     diagram: str
@@ -58,7 +58,7 @@ class RecordedRun:
     """An error message for each file that could not be written."""
 
 
-def record_run(run: Runner, options: RecordingOptions) -> RecordedRun:
+def record_run(run: PlanRunner, options: RecordingOptions) -> RecordedRun:
     """Execute a plan with tracing, draw a diagram of its last relevant events, and write the requested files."""
     started_s = time.perf_counter()
     try:

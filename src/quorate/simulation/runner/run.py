@@ -43,7 +43,7 @@ from quorate.simulation.harness.cluster import (
 )
 from quorate.simulation.harness.operator import members_of
 from quorate.simulation.harness.world import World
-from quorate.simulation.invariants.observer import Observer
+from quorate.simulation.invariants.observer import InvariantObserver
 from quorate.simulation.invariants.registry import PROTOCOL_COVERAGE_KEYS
 from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runner.campaign import FULL_COVERAGE_MIN_RUNS
@@ -113,7 +113,7 @@ MAX_TRACE_EVENTS = 50_000
 
 @dataclass(frozen=True, slots=True)
 class PlanOptions:
-    """The parameters from which plans are generated. The fields mean the same as in `Plan`."""
+    """The parameters from which a simulator `Plan` is generated for each seed. The fields are as in `Plan`."""
 
     protocol: str | None = None
     service: str = "zookeeper"
@@ -238,7 +238,7 @@ class _Run:
         message_faults = MessageFaults(Random(f"{plan.seed}/mailbox"))
         members = range(plan.nodes)
         protocols = {name: resolve_protocol(name, PROTOCOLS) for name in _protocols_of(plan.protocol, plan.service)}
-        self._observer = Observer(
+        self._observer = InvariantObserver(
             members, self._on_violation, message_faults, self._trace if record else None, protocols
         )
         self._state_checker = StateHashChecker(

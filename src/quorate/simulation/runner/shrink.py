@@ -24,7 +24,7 @@ import msgspec
 
 from quorate.simulation.runner.campaign import (
     TICK_INTERVAL_S,
-    Runner,
+    PlanRunner,
     Summary,
     do_nothing,
     run_and_summarize,
@@ -47,7 +47,7 @@ SHRINK_FRACTIONS = (0.125, 0.25, 0.5, 0.75)
 
 @dataclass(slots=True)
 class ShrinkProgress:
-    """The smallest failing run found so far and the number of tries used.
+    """The smallest failing simulator run that shrinking has found so far, and the number of tries used.
 
     It stays valid if shrinking is interrupted.
     """
@@ -61,7 +61,7 @@ class ShrinkProgress:
 
 def shrink(
     progress: ShrinkProgress,
-    run: Runner,
+    run: PlanRunner,
     jobs: int,
     *,
     limit_s: Callable[[Plan], float] = time_limit_s,
@@ -74,7 +74,7 @@ def shrink(
 
 
 class PlanExecutor(Protocol):
-    """The interface for running candidate plans, implemented by `ProcessPool` and by an in-process executor."""
+    """The interface through which the shrinker runs candidate simulation plans, in a pool or in process."""
 
     @property
     def idle(self) -> Sequence[int]: ...
@@ -92,7 +92,7 @@ def shrink_with(
     on_tick: Callable[[], None] = do_nothing,
 ) -> None:
     """Shrink like `shrink`, but run the candidates on the given executor."""
-    shrinker = _Shrinker(progress, workers, limit_s, on_tick)
+    shrinker = _PlanShrinker(progress, workers, limit_s, on_tick)
     while not shrinker.is_exhausted:
         previous_plan = shrinker.plan
         for reduce in (_cut_after_violation, _drop_injections, _drop_clients, _drop_operations, _shorten):
@@ -102,8 +102,8 @@ def shrink_with(
 
 
 @dataclass(slots=True)
-class _Shrinker:
-    """Runs candidate plans, caches their results, and keeps the smallest plan that still fails."""
+class _PlanShrinker:
+    """Minimizes a failing simulation plan by running smaller candidates and keeping the smallest that fails."""
 
     progress: ShrinkProgress
     workers: PlanExecutor
@@ -154,7 +154,7 @@ class _Shrinker:
         return self.summaries[plans[0]]
 
 
-def _cut_after_violation(shrinker: _Shrinker) -> None:
+def _cut_after_violation(shrinker: _PlanShrinker) -> None:
     """Try to end the run just after the violation, and to drop the injections that start later."""
     plan, violated_at_s = shrinker.plan, shrinker.progress.smallest.violated_at_s
     earlier = tuple(injection for injection in plan.injections if injection.at_s <= violated_at_s)
@@ -167,7 +167,7 @@ def _cut_after_violation(shrinker: _Shrinker) -> None:
     )
 
 
-def _drop_injections(shrinker: _Shrinker) -> None:
+def _drop_injections(shrinker: _PlanShrinker) -> None:
     _minimize(
         shrinker,
         lambda plan: plan.injections,
@@ -180,7 +180,7 @@ def active_clients(plan: Plan) -> tuple[int, ...]:
     return tuple(range(plan.clients)) if plan.client_numbers is None else plan.client_numbers
 
 
-def _drop_clients(shrinker: _Shrinker) -> None:
+def _drop_clients(shrinker: _PlanShrinker) -> None:
     _minimize(
         shrinker,
         active_clients,
@@ -189,7 +189,7 @@ def _drop_clients(shrinker: _Shrinker) -> None:
 
 
 def _minimize(
-    shrinker: _Shrinker,
+    shrinker: _PlanShrinker,
     items_of: Callable[[Plan], tuple[Item, ...]],
     with_items: Callable[[Plan, tuple[Item, ...]], Plan],
 ) -> None:
@@ -209,7 +209,7 @@ def _minimize(
             parts *= 2
 
 
-def _drop_operations(shrinker: _Shrinker) -> None:
+def _drop_operations(shrinker: _PlanShrinker) -> None:
     """Try to limit the number of operations per client, starting with the lowest power of two."""
     plan, clients = shrinker.plan, len(active_clients(shrinker.plan))
     if not clients:
@@ -221,7 +221,7 @@ def _drop_operations(shrinker: _Shrinker) -> None:
     shrinker.try_candidates([msgspec.structs.replace(plan, max_operations=limit) for limit in lower_limits])
 
 
-def _shorten(shrinker: _Shrinker) -> None:
+def _shorten(shrinker: _PlanShrinker) -> None:
     """Try shorter injections, first all together and then one by one. Then try ending the run earlier."""
     plan = shrinker.plan
     shrinker.try_candidates(

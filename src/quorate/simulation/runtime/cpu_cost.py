@@ -23,7 +23,7 @@ count too. They are cheap, so a store may make more of them per call.
 
 
 class CpuCostModel:
-    """Accounts for the CPU time that the stores of all nodes spend on applying commands."""
+    """Charges simulated CPU time for large store commands, and reports those that would stall the event loop."""
 
     def __init__(
         self, running_machine: Callable[[], Machine | None], on_violation: Callable[[Violation], None]

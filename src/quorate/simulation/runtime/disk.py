@@ -33,7 +33,7 @@ SYNC_LATENCY_S = (5e-5, 3e-4)
 
 @dataclass(slots=True)
 class _UnsyncedWrite:
-    """A write that has not been synced. If `data` is None, the file is resized to `offset`."""
+    """A write to a simulated file that is not yet synced. If `data` is None, the file is resized to `offset`."""
 
     offset: int
     data: bytes | None
@@ -41,7 +41,7 @@ class _UnsyncedWrite:
 
 @dataclass(slots=True)
 class _Inode:
-    """The contents of a file, both in the page cache and on the device."""
+    """The contents of a file on a simulated disk, both in the page cache and on the device."""
 
     cached: bytearray = field(default_factory=bytearray)
     durable: bytearray = field(default_factory=bytearray)
@@ -52,7 +52,10 @@ class _Inode:
 
 @dataclass(slots=True)
 class _DirectoryChange:
-    """An unsynced, atomic change of a directory. It maps paths to their new inodes, or to None if removed."""
+    """An unsynced, atomic change of a directory on a simulated disk.
+
+    It maps paths to their new inodes, or to None if removed.
+    """
 
     entries: dict[str, _Inode | None]
 

@@ -13,7 +13,10 @@ from random import Random
 
 @dataclass(frozen=True, slots=True)
 class MessageFaultRates:
-    """The probabilities that a message is dropped, delayed or duplicated. Their sum is at most 1."""
+    """The probabilities that the simulator drops, delays or duplicates a consensus message.
+
+    Their sum is at most 1.
+    """
 
     dropped: float = 0.0
     delayed: float = 0.0
@@ -24,15 +27,15 @@ class MessageFaultRates:
 
 
 @dataclass(frozen=True, slots=True)
-class Delivery:
-    """Whether a message is delivered immediately, after a delay, both or not at all."""
+class DeliveryDecision:
+    """Whether the simulator delivers a consensus message immediately, after a delay, both or not at all."""
 
     immediate: bool
     delay_s: float | None
 
 
 class MessageFaults:
-    """Decides at random whether each message is dropped, delayed or duplicated.
+    """Decides at random whether the simulator drops, delays or duplicates each consensus message.
 
     `rates` can be changed at any time to start or end a fault.
     """
@@ -45,20 +48,20 @@ class MessageFaults:
         self.duplicated = 0
         self._random = random
 
-    def decide(self) -> Delivery:
+    def decide(self) -> DeliveryDecision:
         rates = self.rates
         if rates is None:
-            return Delivery(True, None)
+            return DeliveryDecision(True, None)
         sample = self._random.random()
         if sample < rates.dropped:
             self.dropped += 1
-            return Delivery(False, None)
+            return DeliveryDecision(False, None)
         sample -= rates.dropped
         if sample < rates.delayed:
             self.delayed += 1
-            return Delivery(False, self._random.uniform(0, rates.max_delay_s))
+            return DeliveryDecision(False, self._random.uniform(0, rates.max_delay_s))
         sample -= rates.delayed
         if sample < rates.duplicated:
             self.duplicated += 1
-            return Delivery(True, self._random.uniform(0, rates.max_delay_s))
-        return Delivery(True, None)
+            return DeliveryDecision(True, self._random.uniform(0, rates.max_delay_s))
+        return DeliveryDecision(True, None)

@@ -28,7 +28,7 @@ MAX_LOSSES = 6
 
 @dataclass(slots=True)
 class LinkState:
-    """The latency and the active faults of a one-way link between two hosts."""
+    """The latency and the active faults of a one-way link between two simulated hosts."""
 
     cuts: int = 0
     """Number of active faults that block the link. Faults can overlap."""

@@ -46,7 +46,7 @@ RENAMED_FAULTS: Mapping[str, str] = MappingProxyType(
 
 
 class Injection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One scheduled fault, with its start time, duration and target."""
+    """One fault scheduled in a simulation plan, with its start time, duration and target."""
 
     fault: str
     """Key in `quorate.simulation.faults.FAULTS`."""

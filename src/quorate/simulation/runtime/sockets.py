@@ -33,7 +33,7 @@ MAX_PROBE_DELAY_S = 1.0
 
 
 class _BoundSocket:
-    """A stand-in for a listening socket that only reports its address."""
+    """A stand-in for a simulated server's listening socket that only reports its address."""
 
     def __init__(self, address: Address) -> None:
         self._address = address
@@ -86,7 +86,7 @@ class SimulatedServer(asyncio.AbstractServer):
 
 
 class _Signal(enum.Enum):
-    """A TCP control signal (end of stream or reset) that is delivered in order with the data."""
+    """A simulated TCP control signal (end of stream or reset) that is delivered in order with the data."""
 
     END_OF_STREAM = "end of stream"
     RESET = "reset"

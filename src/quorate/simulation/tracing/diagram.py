@@ -16,7 +16,7 @@ from quorate.simulation.tracing.trace import FAULTS_PLACE, TraceEvent
 
 @dataclass(frozen=True, slots=True)
 class Arrow:
-    """The path of a message in a diagram, from its sender to one delivery or to none."""
+    """A message's arrow in the space-time diagram of a simulated run, from its sender to one delivery or none."""
 
     message: int
     source: str
@@ -29,8 +29,8 @@ class Arrow:
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
-    """The rows, columns, message arrows and downtimes of a space-time diagram."""
+class DiagramLayout:
+    """The rows, columns, message arrows and downtimes in the space-time diagram of a simulated run."""
 
     events: tuple[TraceEvent, ...]
     """One event per row."""
@@ -47,11 +47,11 @@ class Layout:
         return any(place == down_place and first < row < last for down_place, first, last in self.downtimes)
 
 
-def lay_out(events: Iterable[TraceEvent]) -> Layout:
+def lay_out(events: Iterable[TraceEvent]) -> DiagramLayout:
     """Return the layout of a diagram that shows `events`."""
     rows = tuple(sorted(events, key=lambda event: event.number))
     places = sorted({event.place for event in rows} - {FAULTS_PLACE}, key=_column_key)
-    return Layout(rows, tuple(places), tuple(_arrows(rows)), tuple(_downtimes(rows, places)))
+    return DiagramLayout(rows, tuple(places), tuple(_arrows(rows)), tuple(_downtimes(rows, places)))
 
 
 def _column_key(place: str) -> tuple[int, str, int, str]:

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from quorate.simulation.tracing.diagram import Arrow, Layout, describe, lay_out, printable, truncate
+from quorate.simulation.tracing.diagram import Arrow, DiagramLayout, describe, lay_out, printable, truncate
 from quorate.simulation.tracing.trace import FAULTS_PLACE, LANDMARK_KINDS, TraceEvent
 from quorate.textbook.logical_clocks import CausalOrder
 
@@ -114,7 +114,7 @@ MARK_RADIUS_PX: Final = 5
 
 @dataclass(frozen=True, slots=True)
 class RunSummary:
-    """The facts about a run that appear at the top of the diagram page."""
+    """The seed, violation and command line shown at the top of a simulated run's HTML diagram."""
 
     seed: int
     check: str
@@ -158,9 +158,9 @@ def _format_number(value: float) -> str:
 
 
 class _Page:
-    """Renders a diagram's layout as SVG and as an HTML table of events."""
+    """Renders the space-time diagram of a simulated run as SVG and as an HTML table of events."""
 
-    def __init__(self, layout: Layout, violation: TraceEvent | None) -> None:
+    def __init__(self, layout: DiagramLayout, violation: TraceEvent | None) -> None:
         self._layout = layout
         self._violation = violation
         self._pitch_px = WIDE_PITCH_PX if len(layout.places) <= 6 else PITCH_PX

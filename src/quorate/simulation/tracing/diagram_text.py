@@ -17,7 +17,7 @@ from typing import Final
 
 from quorate.simulation.tracing.diagram import (
     Arrow,
-    Layout,
+    DiagramLayout,
     describe,
     display_width,
     lay_out,
@@ -40,7 +40,7 @@ LEFT_MARGIN_CELLS: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class Glyphs:
-    """The characters used to draw a text diagram. All but `ellipsis` are one cell wide."""
+    """The characters that draw a simulated run's diagram in a terminal. All but `ellipsis` are one cell wide."""
 
     line: str
     down: str
@@ -71,7 +71,7 @@ ASCII: Final = Glyphs("|", ":", "o", "*", "-", ".", "+", ">", "<", "~", "...")
 
 @dataclass(frozen=True, slots=True)
 class LateViolation:
-    """A violation that was detected at the end of a run, with the earlier event that shows it."""
+    """A violation detected at the end of a simulated run, with the earlier event at which a diagram shows it."""
 
     event: TraceEvent
     text: str
@@ -90,9 +90,9 @@ def render_text(
 
 
 class _TextRenderer:
-    """Draws the rows of one text diagram. It escapes all text before measuring its width."""
+    """Draws a simulated run's space-time diagram as terminal text. It escapes all text before measuring its width."""
 
-    def __init__(self, layout: Layout, width: int, glyphs: Glyphs, ascii_only: bool) -> None:
+    def __init__(self, layout: DiagramLayout, width: int, glyphs: Glyphs, ascii_only: bool) -> None:
         self._layout = layout
         self._glyphs = glyphs
         self._ascii_only = ascii_only

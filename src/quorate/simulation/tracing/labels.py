@@ -43,7 +43,7 @@ _OP_NAMES = MappingProxyType({int(op): op.name.lower().replace("_", " ") for op 
 
 
 class TrafficLabeler:
-    """Labels the traffic on a cluster's peer and client ports. It is installed as `Network.describe`."""
+    """Decodes simulated network traffic into short labels for traces. It is installed as `Network.describe`."""
 
     def __init__(
         self,

@@ -64,14 +64,14 @@ class TraceEvent:
 
 @dataclass(slots=True)
 class _Clocks:
-    """The logical clocks of one place after its latest event."""
+    """The Lamport and vector clocks of one place in a simulator trace, after its latest event."""
 
     lamport: LamportClock
     vector: VectorClock = field(default_factory=VectorClock)
 
 
 class Trace:
-    """Records the events of a run, and supports happens-before queries on them.
+    """Records a simulated run's events with logical clocks, and supports happens-before queries on them.
 
     If `keep` is set, only that many recent events are kept. Clocks and query results remain exact, because each event
     is stamped when it is recorded. Beyond those events, memory grows only with messages that never arrive, whose send

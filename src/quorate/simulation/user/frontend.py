@@ -14,7 +14,7 @@ from typing import Final, cast
 
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.services.api import FrontendConfig, Group, RejectReason
-from quorate.simulation.harness.framed_wire import REQUEST_HEADER, FrameDecoder, FrameError, Status, encode_reply
+from quorate.simulation.harness.framed_wire import REQUEST_HEADER, FrameDecoder, FrameError, ReplyStatus, encode_reply
 
 LOG: Final = logging.getLogger("quorate.statemachine")
 
@@ -24,7 +24,7 @@ SHUTDOWN_GRACE_S: Final = 1.0
 
 @dataclass(frozen=True, slots=True)
 class PendingRequest:
-    """Identifies the connection and request to which a submitted command's result belongs.
+    """The simulated client connection and request ID that await the result of a state machine command.
 
     It is the command's waiter.
     """
@@ -34,7 +34,7 @@ class PendingRequest:
 
 
 class StateMachineFrontend:
-    """A `Frontend` that submits clients' byte commands to the group and replies with their results.
+    """The simulator's `Frontend` for a user's state machine, which submits byte commands and returns results.
 
     Commands and replies are batched, and flushed once per event loop iteration.
     """
@@ -85,15 +85,15 @@ class StateMachineFrontend:
     def on_applied(self, results: Sequence[bytes], waiters: Sequence[PendingRequest] | None) -> None:
         if waiters is not None:
             for result, waiter in zip(results, waiters, strict=True):
-                waiter.connection.reply(waiter.request_id, Status.DONE, result)
+                waiter.connection.reply(waiter.request_id, ReplyStatus.DONE, result)
 
     def on_rejected(self, waiters: Sequence[PendingRequest], reason: RejectReason) -> None:
         for waiter in waiters:
-            waiter.connection.reply(waiter.request_id, Status.REFUSED, reason.value.encode())
+            waiter.connection.reply(waiter.request_id, ReplyStatus.REFUSED, reason.value.encode())
 
     def on_outcome_unknown(self, waiters: Sequence[PendingRequest]) -> None:
         for waiter in waiters:
-            waiter.connection.reply(waiter.request_id, Status.UNKNOWN, b"")
+            waiter.connection.reply(waiter.request_id, ReplyStatus.UNKNOWN, b"")
 
     def on_restored(self) -> None:
         """Do nothing: this frontend caches nothing from the state."""
@@ -162,7 +162,7 @@ class StateMachineFrontend:
 
 
 class Connection(asyncio.Protocol):
-    """One client connection, which decodes commands, writes replies, and stops reading under backpressure."""
+    """The server side of a simulated client's connection to a user's state machine, with backpressure."""
 
     __slots__ = (
         "_buffered_bytes_at_pause",
@@ -247,7 +247,7 @@ class Connection(asyncio.Protocol):
 
     # --- replies -------------------------------------------------------------------------------
 
-    def reply(self, request_id: int, status: Status, result: bytes) -> None:
+    def reply(self, request_id: int, status: ReplyStatus, result: bytes) -> None:
         self.in_flight -= 1
         if self.is_open:
             self._pending_replies.append(encode_reply(request_id, status, result))

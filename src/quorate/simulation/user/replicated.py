@@ -37,7 +37,7 @@ SINGLE_ITEM_ARRAY_HEADER: Final = msgspec.msgpack.encode([None])[:1]
 
 
 class _Response(msgspec.Struct, frozen=True, array_like=True):
-    """The wire format of a command's result or error."""
+    """The wire format of the result or error of a `StateMachine` command in the simulator."""
 
     result: msgspec.Raw
     """The encoded return value or, for an error, its arguments."""
@@ -56,7 +56,7 @@ def as_byte_factory(factory: Callable[[], ByteStateMachine | StateMachine]) -> C
 
 
 class _ResultCodec:
-    """Encodes and decodes methods' return values by their annotations if supported, or else as plain MessagePack."""
+    """Serializes the return values of a simulated `StateMachine`, by annotation or else as plain MessagePack."""
 
     def __init__(self) -> None:
         self._codecs: dict[str, ArgumentsCodec | None] = {}

@@ -18,7 +18,7 @@ from quorate.simulation.faults import FAULTS
 from quorate.simulation.harness.api import ObservedService
 from quorate.simulation.harness.scenario import Check, Client, Scenario, ScenarioUnderTest
 from quorate.simulation.runner import report
-from quorate.simulation.runner.campaign import Runner, Summary, run_and_summarize
+from quorate.simulation.runner.campaign import PlanRunner, Summary, run_and_summarize
 from quorate.simulation.runner.run import PlanOptions, generate_plan, run
 from quorate.simulation.runner.shrink import ShrinkProgress, shrink_with
 from quorate.simulation.runtime.plan import Plan, RunResult, find_plan_error
@@ -159,8 +159,8 @@ def _make_service_factory(
     return lambda: SERVICES[service]
 
 
-def make_runner(scenario: Scenario, service_factory: Callable[[], ObservedService]) -> Runner:
-    """Return a `Runner` that executes plans with `scenario` as the workload, and a new service for each run."""
+def make_runner(scenario: Scenario, service_factory: Callable[[], ObservedService]) -> PlanRunner:
+    """Return a `PlanRunner` that executes plans with `scenario` as the workload, and a new service for each run."""
 
     def run_scenario(plan: Plan, *, record: bool = False) -> RunResult:
         return run(plan, record=record, service=ScenarioUnderTest(scenario, service_factory()))
@@ -194,7 +194,7 @@ def _resolve_faults(faults: str | Sequence[str]) -> tuple[str, ...]:
 class _InProcessExecutor:
     """A `PlanExecutor` that runs shrink candidates one at a time in the current process."""
 
-    def __init__(self, runner: Runner) -> None:
+    def __init__(self, runner: PlanRunner) -> None:
         self._runner = runner
         self._finished: list[tuple[int, Plan, Summary]] = []
 
@@ -211,7 +211,7 @@ class _InProcessExecutor:
 
 
 def explain_failure(
-    failed: Summary, runner: Runner, reproduce_command: str, shrink_tries: int, *, ascii_only: bool
+    failed: Summary, runner: PlanRunner, reproduce_command: str, shrink_tries: int, *, ascii_only: bool
 ) -> str:
     """Shrink a failed run and return a report with the violation, the shrunk plan and a diagram of its last events."""
     progress = ShrinkProgress(failed, shrink_tries)

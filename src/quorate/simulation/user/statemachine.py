@@ -41,7 +41,7 @@ MAX_SHOWN_BYTES: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class _AppliedCommand:
-    """A command with its timestamp and the result that it gave on one node."""
+    """A simulated state machine command with its timestamp and one node's result, kept to compare replicas."""
 
     node: NodeId
     command: bytes
@@ -51,7 +51,10 @@ class _AppliedCommand:
 
 @dataclass(slots=True)
 class ReplicaComparator:
-    """Compares each replica's results and snapshots with those of the first replica to reach the same command."""
+    """Detects nondeterminism in a user's state machine by comparing simulated replicas' results and snapshots.
+
+    The reference is the first replica to reach each command.
+    """
 
     state_checker: StateHashChecker
     _applied: dict[int, _AppliedCommand] = field(default_factory=dict)
@@ -110,7 +113,7 @@ def _format_bytes(data: bytes, other: bytes = b"") -> str:
 
 
 class StateMachineStore:
-    """A `Store` that wraps a user's state machine and reports every result and snapshot for comparison."""
+    """A simulator `Store` that wraps a user's state machine and reports its results and snapshots for comparison."""
 
     format: Final = 1
 
@@ -207,7 +210,7 @@ class StateMachineStore:
 
 
 class BufferedSnapshotChunks:
-    """A `SnapshotChunks` implementation that splits an in-memory snapshot into fixed-size chunks."""
+    """Splits the in-memory snapshot of a user's simulated state machine into fixed-size chunks."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -221,7 +224,7 @@ class BufferedSnapshotChunks:
 
 
 class _Loader:
-    """A `SnapshotLoader` that buffers the chunks of a snapshot and then installs it in the store."""
+    """A `SnapshotLoader` that buffers the snapshot of a user's simulated state machine and then installs it."""
 
     def __init__(self, store: StateMachineStore) -> None:
         self._store = store

@@ -30,14 +30,14 @@ class CorruptRenamePlanError(Exception):
 
 
 class RenamePurpose(StrEnum):
-    """Identifies the operation that a rename plan belongs to: a quarantine or a rebuild."""
+    """The operation for which a data directory's files are renamed together: a quarantine or a rebuild."""
 
     QUARANTINE = "set-aside"
     REBUILD = "start-over"
 
 
 class RenamePlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The file renames that must take effect together, as saved in `unfinished.json`.
+    """The renames in a data directory that must all take effect despite a crash, as saved in `unfinished.json`.
 
     Each pair is the (source, target) path of a file, relative to the data directory.
     """

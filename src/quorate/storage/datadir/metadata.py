@@ -61,7 +61,7 @@ def compute_cluster_id(cluster: str, founders: Mapping[NodeId, str]) -> str:
 
 
 class CorruptIdentityError(Exception):
-    """The identity file is corrupt, or the data directory has a pending quarantine."""
+    """A data directory's `identity.json` is corrupt, or the directory has a pending quarantine."""
 
 
 class IdentityMismatchError(Exception):
@@ -96,7 +96,7 @@ def check_no_pending_renames(disk: Disk) -> None:
 
 
 class _IdentityRecord(msgspec.Struct, frozen=True):
-    """The fields stored in the identity file. `Identity` documents their meaning."""
+    """The fields stored in a data directory's `identity.json`. `Identity` documents their meaning."""
 
     format: int
     cluster: str
@@ -112,13 +112,13 @@ class _IdentityRecord(msgspec.Struct, frozen=True):
 
 
 class _FormatHeader(msgspec.Struct, frozen=True):
-    """Decodes only the format version of the identity file, so that it can be checked before the other fields."""
+    """The format version in a data directory's `identity.json`, decoded and checked before the other fields."""
 
     format: int
 
 
 class Identity:
-    """The persistent identity of a data directory: its node, incarnation, cluster and last known members.
+    """Reads and durably updates a data directory's `identity.json`: its node, incarnation, cluster and members.
 
     Every method that changes the identity returns only when the change is durable. If the file cannot be written, the
     method raises `OSError` and the identity is unchanged.

@@ -59,7 +59,7 @@ WalRecord = Record | OldestNeeded
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    """The header of a segment file, which describes the segment and its predecessors."""
+    """The header of a WAL segment file: its number and size, its predecessor's end and the oldest needed segment."""
 
     sequence: int
     size_bytes: int
@@ -85,7 +85,7 @@ class Block:
 
 @dataclass(frozen=True, slots=True)
 class DecodeFailure:
-    """Explains why the bytes at `offset` are not a valid block or segment header."""
+    """The reason why the bytes at `offset` are not a valid WAL block or segment header."""
 
     offset: int
     reason: str

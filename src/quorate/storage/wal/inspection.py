@@ -33,7 +33,7 @@ from quorate.storage.wal.segments import (
 
 @dataclass(frozen=True, slots=True)
 class InspectedSegment:
-    """Marks the start of a segment file in the output of `inspect`. `is_started` is false for the spare segment."""
+    """Marks the start of a WAL segment file in the output of `inspect`. `is_started` is false for the spare one."""
 
     file: str
     sequence: int
@@ -60,15 +60,15 @@ class InspectedRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class Corruption:
-    """Reports that WAL data that may have been acknowledged is missing or corrupt, starting at `offset`."""
+class WalCorruption:
+    """A finding of WAL inspection: possibly acknowledged data is missing or corrupt, starting at `offset`."""
 
     file: str
     offset: int
     reason: str
 
 
-InspectionItem: TypeAlias = InspectedSegment | InspectedRecord | Corruption | TornTail
+InspectionItem: TypeAlias = InspectedSegment | InspectedRecord | WalCorruption | TornTail
 
 
 def inspect(disk: Disk, directory: str = "log") -> Iterator[InspectionItem]:
@@ -83,7 +83,7 @@ def inspect(disk: Disk, directory: str = "log") -> Iterator[InspectionItem]:
         yield from _inspect_segment(path, data, sequence, _read_segment_end(disk, directory, next_sequence))
         if next_sequence is not None:
             for missing_sequence in range(sequence + 1, next_sequence):
-                yield Corruption(segment_path(directory, missing_sequence), 0, "the segment is missing")
+                yield WalCorruption(segment_path(directory, missing_sequence), 0, "the segment is missing")
 
 
 def _read_segment_end(disk: Disk, directory: str, next_sequence: int | None) -> int | None:
@@ -110,9 +110,9 @@ def _inspect_segment(path: str, data: bytes, sequence: int, end: int | None) -> 
         if end is None and not is_confirmed_durable(data, sequence, 0):
             yield TornTail(path, 0, nonzero_bytes_after(data, 0))
             return
-        yield Corruption(path, 0, header.reason)
+        yield WalCorruption(path, 0, header.reason)
     elif len(data) < header.size_bytes:
-        yield Corruption(path, len(data), f"the file is truncated: expected {header.size_bytes} bytes")
+        yield WalCorruption(path, len(data), f"the file is truncated: expected {header.size_bytes} bytes")
     while offset is not None and (end is None or offset < end):
         block = decode_block(data, sequence, offset)
         if isinstance(block, Block):
@@ -124,7 +124,7 @@ def _inspect_segment(path: str, data: bytes, sequence: int, end: int | None) -> 
             if remaining_bytes:
                 yield TornTail(path, offset, remaining_bytes)
             return
-        yield Corruption(path, offset, block.reason)
+        yield WalCorruption(path, offset, block.reason)
         offset = next((start for start, _ in scan_block_headers(data, sequence, offset + 1)), None)
 
 

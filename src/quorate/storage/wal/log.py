@@ -54,7 +54,7 @@ data on disk in doubt.
 
 
 class _Segment:
-    """An open segment file, with the offsets up to which it has been written, synced and zeroed."""
+    """An open WAL segment file, with the offsets up to which it has been written, synced and zeroed."""
 
     __slots__ = ("durable_end", "end", "file", "sequence", "size_bytes", "zeroed_end")
 

@@ -59,7 +59,7 @@ class TornTail:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryResult:
-    """The state that `WriteAheadLog.open` recovered from disk."""
+    """The consensus state of each group, and any torn tail, that `WriteAheadLog.open` found on disk."""
 
     groups: dict[int, RecoveredState]
     """The recovered state of each group. Groups without any records are omitted."""
@@ -126,7 +126,7 @@ def read_wal_contents(disk: Disk, directory: str) -> WalContents:
 
 @dataclass(frozen=True, slots=True)
 class _ActiveSegment:
-    """The decoded newest segment, which is read first because it says which older segments are needed."""
+    """The newest WAL segment, which recovery decodes first because it says which older segments are needed."""
 
     header: SegmentHeader
     blocks: list[Block]
@@ -184,7 +184,7 @@ def _replay_all(
     for sequence in range(oldest_needed, active_sequence):
         if sequence not in present:
             raise CorruptWalError(segment_path(directory, sequence), 0, "the segment is missing")
-    replayer = _Replayer(contents.retention, compacted_indexes)
+    replayer = _WalReplayer(contents.retention, compacted_indexes)
     for sequence in range(oldest_needed, active_sequence):
         end = _read_segment_end(
             disk, directory, sequence, active_segment.header if sequence + 1 == active_sequence else None
@@ -211,7 +211,7 @@ def _read_segment_end(disk: Disk, directory: str, sequence: int, next_header: Se
     return next_header.previous_end
 
 
-def _replay_sealed(disk: Disk, directory: str, sequence: int, end: int, replayer: _Replayer) -> int:
+def _replay_sealed(disk: Disk, directory: str, sequence: int, end: int, replayer: _WalReplayer) -> int:
     """Replay a segment that has a successor, and return its file size.
 
     Every byte before `end` had been durable, so any invalid block there is corruption.
@@ -230,7 +230,7 @@ def _replay_sealed(disk: Disk, directory: str, sequence: int, end: int, replayer
     raise AssertionError("unreachable: iter_blocks() always ends with a DecodeFailure")
 
 
-def _replay_block(path: str, block: Block, sequence: int, replayer: _Replayer) -> None:
+def _replay_block(path: str, block: Block, sequence: int, replayer: _WalReplayer) -> None:
     for _, group, record in _decode_block_records(path, block):
         if not isinstance(record, OldestNeeded):
             replayer.add(group, record, sequence)
@@ -245,8 +245,8 @@ def _decode_block_records(path: str, block: Block) -> Iterator[tuple[int, int, W
         raise format_version.undecodable_error(f"the block at offset {block.offset} of {path}", error) from error
 
 
-class _Replayer:
-    """Rebuilds each group's state by applying WAL records in order.
+class _WalReplayer:
+    """Rebuilds each consensus group's hard state and log entries by applying WAL records in order.
 
     To save memory, it skips the entries that the newest segment marks as compacted.
     """

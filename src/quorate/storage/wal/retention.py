@@ -6,7 +6,7 @@ from quorate.consensus.api.records import CompactedThrough, Record, SaveEntry, S
 
 
 class GroupRetention:
-    """Tracks one group's latest hard state and the WAL segments that hold entries it still needs.
+    """Tracks one consensus group's latest hard state and the WAL segments that hold entries it still needs.
 
     `_max_index_by_segment` maps each segment to the highest index that the group wrote to it. A segment is dropped from
     the map once that index has been compacted. An entry that was later overwritten retains its segment until its index

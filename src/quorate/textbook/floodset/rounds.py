@@ -11,7 +11,7 @@ M = TypeVar("M")
 
 
 class Process(Protocol[M]):
-    """The interface of a process in the synchronous model. Rounds are numbered from 1."""
+    """The interface of a process in a textbook algorithm that runs in synchronous rounds, numbered from 1."""
 
     def send(self, round_: int) -> M:
         """Return the message to broadcast to all other processes in this round."""
@@ -26,7 +26,7 @@ class Process(Protocol[M]):
 
 
 class Crash(NamedTuple):
-    """A process crash in a given round: its last message goes only to `reached`, and it receives nothing more."""
+    """A crash in a synchronous round: the process's last message goes only to `reached`, and it receives no more."""
 
     process: NodeId
     round: int
@@ -34,7 +34,7 @@ class Crash(NamedTuple):
 
 
 class LateMessage(NamedTuple):
-    """A fault that delays the message from `sender` to `receiver` in this round until the next round."""
+    """A fault in the synchronous round model that delays the message from `sender` to `receiver` by one round."""
 
     sender: NodeId
     receiver: NodeId
@@ -42,7 +42,7 @@ class LateMessage(NamedTuple):
 
 
 class Delivery(NamedTuple, Generic[M]):
-    """A record of one delivered message, with the rounds in which it was sent and received."""
+    """A message delivered in the synchronous round model, with the rounds in which it was sent and received."""
 
     sender: NodeId
     receiver: NodeId

@@ -14,7 +14,7 @@ _T = TypeVar("_T")
 
 
 class InvalidHardStateError(InvalidStateError):
-    """The recovered state is corrupt or belongs to another kind of agent, so the agent must not start from it."""
+    """The recovered state of a single-decree Paxos acceptor or proposer is corrupt or belongs to the other role."""
 
 
 def encode_acceptor(promised: Ballot, accepted: Proposal | None) -> bytes:

@@ -25,14 +25,14 @@ NO_BALLOT: Final = Ballot(0, 0)
 
 
 class Proposal(NamedTuple):
-    """A value with a ballot. Each ballot identifies one proposal, because a proposer never reuses a ballot."""
+    """A single-decree Paxos value with its ballot, which identifies it because a proposer never reuses a ballot."""
 
     ballot: Ballot
     value: bytes
 
 
 class PaxosMessage(Message, frozen=True, array_like=True, gc=False):
-    """Base class of the Paxos messages, each of which refers to one ballot."""
+    """Base class of the single-decree Paxos messages, each of which refers to one ballot."""
 
     ballot: Ballot
 
@@ -72,7 +72,7 @@ ToProposer: TypeAlias = Promise | Rejected
 
 @dataclass(frozen=True, slots=True)
 class Effects:
-    """The output of one step of an agent: the driver persists `state` and *then* sends `messages`.
+    """The output of one single-decree Paxos step: the driver persists `state` and *then* sends `messages`.
 
     The driver may run further steps without waiting for the disk, but it must execute their effects in order. A message
     may be sent only when the states of all earlier steps are durable, even if its own step has no state.

@@ -42,7 +42,7 @@ class CoordinatorConfig:
 
 @dataclass(slots=True)
 class VotingTransaction:
-    """The coordinator's in-memory state for a transaction that is collecting votes (phase one)."""
+    """A two-phase commit coordinator's in-memory state for a transaction that is collecting votes (phase one)."""
 
     client: Address
     operations: dict[Address, bytes]

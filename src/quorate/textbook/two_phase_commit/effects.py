@@ -25,24 +25,24 @@ from quorate.textbook.two_phase_commit.records import AnyRecord
 
 
 class Tick(msgspec.Struct, frozen=True, gc=False):
-    """A timer event, to be delivered when `now_ms` reaches `deadline_ms()`. An early tick is harmless."""
+    """A timer event for a two-phase commit coordinator or participant, due at `deadline_ms()`. It may be early."""
 
 
 class Receive(msgspec.Struct, frozen=True):
-    """The arrival of a message from `sender`. Unexpected messages are ignored."""
+    """An event that delivers a two-phase commit message from `sender`. Unexpected messages are ignored."""
 
     sender: Address
     message: AnyMessage
 
 
 class Persisted(msgspec.Struct, frozen=True, gc=False):
-    """A notification that the records of all effects up to and including `ticket` are durable."""
+    """An event reporting that the two-phase commit log records up to and including `ticket` are durable."""
 
     ticket: int
 
 
 class Begin(msgspec.Struct, frozen=True):
-    """A request for the coordinator to start a transaction, with one operation for each participant.
+    """A request for the two-phase commit coordinator to start a transaction, with one operation per participant.
 
     The coordinator sends the `Outcome` to `client`. `number` must be at least `Coordinator.next_number`. Numbers only
     increase, so a duplicate is rejected with `RejectionReason.STALE_NUMBER`, even after a restart. All requests are
@@ -58,7 +58,7 @@ Event: TypeAlias = Tick | Receive | Persisted | Begin
 
 
 class RejectionReason(enum.Enum):
-    """The reason why a coordinator rejected a `Begin` request without contacting any participant."""
+    """The reason why a two-phase commit coordinator rejected a `Begin` request without contacting any participant."""
 
     NOT_READY = "the coordinator's incarnation is not durable yet"
     STALE_NUMBER = "the transaction number is stale"
@@ -67,14 +67,14 @@ class RejectionReason(enum.Enum):
 
 
 class BeginRejected(msgspec.Struct, frozen=True, gc=False):
-    """The coordinator's rejection of a `Begin` request, with a reason code and a readable message."""
+    """A two-phase commit coordinator's rejection of a `Begin` request, with a reason code and a readable message."""
 
     reason: RejectionReason
     message: str
 
 
 class Send(msgspec.Struct, frozen=True):
-    """An outgoing message and its destination."""
+    """An outgoing two-phase commit message and its destination."""
 
     to: Address
     message: AnyMessage
@@ -82,7 +82,7 @@ class Send(msgspec.Struct, frozen=True):
 
 @dataclass(slots=True)
 class Effects:
-    """The records to persist and messages to send after one step. The driver must preserve the order of each list."""
+    """The records to persist and messages to send after one two-phase commit step, each list in the given order."""
 
     records: list[AnyRecord] = field(default_factory=list)
     ticket: int = 0

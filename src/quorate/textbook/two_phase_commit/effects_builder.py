@@ -9,7 +9,7 @@ from quorate.textbook.two_phase_commit.states import CoordinatorState, Participa
 
 
 class EffectsBuilder:
-    """Collects each step's records and messages, and holds back messages until the records they need are durable.
+    """Collects a two-phase commit step's records and messages, holding messages until their records are durable.
 
     One instance serves one incarnation of a coordinator or participant. Its first step persists the
     `IncarnationStarted` record.

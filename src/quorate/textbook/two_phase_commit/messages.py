@@ -14,7 +14,7 @@ Address: TypeAlias = str
 
 
 class TransactionId(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """A globally unique transaction ID: the coordinator's address and a number that it never reuses."""
+    """A globally unique two-phase commit transaction ID: the coordinator's address and a number it never reuses."""
 
     coordinator: Address
     number: int
@@ -64,7 +64,7 @@ class Inquiry(Message, frozen=True, array_like=True, tag="Inquiry"):
 
 
 class Outcome(Message, frozen=True, array_like=True, tag="Outcome"):
-    """The final result of a transaction, sent by the coordinator to the client."""
+    """The final result of a two-phase commit transaction, sent by the coordinator to the client."""
 
     committed: bool
     results: dict[Address, bytes] = {}

@@ -22,7 +22,7 @@ from quorate.textbook.two_phase_commit.states import ParticipantState
 
 
 class LockTable:
-    """Shared and exclusive key locks held by transactions. Acquisition never waits, so deadlock is impossible."""
+    """A two-phase commit participant's shared and exclusive key locks, which never wait and so cannot deadlock."""
 
     def __init__(self) -> None:
         self._exclusive: dict[str, TransactionId] = {}

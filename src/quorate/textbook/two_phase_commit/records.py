@@ -21,7 +21,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True):
 
 
 class IncarnationStarted(Record, frozen=True, array_like=True, tag="Opened"):
-    """The first log record of an incarnation, which fences off all earlier incarnations.
+    """The first two-phase commit log record of an incarnation, which fences off all earlier incarnations.
 
     It is ignored unless exactly `preceding_records` records were accepted before it.
     """
@@ -30,20 +30,20 @@ class IncarnationStarted(Record, frozen=True, array_like=True, tag="Opened"):
 
 
 class Committed(Record, frozen=True, array_like=True, tag="Committed"):
-    """The coordinator's commit record. Aborts are not logged (presumed abort)."""
+    """The two-phase commit coordinator's log record of a commit. Aborts are not logged (presumed abort)."""
 
     number: int
     participants: tuple[Address, ...]
 
 
 class Forgotten(Record, frozen=True, array_like=True, tag="Forgotten"):
-    """The coordinator's end record: all participants have acknowledged the commit, so it can be forgotten."""
+    """The two-phase commit coordinator's end record, logged once all participants have acknowledged the commit."""
 
     number: int
 
 
 class Prepared(Record, frozen=True, array_like=True, tag="Prepared"):
-    """A participant's prepare record, with everything needed to commit or abort the transaction after a crash."""
+    """A two-phase commit participant's prepare record, with everything needed to commit or abort after a crash."""
 
     transaction: TransactionId
     participants: tuple[Address, ...]
@@ -55,7 +55,7 @@ class Prepared(Record, frozen=True, array_like=True, tag="Prepared"):
 
 
 class Resolved(Record, frozen=True, array_like=True, tag="Resolved"):
-    """A participant's commit or abort record. Applying a commit record applies the prepared writes.
+    """A two-phase commit participant's log record of a commit, which applies the prepared writes, or of an abort.
 
     An abort record may appear without a preceding `Prepared`. It guarantees that the participant never votes yes on
     that transaction.
@@ -72,7 +72,7 @@ _DECODER: Final = msgspec.msgpack.Decoder[AnyRecord](AnyRecord)
 
 
 class InvalidRecordError(ValueError):
-    """Recovered bytes are not a valid log record, so recovery must not continue."""
+    """Recovered bytes are not a valid two-phase commit log record, so recovery must not continue."""
 
 
 def encode_record(record: AnyRecord) -> bytes:

@@ -8,7 +8,7 @@ from typing import Protocol
 
 
 class OperationRejectedError(Exception):
-    """The operation is malformed or its precondition fails.
+    """A two-phase commit participant's operation is malformed or its precondition fails.
 
     The participant votes no with this message as the reason.
     """
@@ -16,7 +16,7 @@ class OperationRejectedError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class OperationPlan:
-    """The read set, write set and result of an operation, computed without changing the data."""
+    """The read set, write set and result of a two-phase commit operation, computed without changing the data."""
 
     reads: frozenset[str] = frozenset()
     """Keys that the plan depends on, which may include written keys. They are locked together with `writes`."""
@@ -26,7 +26,7 @@ class OperationPlan:
 
 
 class Resource(Protocol):
-    """The interface of a key-value store that plans an operation and applies its writes if the transaction commits.
+    """The interface of a two-phase commit participant's store, which plans operations and applies their writes.
 
     It must be deterministic: the same operation on the same data must produce the same plan.
     """

@@ -19,7 +19,7 @@ from quorate.textbook.two_phase_commit.resource import Resource
 
 
 class IncarnationFence:
-    """Filters log records so that only the latest incarnation of a coordinator or participant can write.
+    """Filters two-phase commit log records so that only the latest incarnation of their writer is accepted.
 
     A new incarnation takes the next incarnation number and states how many records it has seen. It is rejected if
     another record was accepted in the meantime. Once it is accepted, records from earlier incarnations are ignored.
@@ -45,7 +45,7 @@ class IncarnationFence:
 
 
 class CoordinatorState:
-    """The coordinator's durable state: committed transactions that not all participants have acknowledged.
+    """A two-phase commit coordinator's durable state: the commits that not all participants have acknowledged.
 
     Aborted transactions leave no state (presumed abort).
     """
@@ -67,7 +67,7 @@ class CoordinatorState:
 
 
 class ParticipantState:
-    """A participant's durable state: prepared transactions, recent decisions and the committed data.
+    """A two-phase commit participant's durable state: prepared transactions, recent decisions and committed data.
 
     It takes ownership of `resource`.
     """

@@ -11,20 +11,20 @@ from quorate.textbook.two_phase_commit.resource import OperationPlan, OperationR
 
 
 class Read(msgspec.Struct, frozen=True, array_like=True, tag="Read"):
-    """A step that reads `key`. The result is None if the key does not exist."""
+    """A transaction step that reads `key` from the two-phase commit example table, giving None if it is absent."""
 
     key: str
 
 
 class Create(msgspec.Struct, frozen=True, array_like=True, tag="Create"):
-    """A step that creates `key`. It is rejected if the key already exists."""
+    """A transaction step that creates `key` in the two-phase commit example table, and is rejected if it exists."""
 
     key: str
     value: int
 
 
 class Add(msgspec.Struct, frozen=True, array_like=True, tag="Add"):
-    """A step that adds `amount` to `key`.
+    """A transaction step that adds `amount` to `key` in the two-phase commit example table.
 
     It is rejected if the key is missing, or if the result would fall below `at_least` or not fit in 64 bits.
     """
@@ -35,7 +35,7 @@ class Add(msgspec.Struct, frozen=True, array_like=True, tag="Add"):
 
 
 class Delete(msgspec.Struct, frozen=True, array_like=True, tag="Delete"):
-    """A step that deletes `key`. It is rejected if the key does not exist."""
+    """A transaction step that deletes `key` from the two-phase commit example table, and is rejected if absent."""
 
     key: str
 
@@ -56,8 +56,8 @@ def decode_result(result: bytes) -> list[int | None]:
     return msgspec.msgpack.decode(result, type=list[int | None])
 
 
-class Table:
-    """An in-memory `Resource` that maps string keys to integers."""
+class IntegerTable:
+    """An in-memory map from strings to integers that serves as the example `Resource` for two-phase commit."""
 
     def __init__(self, values: Mapping[str, int]) -> None:
         self.values = dict(values)

@@ -24,7 +24,7 @@ from quorate.wire.etcd.protobuf import (
 
 
 class ResponseHeader(Message):
-    """Identifies the cluster and member that sent a response, and gives their current revision and Raft term."""
+    """Identifies the cluster and member that sent an etcd response, and gives their revision and Raft term."""
 
     cluster_id: int = uint64(1)
     member_id: int = uint64(2)
@@ -33,7 +33,7 @@ class ResponseHeader(Message):
 
 
 class KeyValue(Message):
-    """A key with its value, revisions, version number and lease."""
+    """An etcd key with its value, revisions, version number and lease."""
 
     key: bytes = bytes_(1)
     create_revision: int = int64(2)
@@ -44,7 +44,7 @@ class KeyValue(Message):
 
 
 class Event(Message):
-    """A put or deletion of one key, as reported by a watch."""
+    """A put or deletion of one etcd key, as reported by a watch."""
 
     PUT = 0
     DELETE = 1
@@ -131,7 +131,7 @@ class DeleteRangeResponse(Message):
 
 
 class RequestOp(Message):
-    """One operation of a transaction. Exactly one field is set."""
+    """One operation of an etcd transaction. Exactly one field is set."""
 
     request_range: RangeRequest = message(1, RangeRequest)
     request_put: PutRequest = message(2, PutRequest)
@@ -149,7 +149,7 @@ class ResponseOp(Message):
 
 
 class Compare(Message):
-    """A condition of a transaction, which compares an attribute of a key or range with a given value.
+    """A condition of an etcd transaction, which compares an attribute of a key or range with a given value.
 
     `target` selects which of `version`, `create_revision`, `mod_revision`, `value` and `lease` is set.
     """
@@ -325,7 +325,7 @@ class LeaseLeasesRequest(Message):
 
 
 class LeaseStatus(Message):
-    """One lease in a `LeaseLeasesResponse`."""
+    """The ID of one lease in etcd's response to a request to list all leases."""
 
     ID: int = int64(1)
 
@@ -341,7 +341,7 @@ class LeaseLeasesResponse(Message):
 
 
 class Member(Message):
-    """A cluster member with its name and URLs."""
+    """A cluster member with its name and URLs, as the etcd API reports it."""
 
     ID: int = uint64(1)
     name: str = string(2)

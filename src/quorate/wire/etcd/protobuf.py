@@ -55,7 +55,7 @@ class MalformedMessage(ValueError):
 
 
 class _Field:
-    """The declaration of a message field: its number, kind, default value and encoded tag."""
+    """The declaration of a protobuf message field: its number, kind, default value and encoded tag."""
 
     __slots__ = ("default", "has_presence", "kind", "message_type", "number", "tag")
 
@@ -122,7 +122,7 @@ def repeated_enum(number: int) -> Any:
 
 
 class _DefaultMessage(Generic[M]):
-    """Descriptor that returns an empty message for an unset message field, without setting the field."""
+    """Descriptor that returns an empty protobuf message for an unset message field, without setting the field."""
 
     def __init__(self, message_type: type[M] | Callable[[], type[M]]) -> None:
         self._message_type = message_type
@@ -133,7 +133,7 @@ class _DefaultMessage(Generic[M]):
 
 
 class _DefaultList:
-    """Descriptor that sets an unset repeated field to an empty list on first access, so callers can append to it."""
+    """Descriptor that sets an unset repeated protobuf field to an empty list on first access, to allow appends."""
 
     def __init__(self, name: str) -> None:
         self._name = name

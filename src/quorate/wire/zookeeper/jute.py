@@ -28,8 +28,8 @@ class JuteError(ValueError):
     """Raised when received bytes are not a valid encoding of the expected Jute record."""
 
 
-class Reader:
-    """Decodes Jute fields sequentially from a byte string, starting at `offset`.
+class JuteReader:
+    """Decodes fields in Jute, ZooKeeper's wire encoding, sequentially from a byte string, starting at `offset`.
 
     The read methods raise `JuteError` if the data is truncated or invalid. Their `field` argument names the field in
     the error message.

@@ -4,8 +4,8 @@ Every frame is an int length followed by that many bytes. A connection starts wi
 `ConnectResponse`, which have no headers. After that, a request is a request header followed by a record. A reply is a
 reply header, followed by a record unless `err` is set.
 
-Records that both the client and the server need have an `encode` method and a `decode` method, which takes a `Reader`
-and raises `JuteError`. Hot paths may use `struct` directly.
+Records that both the client and the server need have an `encode` method and a `decode` method, which takes a
+`JuteReader` and raises `JuteError`. Hot paths may use `struct` directly.
 
 Source: zookeeper-jute/src/main/resources/zookeeper.jute, ZooDefs.java, MultiOperationRecord.java.
 """
@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteError, Reader, pack_buffer, pack_strings
+from quorate.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer, pack_strings
 
 
 class Op(IntEnum):
@@ -61,7 +61,7 @@ class Op(IntEnum):
 
 
 class EventType(IntEnum):
-    """The kind of change that triggered a watch, as sent in the `type` field of a watcher event."""
+    """The kind of change that triggered a ZooKeeper watch, as sent in the `type` field of a watcher event."""
 
     NONE = -1
     CREATED = 1
@@ -97,7 +97,7 @@ _CONNECT_RESPONSE: Final = Struct(">iiq")
 
 
 class ConnectRequest(msgspec.Struct, frozen=True):
-    """The first frame that a client sends, to create a session (session id 0) or to resume an existing one."""
+    """The first frame that a ZooKeeper client sends, to create a session (session id 0) or to resume one."""
 
     last_zxid_seen: int
     timeout_ms: int
@@ -114,7 +114,7 @@ class ConnectRequest(msgspec.Struct, frozen=True):
         return header + pack_buffer(self.password) + flag
 
     @classmethod
-    def decode(cls, reader: Reader) -> ConnectRequest:
+    def decode(cls, reader: JuteReader) -> ConnectRequest:
         version = reader.int32("protocolVersion")
         last_zxid_seen = reader.int64("lastZxidSeen")
         timeout_ms = reader.int32("timeOut")
@@ -126,7 +126,7 @@ class ConnectRequest(msgspec.Struct, frozen=True):
 
 
 class ConnectResponse(msgspec.Struct, frozen=True):
-    """The server's response to a connect request. A timeout and session id of 0 mean that the session has expired."""
+    """The response to a ZooKeeper connect request. A timeout and session id of 0 mean that the session expired."""
 
     timeout_ms: int
     session_id: int
@@ -141,7 +141,7 @@ class ConnectResponse(msgspec.Struct, frozen=True):
         return header + pack_buffer(self.password) + flag
 
     @classmethod
-    def decode(cls, reader: Reader) -> ConnectResponse:
+    def decode(cls, reader: JuteReader) -> ConnectResponse:
         version = reader.int32("protocolVersion")
         timeout_ms = reader.int32("timeOut")
         session_id = reader.int64("sessionId")
@@ -151,7 +151,7 @@ class ConnectResponse(msgspec.Struct, frozen=True):
 
 
 class WatcherEvent(msgspec.Struct, frozen=True):
-    """A notification that a watch has fired. Its reply header has xid -1, zxid -1 and error 0."""
+    """A notification that a ZooKeeper watch has fired. Its reply header has xid -1, zxid -1 and error 0."""
 
     event_type: int
     path: bytes
@@ -161,7 +161,7 @@ class WatcherEvent(msgspec.Struct, frozen=True):
         return _INT.pack(self.event_type) + _INT.pack(self.state) + pack_buffer(self.path)
 
     @classmethod
-    def decode(cls, reader: Reader) -> WatcherEvent:
+    def decode(cls, reader: JuteReader) -> WatcherEvent:
         event_type = reader.int32("type")
         state = reader.int32("state")
         return cls(event_type, reader.string("path"), state)
@@ -189,7 +189,7 @@ class Stat(msgspec.Struct, frozen=True):
         return STAT.pack(*msgspec.structs.astuple(self))
 
     @classmethod
-    def decode(cls, reader: Reader) -> Stat:
+    def decode(cls, reader: JuteReader) -> Stat:
         offset = reader.offset
         if reader.remaining() < STAT.size:
             raise JuteError(f"stat: expected {STAT.size} bytes at offset {offset}, found {reader.remaining()}")
@@ -198,7 +198,7 @@ class Stat(msgspec.Struct, frozen=True):
 
 
 class AclEntry(msgspec.Struct, frozen=True):
-    """One entry of an access control list, which grants permissions to an identity.
+    """One entry of a znode's access control list, which grants permissions to an identity.
 
     `permissions` is a bit mask of read (1), write (2), create (4), delete (8) and admin (16).
     """
@@ -211,7 +211,7 @@ class AclEntry(msgspec.Struct, frozen=True):
         return _INT.pack(self.permissions) + pack_buffer(self.scheme) + pack_buffer(self.identity)
 
     @classmethod
-    def decode(cls, reader: Reader) -> AclEntry:
+    def decode(cls, reader: JuteReader) -> AclEntry:
         permissions = reader.int32("perms")
         scheme = reader.string("scheme")
         return cls(permissions, scheme, reader.string("id"))
@@ -227,7 +227,7 @@ def pack_acl(entries: tuple[AclEntry, ...]) -> bytes:
     return _INT.pack(len(entries)) + b"".join([entry.encode() for entry in entries])
 
 
-def read_acl(reader: Reader) -> tuple[AclEntry, ...]:
+def read_acl(reader: JuteReader) -> tuple[AclEntry, ...]:
     """Read a vector of ACL entries.
 
     A null vector is read as empty. Raise `JuteError` if it is malformed or too long.
@@ -239,7 +239,7 @@ def read_acl(reader: Reader) -> tuple[AclEntry, ...]:
 
 
 class Create(msgspec.Struct, frozen=True):
-    """The request record of the create, create2 and createContainer operations.
+    """A request to create a znode, for ZooKeeper's create, create2 and createContainer operations.
 
     `flags` is the sum of 1 (ephemeral) and 2 (sequential), or 4 for a container.
     """
@@ -278,7 +278,7 @@ class SetData(msgspec.Struct, frozen=True):
 
 
 class Check(msgspec.Struct, frozen=True):
-    """An operation in a multi that fails unless the znode exists and has the given version."""
+    """An operation in a ZooKeeper multi (transaction) that fails unless the znode exists with the given version."""
 
     path: bytes
     version: int
@@ -301,7 +301,7 @@ class SetACL(msgspec.Struct, frozen=True):
 
 
 class PathAndWatch(msgspec.Struct, frozen=True):
-    """The request record of exists, getData, getChildren and getChildren2: a path and whether to set a watch."""
+    """A ZooKeeper exists, getData, getChildren or getChildren2 request: a path and whether to set a watch."""
 
     path: bytes
     watch: bool
@@ -310,13 +310,13 @@ class PathAndWatch(msgspec.Struct, frozen=True):
         return pack_buffer(self.path) + bytes([self.watch])
 
     @classmethod
-    def decode(cls, reader: Reader) -> PathAndWatch:
+    def decode(cls, reader: JuteReader) -> PathAndWatch:
         path = reader.string("path")
         return cls(path, reader.boolean("watch"))
 
 
 class SetWatches(msgspec.Struct, frozen=True):
-    """A request to restore a client's watches after it has reconnected.
+    """A ZooKeeper request to restore a client's watches after it has reconnected.
 
     Only setWatches2 includes persistent watches.
     """
@@ -335,7 +335,7 @@ class SetWatches(msgspec.Struct, frozen=True):
         return self.relative_zxid.to_bytes(8, "big", signed=True) + b"".join([pack_strings(paths) for paths in lists])
 
     @classmethod
-    def decode(cls, reader: Reader, op: Op) -> SetWatches:
+    def decode(cls, reader: JuteReader, op: Op) -> SetWatches:
         relative_zxid = reader.int64("relativeZxid")
         data = reader.strings("dataWatches")
         exist = reader.strings("existWatches")
@@ -348,7 +348,7 @@ class SetWatches(msgspec.Struct, frozen=True):
 
 
 class AuthPacket(msgspec.Struct, frozen=True):
-    """A request that adds credentials of an authentication scheme to the connection."""
+    """A ZooKeeper request that adds credentials of an authentication scheme to the connection."""
 
     scheme: bytes
     auth: bytes
@@ -358,14 +358,14 @@ class AuthPacket(msgspec.Struct, frozen=True):
         return _INT.pack(self.auth_type) + pack_buffer(self.scheme) + pack_buffer(self.auth)
 
     @classmethod
-    def decode(cls, reader: Reader) -> AuthPacket:
+    def decode(cls, reader: JuteReader) -> AuthPacket:
         auth_type = reader.int32("type")
         scheme = reader.string("scheme")
         return cls(scheme, reader.buffer("auth") or b"", auth_type)
 
 
 class PathAndMode(msgspec.Struct, frozen=True):
-    """The request record of addWatch, checkWatches and removeWatches: a path and a watch mode.
+    """A ZooKeeper addWatch, checkWatches or removeWatches request: a path and a watch mode.
 
     For addWatch, `mode` is 0 (persistent) or 1 (persistent and recursive). For the others, it is the kind of watch.
     """
@@ -377,7 +377,7 @@ class PathAndMode(msgspec.Struct, frozen=True):
         return pack_buffer(self.path) + _INT.pack(self.mode)
 
     @classmethod
-    def decode(cls, reader: Reader) -> PathAndMode:
+    def decode(cls, reader: JuteReader) -> PathAndMode:
         path = reader.string("path")
         return cls(path, reader.int32("mode"))
 
@@ -396,7 +396,7 @@ def pack_multi(items: tuple[MultiItem, ...]) -> bytes:
 
 
 class MultiResult(msgspec.Struct, frozen=True):
-    """The result of one operation in a multi. Creates set `path`, and create2 and setData set `stat`."""
+    """The result of one operation in a ZooKeeper multi. Creates set `path`, and create2 and setData set `stat`."""
 
     op: Op
     error: int = ErrorCode.OK
@@ -404,7 +404,7 @@ class MultiResult(msgspec.Struct, frozen=True):
     stat: Stat | None = None
 
 
-def read_multi_results(reader: Reader) -> list[MultiResult]:
+def read_multi_results(reader: JuteReader) -> list[MultiResult]:
     """Decode the record of a multi reply. Raise `JuteError` if it is malformed."""
     results: list[MultiResult] = []
     while True:

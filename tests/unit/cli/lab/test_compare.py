@@ -15,12 +15,12 @@ import pytest
 from click.testing import CliRunner, Result
 
 from quorate.cli.lab.compare import PROFILE_NAMES, VARIANT_NAMES
-from quorate.cli.lab.compare_processes import RealBenchmarkSize, RealResults, measure_real, real_protocols
+from quorate.cli.lab.compare_processes import RealBenchmarkResults, RealBenchmarkSize, measure_real, real_protocols
 from quorate.cli.lab.compare_report import JSON_FILE, REPORT_FILE, results_to_json, write_report
 from quorate.cli.lab.compare_tables import build_sections, describe_side, format_introduction
 from quorate.cli.main import main
 from quorate.comparison.commits import CommitWorkload, Latencies
-from quorate.comparison.crashes import MAX_FAILOVER_S, CrashResult
+from quorate.comparison.crashes import MAX_FAILOVER_S, FailoverResult
 from quorate.comparison.jobs import (
     BenchmarkResult,
     BenchmarkTask,
@@ -36,8 +36,12 @@ from quorate.comparison.profiles import PROFILES, VARIANTS
 
 OPTIONS = ComparisonOptions(("rack",), ("raft", "flexible"), 3, commits=CommitWorkload(3, 30), crashes=2)
 REAL_RESULTS = [
-    RealResults("raft", "raft", 5000.0, (1.0, 1.0), Latencies(1.0, 2.0), (1.0, 1.0), Latencies(0.5, 0.6), (0.1, 0.2)),
-    RealResults("zab", "raft", 4500.0, (0.8, 1.0), Latencies(1.1, 2.0), (1.2, 1.0), Latencies(0.5, 0.6), (0.1, 0.4)),
+    RealBenchmarkResults(
+        "raft", "raft", 5000.0, (1.0, 1.0), Latencies(1.0, 2.0), (1.0, 1.0), Latencies(0.5, 0.6), (0.1, 0.2)
+    ),
+    RealBenchmarkResults(
+        "zab", "raft", 4500.0, (0.8, 1.0), Latencies(1.1, 2.0), (1.2, 1.0), Latencies(0.5, 0.6), (0.1, 0.4)
+    ),
 ]
 
 
@@ -55,7 +59,7 @@ def results() -> ComparisonResults:
     commits = run_task(BenchmarkTask(OPTIONS, "flexible", "rack"))
     for task in plan_tasks(OPTIONS):
         if task.crash is not None:
-            task_results.append((task, CrashResult(task.crash.value, (0.2, MAX_FAILOVER_S), (0, 12), (14, 120))))
+            task_results.append((task, FailoverResult(task.crash.value, (0.2, MAX_FAILOVER_S), (0, 12), (14, 120))))
         elif task.partition is None:
             task_results.append((task, commits))
         elif task.partition == 0:

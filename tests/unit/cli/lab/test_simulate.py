@@ -23,7 +23,7 @@ from quorate.cli.common.progress import ProgressLine
 from quorate.cli.lab import simulate as command
 from quorate.cli.lab.simulate import SimulatorApi
 from quorate.cli.main import main
-from quorate.simulation.runner.campaign import Runner
+from quorate.simulation.runner.campaign import PlanRunner
 from quorate.simulation.runner.shrink import ShrinkProgress
 from quorate.simulation.runtime.plan import Injection, Plan, read_plan, write_plan
 from quorate.simulation.tracing.trace import Trace
@@ -71,7 +71,7 @@ class SimulateCommand:
     monkeypatch: pytest.MonkeyPatch
     simulator: SimulatorApi
 
-    def __call__(self, *arguments: str, run: Runner = run_passing, required: tuple[str, ...] = ()) -> Result:
+    def __call__(self, *arguments: str, run: PlanRunner = run_passing, required: tuple[str, ...] = ()) -> Result:
         simulator = replace(self.simulator, run=run, required_coverage=lambda *_: required)
         self.monkeypatch.setattr(command, "load_simulator", lambda: simulator)
         return CliRunner().invoke(main, ["simulate", *arguments])
@@ -363,7 +363,7 @@ def test_progress_is_redrawn_on_terminal_and_logged_periodically_otherwise() -> 
 def test_ctrl_c_while_shrinking_leaves_the_smallest_plan_so_far(
     simulate: SimulateCommand, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def interrupted(progress: ShrinkProgress, run: Runner, jobs: int, *, on_tick: Callable[[], None]) -> None:
+    def interrupted(progress: ShrinkProgress, run: PlanRunner, jobs: int, *, on_tick: Callable[[], None]) -> None:
         progress.tries = 3
         progress.smallest = replace(progress.smallest, plan=Plan(seed=5, injections=(CULPRIT,)))
         raise KeyboardInterrupt

@@ -16,7 +16,7 @@ from typing import ParamSpec
 import pytest
 
 from quorate.cli.run.node_log import MAX_LOG_BYTES, tail
-from quorate.cli.run.supervisor import NodeCommand, Supervisor
+from quorate.cli.run.supervisor import NodeLaunchSpec, Supervisor
 
 Parameters = ParamSpec("Parameters")
 
@@ -48,10 +48,10 @@ class ReportCollector:
         return next(line for line in self.lines if text in line)
 
 
-def node_commands(tmp_path: Path, programs: Sequence[str]) -> list[NodeCommand]:
+def node_commands(tmp_path: Path, programs: Sequence[str]) -> list[NodeLaunchSpec]:
     # The supervisor appends its own arguments, which `python -c` passes on to the program.
     return [
-        NodeCommand(node, (sys.executable, "-c", program), tmp_path / f"{node}.log")
+        NodeLaunchSpec(node, (sys.executable, "-c", program), tmp_path / f"{node}.log")
         for node, program in enumerate(programs)
     ]
 
@@ -138,8 +138,10 @@ async def test_failed_start_is_retried_without_affecting_other_nodes(tmp_path: P
     reports = ReportCollector()
     directory = tmp_path / "node"
     program = (sys.executable, "-c", "raise SystemExit(74)")
-    absent = NodeCommand(0, program, directory / "node.log")
-    repaired = NodeCommand(1, program, tmp_path / "made" / "node.log", lambda: (tmp_path / "made").mkdir(exist_ok=True))
+    absent = NodeLaunchSpec(0, program, directory / "node.log")
+    repaired = NodeLaunchSpec(
+        1, program, tmp_path / "made" / "node.log", lambda: (tmp_path / "made").mkdir(exist_ok=True)
+    )
     run_task = asyncio.create_task(Supervisor([absent, repaired], True, reports).run())
     assert (await reports.wait_for("could not be started")).endswith("retrying in 0.25 s")
     await reports.wait_for("node 1 (process")
@@ -202,11 +204,11 @@ def test_nodes_exit_when_supervisor_is_killed(tmp_path: Path) -> None:
 import asyncio, sys
 from pathlib import Path
 from quorate.cli.run.node_log import tail
-from quorate.cli.run.supervisor import NodeCommand, Supervisor
+from quorate.cli.run.supervisor import NodeLaunchSpec, Supervisor
 
 async def main():
     log = Path({str(tmp_path / "node.log")!r})
-    supervisor = Supervisor([NodeCommand(0, (sys.executable, "-c", {node!r}), log)], True, print)
+    supervisor = Supervisor([NodeLaunchSpec(0, (sys.executable, "-c", {node!r}), log)], True, print)
     running = asyncio.create_task(supervisor.run())
     while not (log.exists() and tail(log, 1)):
         await asyncio.sleep(0.01)

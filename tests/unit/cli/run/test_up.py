@@ -28,7 +28,7 @@ from quorate.cli.common.cluster_dir import (
     remove_cluster,
     write_node_config,
 )
-from quorate.cli.common.cluster_status import ClusterView, Leadership, NodeView
+from quorate.cli.common.cluster_status import ClusterView, Leadership, NodeQueryResult
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.errors import CommandError
 from quorate.cli.common.ports import BasePorts, check_ports
@@ -280,7 +280,7 @@ def make_view(*nodes: int, **overrides: Any) -> ClusterView:
         raw = make_node_status(node, ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"], **overrides)
         return StatusResponse(msgspec.convert(raw, NodeStatus), raw)
 
-    return ClusterView(tuple(NodeView(node, None, status_response(node)) for node in nodes))
+    return ClusterView(tuple(NodeQueryResult(node, None, status_response(node)) for node in nodes))
 
 
 def test_startup_waits_until_advertised_node_serves_clients() -> None:

@@ -9,7 +9,7 @@ from random import Random
 from typing import cast
 
 from quorate.client.etcd.client import EtcdClient
-from quorate.net.grpc.api import Call, ServerOptions, Unary
+from quorate.net.grpc.api import Call, ServerOptions, UnaryMethod
 from quorate.net.grpc.framing import encode_message
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.http2.connection import Http2Connection, Role
@@ -17,7 +17,7 @@ from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import RequestReceived
 from quorate.net.http2.flow_control import ResponseTemplate
 from quorate.net.http2.headers import encode_headers
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 from quorate.wire.etcd.messages import PutRequest, PutResponse, ResponseHeader, WatchCreateRequest
 
 TIMEOUT_S = 30
@@ -102,7 +102,7 @@ class RefusedStreamServer(asyncio.Protocol):
     """A server that resets the first stream with REFUSED_STREAM and sends a `PutResponse` on later streams."""
 
     def __init__(self) -> None:
-        self.http2 = Http2Connection(Role.SERVER, Limits())
+        self.http2 = Http2Connection(Role.SERVER, Http2Limits())
         self.streams = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -141,7 +141,7 @@ def test_draining_server_finishes_calls_while_new_calls_fail_over() -> None:
         pending_calls: asyncio.Queue[Call] = asyncio.Queue()
         servers = [
             GrpcServer(
-                {"/etcdserverpb.KV/Put": Unary(lambda call, _: pending_calls.put_nowait(call))},
+                {"/etcdserverpb.KV/Put": UnaryMethod(lambda call, _: pending_calls.put_nowait(call))},
                 ServerOptions(drain_timeout_s=9),
             )
             for _ in range(2)

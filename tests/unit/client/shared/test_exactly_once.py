@@ -10,7 +10,7 @@ import pytest
 
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.etcd.errors import OutcomeUnknown
-from quorate.client.shared.exactly_once import ExactlyOnce, SessionEnded
+from quorate.client.shared.exactly_once import ExactlyOnceCommitter, SessionEnded
 from quorate.wire.etcd.messages import (
     LeaseGrantRequest,
     LeaseRevokeRequest,
@@ -39,12 +39,12 @@ class LossyClient(EtcdClient):
         return response
 
 
-def run(address: str, scenario: Callable[[LossyClient, ExactlyOnce, int], Awaitable[None]]) -> None:
+def run(address: str, scenario: Callable[[LossyClient, ExactlyOnceCommitter, int], Awaitable[None]]) -> None:
     async def main() -> None:
         etcd = LossyClient([address], Random())
         async with etcd:
             lease = (await etcd.lease_grant(LeaseGrantRequest(TTL=60))).ID
-            await scenario(etcd, ExactlyOnce(etcd, b"once/%x/" % lease, lease, b"me", lambda: True), lease)
+            await scenario(etcd, ExactlyOnceCommitter(etcd, b"once/%x/" % lease, lease, b"me", lambda: True), lease)
 
     asyncio.run(main())
 
@@ -53,7 +53,7 @@ def put(key: bytes) -> RequestOp:
     return RequestOp(request_put=PutRequest(key=key, value=b""))
 
 
-async def commit_with_lost_response(etcd: LossyClient, once: ExactlyOnce, lease: int) -> None:
+async def commit_with_lost_response(etcd: LossyClient, once: ExactlyOnceCommitter, lease: int) -> None:
     etcd.drop_next_response = True
     result = await once.commit([put(b"kept")])
     (stored,) = (await etcd.range(RangeRequest(key=b"kept"))).kvs
@@ -64,7 +64,7 @@ def test_lost_response_does_not_repeat_write(address: str) -> None:
     run(address, commit_with_lost_response)
 
 
-async def commit_after_session_end(etcd: LossyClient, once: ExactlyOnce, lease: int) -> None:
+async def commit_after_session_end(etcd: LossyClient, once: ExactlyOnceCommitter, lease: int) -> None:
     await once.commit()
     await etcd.lease_revoke(LeaseRevokeRequest(ID=lease))
     for _ in "a used slot", "a new slot":
@@ -77,7 +77,7 @@ def test_commit_after_session_end_raises_without_cause(address: str) -> None:
     run(address, commit_after_session_end)
 
 
-async def end_session_after_lost_response(etcd: LossyClient, once: ExactlyOnce, lease: int) -> None:
+async def end_session_after_lost_response(etcd: LossyClient, once: ExactlyOnceCommitter, lease: int) -> None:
     async def end() -> None:
         await etcd.lease_revoke(LeaseRevokeRequest(ID=lease))
 
@@ -92,7 +92,7 @@ def test_session_ended_error_chains_unknown_outcome(address: str) -> None:
     run(address, end_session_after_lost_response)
 
 
-async def fence_concurrently(etcd: LossyClient, once: ExactlyOnce, lease: int) -> None:
+async def fence_concurrently(etcd: LossyClient, once: ExactlyOnceCommitter, lease: int) -> None:
     arrived, gate = asyncio.Event(), asyncio.Event()
 
     async def wait() -> None:

@@ -47,7 +47,7 @@ from quorate.consensus.paxos.messages import (
     Rejected,
     TimeoutNow,
 )
-from quorate.consensus.paxos.slots import Slots
+from quorate.consensus.paxos.slots import SlotLog
 from quorate.consensus.paxos.state import CHECKPOINT_SLOTS
 from tests.support.consensus.group_setup import (
     BOUNDARY_NUMBERS,
@@ -310,7 +310,7 @@ def test_recovered_log_is_chosen_up_to_its_latest_configuration() -> None:
 
 
 def test_slots_allow_holes_and_keep_entries_after_a_snapshot() -> None:
-    slots = Slots(0, 0, [Entry(1, B11, b"a"), Entry(3, B11, b"c"), Entry(4, B11, b"d")])
+    slots = SlotLog(0, 0, [Entry(1, B11, b"a"), Entry(3, B11, b"c"), Entry(4, B11, b"d")])
     assert slots.get(2) is None and slots.last_index == 4
     assert [entry.index for entry in slots.between(1, 4)] == [1, 3, 4]
     assert [entry.index for entry in slots.read(3, 9, 100)[0]] == [3, 4]

@@ -16,7 +16,7 @@ from quorate.consensus.common.config_history import (
     leave_joint,
     recover_config_history,
 )
-from quorate.consensus.common.election_timeout import AdaptiveTimeout
+from quorate.consensus.common.election_timeout import AdaptiveElectionTimeout
 from quorate.consensus.common.log import Log
 from quorate.consensus.common.progress import Progress, ProgressState
 from quorate.consensus.common.read_index import ForwardedReads, HeartbeatRounds, PendingRead
@@ -174,7 +174,7 @@ def test_forwarded_reads_expire_in_order() -> None:
 
 
 def test_election_timeout_tracks_the_longest_round_trip_within_bounds() -> None:
-    timing = AdaptiveTimeout(400, 4000)
+    timing = AdaptiveElectionTimeout(400, 4000)
     for _ in range(20):
         timing.record_round_trip(3)
         timing.record_round_trip(100)
@@ -191,7 +191,7 @@ def test_election_timeout_tracks_the_longest_round_trip_within_bounds() -> None:
 
 
 def test_follower_adopts_the_round_trip_estimate_of_its_leader() -> None:
-    timing = AdaptiveTimeout(400, 4000)
+    timing = AdaptiveElectionTimeout(400, 4000)
     assert not timing.adopt_leader_estimate(20)  # This estimate also gives 400 ms.
     assert timing.adopt_leader_estimate(50) and timing.election_timeout_ms == 1000
     assert not timing.adopt_leader_estimate(50)
@@ -199,7 +199,7 @@ def test_follower_adopts_the_round_trip_estimate_of_its_leader() -> None:
 
 
 def test_election_multiplier_allows_for_four_syncs_within_bounds() -> None:
-    timing = AdaptiveTimeout(400, 4000)
+    timing = AdaptiveElectionTimeout(400, 4000)
     for sync_ms, multiplier in [(0, 1), (100, 1), (350, 3), (5_000, 10), (0, 1)]:
         timing.sync_ms = sync_ms
         assert (timing.election_multiplier(), timing.election_timeout_ms) == (multiplier, 400)

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from quorate.net.grpc.api import Call, Method, ServerOptions, StreamHandler, Streaming, Unary
+from quorate.net.grpc.api import Call, Method, ServerOptions, StreamHandler, StreamingMethod, UnaryMethod
 from quorate.net.grpc.client.channel import Channel, NotSentError
 from quorate.net.grpc.server.connection import ServerConnection
 from quorate.net.grpc.server.server import GrpcServer
@@ -21,7 +21,7 @@ from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import RequestReceived
 from quorate.net.http2.flow_control import ResponseTemplate
 from quorate.net.http2.headers import encode_headers
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 from quorate.net.server.errors import ContainedError
 from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.event_loops import LOCALHOST, LoopFactory, on_every_loop, run
@@ -325,7 +325,9 @@ def test_responses_of_one_loop_iteration_are_sent_in_one_write(build: LoopFactor
 
     async def work() -> None:
         waiting: list[Call] = []
-        server = GrpcServer({"/a.B/C": Unary(lambda call, _: waiting.append(call))}, ServerOptions(drain_timeout_s=1))
+        server = GrpcServer(
+            {"/a.B/C": UnaryMethod(lambda call, _: waiting.append(call))}, ServerOptions(drain_timeout_s=1)
+        )
         await server.start(LOCALHOST, 0)
         client = Channel(LOCALHOST, server.port)
         await client.connect()
@@ -371,8 +373,8 @@ def test_handler_exception_does_not_affect_other_clients() -> None:
             return BuggyHandler()
 
         methods: dict[str, Method] = {
-            "/a.B/Trap": Streaming(open_buggy_stream),
-            "/a.B/C": Unary(lambda call, _: waiting.update(good=call)),
+            "/a.B/Trap": StreamingMethod(open_buggy_stream),
+            "/a.B/C": UnaryMethod(lambda call, _: waiting.update(good=call)),
         }
         server = GrpcServer(methods, ServerOptions(drain_timeout_s=1))
         await server.start(LOCALHOST, 0)
@@ -439,7 +441,7 @@ class ScriptedServer(asyncio.Protocol):
     """An HTTP/2 server that responds to every call by running `steps`."""
 
     def __init__(self, steps: Callable[[Http2Connection, int], None]) -> None:
-        self.http2 = Http2Connection(Role.SERVER, Limits())
+        self.http2 = Http2Connection(Role.SERVER, Http2Limits())
         self.steps = steps
         self.transport: Any = None
 
@@ -508,7 +510,7 @@ def test_queued_call_fails_as_not_sent_when_connection_is_lost() -> None:
 
         def connection_made(self, transport: Any) -> None:
             created.append(transport)
-            windows = Limits(stream_window_bytes=64 << 20, connection_window_bytes=64 << 20)
+            windows = Http2Limits(stream_window_bytes=64 << 20, connection_window_bytes=64 << 20)
             transport.write(Http2Connection(Role.SERVER, windows).take_output())
             transport.pause_reading()
 

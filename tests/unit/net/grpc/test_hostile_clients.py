@@ -18,7 +18,7 @@ import uvloop
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from quorate.net.grpc.api import Call, ServerOptions, Unary
+from quorate.net.grpc.api import Call, ServerOptions, UnaryMethod
 from quorate.net.grpc.framing import encode_message
 from quorate.net.grpc.server import connection, server
 from quorate.net.grpc.server.half_closed_streams import MAX_HALF_CLOSED_STREAMS
@@ -31,7 +31,7 @@ from quorate.net.http2.events import (
     PingAcknowledged,
     StreamReset,
 )
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 from tests.support.event_loops import Recorder
 from tests.support.net.grpc_echo_service import HOST, TIMEOUT_S, ServerThread
 from tests.support.net.raw_grpc_clients import (
@@ -185,7 +185,7 @@ def test_client_not_reading_socket_uses_bounded_memory_and_is_dropped() -> None:
     harness = SimulatedServer()
 
     async def work() -> None:
-        async with bad_client(Limits(stream_window_bytes=1 << 30, connection_window_bytes=1 << 30)) as client:
+        async with bad_client(Http2Limits(stream_window_bytes=1 << 30, connection_window_bytes=1 << 30)) as client:
             client.call("Flood", b"1000000")
             client.call("Heedless", *[b""] * 30)
             client.write()
@@ -281,7 +281,7 @@ def test_pending_request_bytes_are_bounded_per_connection() -> None:
                 await settle()
             assert len(harness.service.held_calls) < 60
             held_bytes = harness.connection._pending_request_bytes
-            bound_bytes = connection.MAX_PENDING_REQUEST_BYTES + Limits().connection_window_bytes
+            bound_bytes = connection.MAX_PENDING_REQUEST_BYTES + Http2Limits().connection_window_bytes
             assert connection.MAX_PENDING_REQUEST_BYTES < held_bytes < bound_bytes
             client.http2.ping(b"you hear")
             client.write()
@@ -310,7 +310,7 @@ def test_pending_request_bytes_are_bounded_across_connections() -> None:
                 client.write()
                 await settle()
             held_bytes = harness.server._pending_request_bytes
-            bound_bytes = server.MAX_TOTAL_REQUEST_BYTES + len(clients) * Limits().connection_window_bytes
+            bound_bytes = server.MAX_TOTAL_REQUEST_BYTES + len(clients) * Http2Limits().connection_window_bytes
             assert server.MAX_TOTAL_REQUEST_BYTES < held_bytes < bound_bytes < 6 * connection.MAX_PENDING_REQUEST_BYTES
             completed = 0
             while completed < 180:
@@ -548,7 +548,7 @@ def test_random_frames_do_not_crash_server(batches: list[list[bytes]]) -> None:
 
 @pytest.mark.parametrize("on_uvloop", [False, True], ids=["asyncio", "uvloop"])
 def test_unread_real_socket_has_bounded_buffer_and_loses_no_data(on_uvloop: bool) -> None:
-    peer = Http2Connection(Role.CLIENT, Limits(stream_window_bytes=1 << 30, connection_window_bytes=1 << 30))
+    peer = Http2Connection(Role.CLIENT, Http2Limits(stream_window_bytes=1 << 30, connection_window_bytes=1 << 30))
     with (
         ServerThread(ServerOptions(drain_timeout_s=1.0), on_uvloop=on_uvloop) as server,
         socket.create_connection((HOST, server.port), TIMEOUT_S) as client,
@@ -577,7 +577,7 @@ def test_small_input_is_not_starved_by_large_input(run: Callable[[Coroutine[Any,
         call.reply(message)
 
     def requests(message: bytes, count: int) -> bytes:
-        client = Http2Connection(Role.CLIENT, Limits())
+        client = Http2Connection(Role.CLIENT, Http2Limits())
         client.take_output()
         streams = [client.open_stream(request_headers("Echo"), False) for _ in range(100)]
         for stream_id in streams[:count]:
@@ -585,7 +585,7 @@ def test_small_input_is_not_starved_by_large_input(run: Callable[[Coroutine[Any,
         return client.take_output()
 
     async def work() -> None:
-        server = GrpcServer({"/test.Echo/Echo": Unary(handle)}, ServerOptions(drain_timeout_s=0.1))
+        server = GrpcServer({"/test.Echo/Echo": UnaryMethod(handle)}, ServerOptions(drain_timeout_s=0.1))
         await server.start(HOST, 0)
         busy_client, light_client = (socket.create_connection((HOST, server.port)) for _ in range(2))
         with busy_client, light_client:
@@ -623,7 +623,7 @@ def test_oldest_stalled_client_is_dropped_when_over_budget() -> None:
     harness.server.output_budget.max_bytes = 5_000_000
 
     async def work() -> None:
-        limits = Limits(stream_window_bytes=1 << 16, connection_window_bytes=1 << 16)
+        limits = Http2Limits(stream_window_bytes=1 << 16, connection_window_bytes=1 << 16)
         async with bad_client(limits) as first, bad_client(limits) as second, bad_client(limits) as third:
             for client in (first, second, third):
                 client.call("Large", b"")

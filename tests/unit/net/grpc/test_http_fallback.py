@@ -17,7 +17,7 @@ from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import ResponseReceived, StreamReset
 from quorate.net.http2.headers import encode_headers
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 from quorate.net.server import input_scheduler
 from quorate.net.server.protocol_sniffer import FIRST_READ_BYTES
 from tests.support.gc_checks import count_instances, gc_disabled
@@ -166,7 +166,7 @@ def test_http2_streaming_response_respects_backpressure_and_cancellation() -> No
     harness = SimulatedServer(http=pages.http)
 
     async def work() -> None:
-        async with bad_client(Limits(stream_window_bytes=1 << 20)) as client:
+        async with bad_client(Http2Limits(stream_window_bytes=1 << 20)) as client:
             stream_id = send_request(client, "/long")
             await settle()
             chunks_at_stall = pages.chunks
@@ -192,9 +192,9 @@ def test_request_is_freed_without_gc_after_disconnect() -> None:
         async with bad_client() as client:
             send_request(client, "/slow")
             await settle()
-            assert count_instances(http_fallback._Exchange)
+            assert count_instances(http_fallback._HttpExchange)
         await settle()
-        assert not count_instances(http_fallback._Exchange)
+        assert not count_instances(http_fallback._HttpExchange)
 
     with gc_disabled():
         SimulatedServer(http=pages.http).run_bad_client(work)

@@ -7,12 +7,12 @@ from types import MappingProxyType
 import hpack
 import pytest
 
-from quorate.net.grpc.api import Unary
+from quorate.net.grpc.api import UnaryMethod
 from quorate.net.grpc.server.request_headers import RequestInfo, get_request_info
 from quorate.net.http2.headers import HeaderBlockDecoder, Headers
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 
-METHODS = MappingProxyType({"/a.B/C": Unary(lambda call, message: None)})
+METHODS = MappingProxyType({"/a.B/C": UnaryMethod(lambda call, message: None)})
 SERVICES = frozenset({"a.B"})
 TIMEOUTS = ("5S", "4999876u", "0n", "4999876u", "soon", "123456789u", "1H")
 
@@ -26,7 +26,7 @@ REQUESTS = {
 
 @pytest.mark.parametrize("fields", REQUESTS.values(), ids=REQUESTS.keys())
 def test_cached_request_info_matches_uncached_for_each_timeout(fields: tuple[tuple[str, str], ...]) -> None:
-    encoder, decoder = hpack.Encoder(), HeaderBlockDecoder(Limits())
+    encoder, decoder = hpack.Encoder(), HeaderBlockDecoder(Http2Limits())
     path = () if fields[0][0] == ":path" else ((":path", "/a.B/C"),)
     for timeout in TIMEOUTS:
         pairs = [
@@ -41,7 +41,7 @@ def test_cached_request_info_matches_uncached_for_each_timeout(fields: tuple[tup
 
 
 def test_request_info_is_derived_once_for_different_timeouts() -> None:
-    encoder, decoder = hpack.Encoder(), HeaderBlockDecoder(Limits())
+    encoder, decoder = hpack.Encoder(), HeaderBlockDecoder(Http2Limits())
     shared_infos = set()
     for number in range(300):
         pairs = [(":method", "POST"), (":scheme", "http"), (":path", "/a.B/C"), ("grpc-timeout", f"{number}u")]

@@ -8,7 +8,7 @@ import socket
 import pytest
 import uvloop
 
-from quorate.net.grpc.api import Call, ServerOptions, Unary
+from quorate.net.grpc.api import Call, ServerOptions, UnaryMethod
 from quorate.net.grpc.chunked_message import ChunkedMessage, DeferredPart
 from quorate.net.grpc.framing import encode_message
 from quorate.net.grpc.server.call import ServerCall
@@ -21,7 +21,7 @@ from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.net.http2.connection import Http2Connection, Role
 from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.headers import encode_headers
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 from tests.support.gc_checks import count_instances, gc_disabled
 from tests.support.net.grpc_echo_service import HOST, EchoService
 from tests.support.net.raw_grpc_clients import SimulatedServer, bad_client, request_headers, settle, until
@@ -35,7 +35,7 @@ def test_lost_connection_is_freed_without_gc() -> None:
     async def work() -> None:
         server = GrpcServer(EchoService().methods(), ServerOptions(drain_timeout_s=0.1), http=http)
         await server.start(HOST, 0)
-        client = Http2Connection(Role.CLIENT, Limits())
+        client = Http2Connection(Role.CLIENT, Http2Limits())
         for method in ("Keep", "Heedless", "Bidi", "Large"):
             client.send_data(
                 client.open_stream(request_headers(method), False), encode_message(b"x" * 10), method == "Large"
@@ -63,10 +63,10 @@ def test_large_response_is_written_as_client_reads_it(monkeypatch: pytest.Monkey
     def handle(call: Call, message: bytes) -> None:
         call.reply_chunked(ChunkedMessage(parts))
 
-    monkeypatch.setitem(harness.server.methods, "/test.Echo/Echo", Unary(handle))
+    monkeypatch.setitem(harness.server.methods, "/test.Echo/Echo", UnaryMethod(handle))
 
     async def work() -> None:
-        limits = Limits(stream_window_bytes=1 << 30, connection_window_bytes=1 << 30)
+        limits = Http2Limits(stream_window_bytes=1 << 30, connection_window_bytes=1 << 30)
         async with bad_client(limits) as client:
             client.transport.pause_reading()
             client.call("Echo", b"x")
@@ -105,10 +105,12 @@ def test_an_unread_large_response_holds_little_and_blocks_no_other_call(monkeypa
     message = ChunkedMessage([DeferredPart(encode_part, 50_000, 100) for _ in range(20_000)])
     assert message.size_bytes > harness.server.output_budget.max_bytes
     assert message.held_bytes > harness.server.options.max_unread_bytes
-    monkeypatch.setitem(harness.server.methods, "/test.Echo/Large", Unary(lambda call, _: call.reply_chunked(message)))
+    monkeypatch.setitem(
+        harness.server.methods, "/test.Echo/Large", UnaryMethod(lambda call, _: call.reply_chunked(message))
+    )
 
     async def work() -> None:
-        limits = Limits(stream_window_bytes=1 << 30, connection_window_bytes=1 << 30)
+        limits = Http2Limits(stream_window_bytes=1 << 30, connection_window_bytes=1 << 30)
         async with bad_client(limits) as client:
             client.transport.pause_reading()
             client.call("Large", b"x")

@@ -12,7 +12,7 @@ from quorate.net.http2.connection import Role
 from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import DataReceived, RequestReceived, ResponseReceived, StreamReset
 from quorate.net.http2.headers import encode_headers
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 from tests.support.net.http2_endpoints import (
     REQUEST,
     REQUEST_PAIRS,
@@ -33,7 +33,7 @@ from tests.support.net.http2_endpoints import (
 )
 
 CALM = ErrorCode.ENHANCE_YOUR_CALM
-LIMITS = Limits(reset_burst=50, reset_rate=10.0, control_burst=100, control_rate=20.0)
+LIMITS = Http2Limits(reset_burst=50, reset_rate=10.0, control_burst=100, control_rate=20.0)
 
 
 def flood(peer: ManualPeer, make_frames: Callable[[int], list[Frame]], rounds: int) -> int:
@@ -85,7 +85,7 @@ def test_resets_after_a_response_are_not_limited() -> None:
 
 def test_a_client_may_cancel_all_of_its_streams_at_once() -> None:
     peer = ManualPeer()
-    ids = range(1, 2 * Limits().max_streams, 2)
+    ids = range(1, 2 * Http2Limits().max_streams, 2)
     assert failure(peer.send(*map(headers, ids))) is None
     events = peer.send(*map(rst, ids))
     assert failure(events) is None and len(of_type(StreamReset, events)) == 1_000
@@ -167,14 +167,14 @@ def test_one_byte_window_updates_end_the_connection() -> None:
 
 
 def test_initial_window_change_is_charged_per_open_stream() -> None:
-    peer = ManualPeer(limits=Limits(control_burst=10_000, control_rate=20.0))
+    peer = ManualPeer(limits=Http2Limits(control_burst=10_000, control_rate=20.0))
     peer.send(*map(headers, range(1, 2_000, 2)))
     assert flood(peer, lambda number: [settings((4, 1_000 + number % 2))], 1_000) == 10
 
 
 def test_repeated_references_to_long_field_end_the_connection() -> None:
     """Each header block is small and unique, but decodes to 30 KB."""
-    peer = ManualPeer(limits=Limits(control_burst=1_000, control_rate=20.0))
+    peer = ManualPeer(limits=Http2Limits(control_burst=1_000, control_rate=20.0))
     encoder = Encoder()
     fields = [*REQUEST_PAIRS, *[("long", "x" * 3_000)] * 10]
 
@@ -235,7 +235,7 @@ def test_a_header_bomb_ends_the_connection() -> None:
 
 
 def test_slightly_oversized_headers_reset_only_their_stream() -> None:
-    limits = Limits(max_header_list_bytes=1_000)
+    limits = Http2Limits(max_header_list_bytes=1_000)
     peer = ManualPeer(limits=limits)
     block = REQUEST + encode_headers([("n", "x" * 900)])
     events = peer.send(headers(1, block), data(1, b"x", frames.END_STREAM), *request(3), headers(5))
@@ -245,7 +245,7 @@ def test_slightly_oversized_headers_reset_only_their_stream() -> None:
 
 
 def test_stream_over_limit_is_rejected_and_others_continue() -> None:
-    peer = ManualPeer(limits=Limits(max_streams=3))
+    peer = ManualPeer(limits=Http2Limits(max_streams=3))
     events = peer.send(headers(1), headers(3), headers(5), *request(7))
     assert len(of_type(RequestReceived, events)) == 3 and failure(events) is None
     assert peer.resets() == [(7, ErrorCode.REFUSED_STREAM)]
@@ -255,7 +255,7 @@ def test_stream_over_limit_is_rejected_and_others_continue() -> None:
 
 
 def test_flood_of_rejected_streams_ends_the_connection() -> None:
-    peer = ManualPeer(limits=Limits(max_streams=1, control_burst=100))
+    peer = ManualPeer(limits=Http2Limits(max_streams=1, control_burst=100))
     peer.send(headers(1))
     assert flood(peer, lambda number: request(2 * number + 3), 1_000) == 50, (
         "both HEADERS and DATA count for each stream"
@@ -271,7 +271,7 @@ def test_client_does_not_limit_resets_from_server() -> None:
 
 
 def test_unacknowledged_data_is_bounded_by_connection_window() -> None:
-    pair = Pair(server=Limits(stream_window_bytes=100_000, connection_window_bytes=150_000))
+    pair = Pair(server=Http2Limits(stream_window_bytes=100_000, connection_window_bytes=150_000))
     pair.auto_acknowledge = False
     ids = [pair.client.open_stream(REQUEST, False) for _ in range(3)]
     pair.run()

@@ -24,7 +24,7 @@ from quorate.net.http2.events import (
 )
 from quorate.net.http2.flow_control import ResponseTemplate
 from quorate.net.http2.headers import encode_headers
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 from tests.support.net.http2_endpoints import (
     REQUEST,
     RESPONSE,
@@ -45,7 +45,7 @@ from tests.support.net.http2_endpoints import (
     window,
 )
 
-SMALL = Limits(stream_window_bytes=65_535, connection_window_bytes=65_535)
+SMALL = Http2Limits(stream_window_bytes=65_535, connection_window_bytes=65_535)
 
 
 def test_client_and_server_exchange_settings() -> None:
@@ -57,7 +57,7 @@ def test_client_and_server_exchange_settings() -> None:
 
 
 def test_golden_bytes_of_connection_prefaces() -> None:
-    limits = Limits(max_streams=10, connection_window_bytes=1 << 20, max_header_list_bytes=4_096)
+    limits = Http2Limits(max_streams=10, connection_window_bytes=1 << 20, max_header_list_bytes=4_096)
     window_update = "000004 08 00 00000000 000f0001"
     common = "0004 00100000  0005 00004000  0006 00001000"
     assert Http2Connection(Role.SERVER, limits).take_output() == bytes.fromhex(
@@ -282,7 +282,7 @@ def test_padding_and_priority_are_stripped_from_headers() -> None:
 
 
 def test_long_headers_are_sent_in_continuation_frames() -> None:
-    pair = Pair(server=Limits(max_header_list_bytes=60_000))
+    pair = Pair(server=Http2Limits(max_header_list_bytes=60_000))
     value = "v" * 40_000
     stream_id = pair.client.open_stream(REQUEST + encode_headers([("long", value)]), False)
     sent = parse(pair.client.take_output())
@@ -425,7 +425,7 @@ def test_client_sends_single_goaway() -> None:
 
 
 def test_client_respects_server_stream_limit() -> None:
-    pair = Pair(server=Limits(max_streams=2))
+    pair = Pair(server=Http2Limits(max_streams=2))
     pair.run()
     first, _ = (pair.client.open_stream(REQUEST, True) for _ in range(2))
     assert pair.client.streams_available == 0

@@ -11,7 +11,7 @@ from quorate.net.http2.connection import Http2Connection, Role
 from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import ConnectionFailed, DataReceived, Event, RequestReceived
 from quorate.net.http2.headers import encode_headers
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 from tests.support.net.http2_endpoints import (
     REQUEST,
     RESPONSE,
@@ -27,7 +27,7 @@ from tests.support.net.http2_endpoints import (
     window,
 )
 
-LIMITS = Limits(
+LIMITS = Http2Limits(
     max_streams=8, stream_window_bytes=65_535, connection_window_bytes=65_535, reset_burst=20, control_burst=60
 )
 
@@ -166,7 +166,7 @@ def test_server_handles_random_header_blocks(block: bytes) -> None:
 
 def test_state_kept_for_closed_streams_is_bounded() -> None:
     """The bound holds regardless of how many streams were opened and how they ended."""
-    connection = Http2Connection(Role.SERVER, Limits(reset_burst=10**6))
+    connection = Http2Connection(Role.SERVER, Http2Limits(reset_burst=10**6))
     connection.receive(frames.PREFACE + bytes(settings()), 0.0)
     for number in range(5_000):
         stream_id = 2 * number + 1

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from quorate.net.http2.errors import ProtocolError
 from quorate.net.http2.events import RequestReceived
 from quorate.net.http2.headers import HeaderBlockDecoder, Headers, encode_headers
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 from tests.support.net.http2_endpoints import REQUEST_PAIRS, ManualPeer, headers
 
 
@@ -60,13 +60,13 @@ def test_repeated_headers_are_the_same_object() -> None:
 
 def test_blocks_with_unindexed_literals_are_cached() -> None:
     """nghttp2 never indexes :path and content-length."""
-    decoder = HeaderBlockDecoder(Limits())
+    decoder = HeaderBlockDecoder(Http2Limits())
     block = b"\x83\x86\x04\x02/a"
     assert decoder.decode(block) is decoder.decode(block)
 
 
 def test_cache_is_invalidated_when_table_changes() -> None:
-    decoder = HeaderBlockDecoder(Limits())
+    decoder = HeaderBlockDecoder(Http2Limits())
     add = b"\x40\x01n\x01"
     decoder.decode(add + b"1")
     first = decoder.decode(b"\xbe")
@@ -83,14 +83,14 @@ def test_cache_is_invalidated_when_table_changes() -> None:
 def test_cached_result_matches_encoded_fields(requests: list[list[str]]) -> None:
     encoder = hpack.Encoder()
     encoder.header_table_size = 100  # The table holds two entries, so evictions are frequent.
-    decoder = HeaderBlockDecoder(Limits())
+    decoder = HeaderBlockDecoder(Http2Limits())
     for request in requests:
         pairs = tuple((name, name) for name in request)
         assert decoder.decode(encoder.encode(pairs)).fields == pairs
 
 
 def test_block_cache_is_bounded() -> None:
-    decoder = HeaderBlockDecoder(Limits())
+    decoder = HeaderBlockDecoder(Http2Limits())
     for number in range(2_000):
         decoder.decode(b"\0\1n\4%4d" % number)
         assert len(decoder.block_cache) <= 256

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from quorate.net.http2.errors import ErrorCode, ProtocolError
 from quorate.net.http2.headers import HeaderBlockDecoder, Headers
 from quorate.net.http2.hpack_fast_path import Field, HpackDecoder
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 
 LIMIT_BYTES = 1_500
 """Header list size limit, small enough that the tests sometimes exceed it."""
@@ -281,7 +281,7 @@ requests_with_timeouts = st.lists(
 def test_caching_does_not_change_decoded_headers(requests: list[BlockSpec]) -> None:
     """This includes blocks in which `grpc-timeout` has an unusual position or value, or appears twice."""
     encoder = hpack.Encoder()
-    reference, decoder = ReferenceDecoder(), HeaderBlockDecoder(Limits(max_header_list_bytes=LIMIT_BYTES // 2))
+    reference, decoder = ReferenceDecoder(), HeaderBlockDecoder(Http2Limits(max_header_list_bytes=LIMIT_BYTES // 2))
     for block in [block for request in requests for block in encode(encoder, request)]:
         expected = reference.decode(block)
         if expected.error is not None:

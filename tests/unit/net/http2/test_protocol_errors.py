@@ -11,7 +11,7 @@ from quorate.net.http2.connection import Http2Connection, Role
 from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import ConnectionFailed, RequestReceived, StreamReset
 from quorate.net.http2.headers import encode_headers
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 from tests.support.net.http2_endpoints import (
     REQUEST,
     RESPONSE,
@@ -326,7 +326,7 @@ def test_the_reserved_bit_of_a_stream_id_is_ignored() -> None:
     [b"GET / HTTP/1.1\r\n\r\n", b"G", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\rX", b"\x16\x03\x01\x02\x00"],
 )
 def test_invalid_preface_is_a_protocol_error(garbage: bytes) -> None:
-    connection = Http2Connection(Role.SERVER, Limits())
+    connection = Http2Connection(Role.SERVER, Http2Limits())
     connection.take_output()
     assert failure(connection.receive(garbage, 0.0)) == ConnectionFailed(
         ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 connection preface"
@@ -336,13 +336,13 @@ def test_invalid_preface_is_a_protocol_error(garbage: bytes) -> None:
 
 @pytest.mark.parametrize("first", [ping(), settings((5, 1)), Frame(frames.SETTINGS, frames.ACK, 0), headers(1)])
 def test_the_first_frame_is_settings(first: Frame) -> None:
-    connection = Http2Connection(Role.SERVER, Limits())
+    connection = Http2Connection(Role.SERVER, Http2Limits())
     assert failure(connection.receive(frames.PREFACE + bytes(first), 0.0)) is not None
     assert not connection.has_started
 
 
 def test_window_overrun_resets_stream_or_fails_connection() -> None:
-    limits = Limits(stream_window_bytes=65_535, connection_window_bytes=131_070)
+    limits = Http2Limits(stream_window_bytes=65_535, connection_window_bytes=131_070)
     peer = ManualPeer(limits=limits)
     peer.send(headers(1), headers(3), headers(5))
     full = [data(1, bytes(16_384))] * 3 + [data(1, bytes(16_383))]
@@ -356,7 +356,7 @@ def test_window_overrun_resets_stream_or_fails_connection() -> None:
 
 def test_a_request_whose_body_overruns_the_connections_window_ends_it() -> None:
     """The fast path for a complete request in one read also enforces the window."""
-    peer = ManualPeer(limits=Limits(stream_window_bytes=65_535, connection_window_bytes=65_535))
+    peer = ManualPeer(limits=Http2Limits(stream_window_bytes=65_535, connection_window_bytes=65_535))
     for stream_id in (1, 3, 5, 7):
         events = peer.send(*request(stream_id, bytes(16_384)))
     assert failure(events) is not None

@@ -17,7 +17,7 @@ from quorate.net.http2.events import (
 )
 from quorate.net.http2.flow_control import ResponseTemplate
 from quorate.net.http2.headers import encode_headers
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 
 REQUEST = encode_headers([(":method", "POST"), (":scheme", "http"), (":path", "/a"), (":authority", "b")])
 HEADERS = encode_headers([(":status", "200"), ("content-type", "application/grpc")])
@@ -56,8 +56,8 @@ def test_coalesced_responses_match_per_frame_events(
     responses: list[tuple[ResponseTemplate, int, bool]], sizes: list[int]
 ) -> None:
     server, coalescing, plain = (
-        Http2Connection(Role.SERVER, Limits()),
-        *(Http2Connection(Role.CLIENT, Limits()) for _ in range(2)),
+        Http2Connection(Role.SERVER, Http2Limits()),
+        *(Http2Connection(Role.CLIENT, Http2Limits()) for _ in range(2)),
     )
     coalescing.coalesce_responses = True
     for _ in responses:
@@ -87,7 +87,7 @@ def test_coalesced_responses_match_per_frame_events(
 
 
 def test_responses_with_known_trailers_are_coalesced() -> None:
-    server, client = Http2Connection(Role.SERVER, Limits()), Http2Connection(Role.CLIENT, Limits())
+    server, client = Http2Connection(Role.SERVER, Http2Limits()), Http2Connection(Role.CLIENT, Http2Limits())
     client.coalesce_responses = True
     for _ in range(3):
         client.send_request(REQUEST, b"question")

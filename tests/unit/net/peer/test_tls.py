@@ -15,7 +15,7 @@ from quorate.net.peer.connection import Direction
 from quorate.net.peer.handshake_messages import HandshakeError
 from quorate.net.peer.probe import probe
 from quorate.net.tls.contexts import peer_client_context, server_context
-from quorate.net.tls.credentials import Credentials, TlsContext
+from quorate.net.tls.credentials import TlsContext, TlsCredentials
 from quorate.security.ca import CertificateAuthority
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity
 from tests.unit.net.peer.test_event_loops import HOST, PeerEndpoint, Work, free_ports, on_asyncio, on_uvloop
@@ -27,7 +27,7 @@ on_real_loops = pytest.mark.parametrize("run", [on_asyncio, on_uvloop])
 class TlsConfig:
     """A node's TLS configuration. It implements `handshake.NodeTls`."""
 
-    credentials: Credentials
+    credentials: TlsCredentials
     client_context: TlsContext
 
 
@@ -59,7 +59,7 @@ def load_tls(
     certificate, key, ca = directory / f"{name}.pem", directory / f"{name}.key", directory / "ca.pem"
     if not ca.exists():
         ca = directory.parent / "ca.pem"
-    server = Credentials(server_context(certificate, key, ca), allows_plaintext=allows_plaintext)
+    server = TlsCredentials(server_context(certificate, key, ca), allows_plaintext=allows_plaintext)
     return TlsConfig(server, peer_client_context(certificate, key, ca))
 
 

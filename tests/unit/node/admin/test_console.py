@@ -17,7 +17,7 @@ from quorate.node.monitoring.event_log import EVENT_LEADERSHIP_TRANSFERRED
 from quorate.node.replication.messages import StatusRequest, StatusResponse
 from quorate.node.security.authorizer import Authorizer, Permission
 from quorate.node.security.bearer_tokens import TokenFile
-from quorate.node.security.browser_sessions import LINK_TTL_S, SESSION_TTL_S, BrowserSessions, create_login_code
+from quorate.node.security.browser_sessions import LINK_TTL_S, SESSION_TTL_S, BrowserSessionSigner, create_login_code
 from quorate.simulation.harness.cluster import SERVICE_GROUP
 from quorate.web import CONTENT_SECURITY_POLICY, load_page
 from tests.support.node.simulated_cluster import ZooKeeperCluster
@@ -47,8 +47,8 @@ def token_dir(tmp_path: Path) -> Path:
 # --- browser sessions ------------------------------------------------------------------------------------
 
 
-def make_sessions(token_dir: Path, clock: Clock) -> BrowserSessions:
-    return BrowserSessions(
+def make_sessions(token_dir: Path, clock: Clock) -> BrowserSessionSigner:
+    return BrowserSessionSigner(
         {
             "operator": TokenFile("admin.operator_token_file", "operator", token_dir / "operators"),
             "observer": TokenFile("admin.observer_token_file", "observer", token_dir / "observers"),

@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import REGISTRY
 
 from quorate.consensus.api.replica import Leadership, Role
-from quorate.node.monitoring.metrics import TRANSFER_REASONS, Histogram, Metrics, PrometheusExporter
+from quorate.node.monitoring.metrics import TRANSFER_REASONS, Histogram, NodeMetrics, PrometheusExporter
 from quorate.node.monitoring.stall_detector import StallCause
 from quorate.services.membership.store import ClusterStore
 from quorate.services.zookeeper.store.store import Store
@@ -24,14 +24,16 @@ from tests.support.paths import DOCS
 OPERATIONS_DOC = DOCS / "operations.md"
 
 
-def make_metrics() -> Metrics:
-    return Metrics(["zookeeper", "cluster"])
+def make_metrics() -> NodeMetrics:
+    return NodeMetrics(["zookeeper", "cluster"])
 
 
 class MetricsPage:
     """Renders the metrics page and parses it with the Prometheus client library."""
 
-    def __init__(self, status_: dict[str, Any] | None = None, metrics: Metrics | None = None, process: bool = False):
+    def __init__(
+        self, status_: dict[str, Any] | None = None, metrics: NodeMetrics | None = None, process: bool = False
+    ):
         exporter = PrometheusExporter(
             lambda: status() if status_ is None else status_, metrics or make_metrics(), process
         )

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Iterator
 
 from quorate.node.monitoring.loop_lag import LoopLagMonitor
-from quorate.node.monitoring.metrics import Metrics
+from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.monitoring.stall_detector import (
     ELECTION_COOLDOWN_MS,
     MAX_TRANSFER_COOLDOWN_MS,
@@ -27,7 +27,7 @@ class DetectorHarness:
     """Drives a `StallDetector` with a manual clock and collects its warnings in `lines`."""
 
     def __init__(self) -> None:
-        self.metrics = Metrics(["zookeeper"])
+        self.metrics = NodeMetrics(["zookeeper"])
         self.detector = StallDetector(400, self.metrics)
         self.now_ms = 1_000
         self.lines: list[str] = []

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from quorate.node.config.security import TlsConfig
-from quorate.node.security.tls_reloader import ClientPolicy, TlsFiles
+from quorate.node.security.tls_reloader import ClientCertPolicy, TlsFiles
 from quorate.security.ca import CertificateAuthority
 
 DAY_S = 86_400
@@ -20,7 +20,7 @@ DAY_S = 86_400
 def test_expiry_is_updated_after_a_certificate_is_renewed(tmp_path: Path) -> None:
     authority = CertificateAuthority.create(tmp_path, "lab", 3650)
     cert = authority.issue("node", "0", ["127.0.0.1"], 10)
-    files = TlsFiles("etcd", TlsConfig(cert, cert.with_suffix(".key")), ClientPolicy.CLIENTS)
+    files = TlsFiles("etcd", TlsConfig(cert, cert.with_suffix(".key")), ClientCertPolicy.CLIENTS)
     old_expiry_s = files.expiry_s
     authority.issue("node", "0", ["127.0.0.1"], 30)
     files.refresh()
@@ -33,14 +33,14 @@ def test_trusted_certificate_format_is_rejected_and_the_old_context_kept(
     """OpenSSL accepts its own TRUSTED CERTIFICATE format, but the parser that reads the expiry date does not."""
     cert = CertificateAuthority.create(tmp_path, "lab", 2).issue("node", "0", ["127.0.0.1"], 1)
     tls = TlsConfig(cert, cert.with_suffix(".key"))
-    files = TlsFiles("etcd", tls, ClientPolicy.CLIENTS)
+    files = TlsFiles("etcd", tls, ClientCertPolicy.CLIENTS)
     context = files.credentials.context
     cert.write_text(cert.read_text().replace(" CERTIFICATE", " TRUSTED CERTIFICATE"))
     files.refresh()
     assert files.credentials.context is context
     assert "cannot reload the certificates of listen.etcd, keeping the previous ones" in caplog.text
     with pytest.raises(OSError, match=r"tls.cert: .* does not contain a certificate"):
-        TlsFiles("etcd", tls, ClientPolicy.CLIENTS)
+        TlsFiles("etcd", tls, ClientCertPolicy.CLIENTS)
 
 
 def revocation_list_pem() -> bytes:
@@ -56,11 +56,11 @@ def test_ca_file_without_certificates_is_rejected_and_the_old_context_kept(
 ) -> None:
     CertificateAuthority.create(tmp_path, "paris", 2).issue("node", "0", ["127.0.0.1"], 1)
     tls = TlsConfig(tmp_path / "node-0.pem", tmp_path / "node-0.key", client_ca=tmp_path / "ca.pem")
-    files = TlsFiles("etcd", tls, ClientPolicy.CLIENTS)
+    files = TlsFiles("etcd", tls, ClientCertPolicy.CLIENTS)
     context = files.credentials.context
     (tmp_path / "ca.pem").write_bytes(revocation_list_pem())
     files.refresh()
     assert files.credentials.context is context
     assert "cannot reload the certificates of listen.etcd, keeping the previous ones" in caplog.text
     with pytest.raises(OSError, match="contains no readable certificate"):
-        TlsFiles("etcd", tls, ClientPolicy.CLIENTS)
+        TlsFiles("etcd", tls, ClientCertPolicy.CLIENTS)

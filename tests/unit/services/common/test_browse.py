@@ -11,7 +11,7 @@ import pytest
 from kazoo.client import KazooClient
 
 import quorate
-from quorate.services.common.browse import PAGE_SIZE, DataBrowser, WaitQueue
+from quorate.services.common.browse import PAGE_SIZE, DataBrowser, WaitQueueView
 from tests.support.e2e.cluster import eventually
 
 T = TypeVar("T")
@@ -99,7 +99,7 @@ def test_key_can_be_viewed_with_its_history_and_deleted(server: quorate.Server, 
 def test_wait_queues_show_holders_and_waiters(server: quorate.Server, client: quorate.Client) -> None:
     browsers = Browsers(server)
 
-    def wait_queues() -> dict[tuple[str, str], WaitQueue]:
+    def wait_queues() -> dict[tuple[str, str], WaitQueueView]:
         return {
             (wait_queue.kind, wait_queue.name): wait_queue
             for wait_queue in browsers.run(browsers.for_service("etcd").wait_queues())

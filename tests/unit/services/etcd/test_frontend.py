@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from quorate.net.tls.credentials import Credentials
+from quorate.net.tls.credentials import TlsCredentials
 from quorate.services.api import RejectReason
 from quorate.services.etcd.common.config import EtcdOptions
 from quorate.services.etcd.common.response_header import etcd_cluster_id, etcd_member_id
@@ -378,7 +378,7 @@ def test_member_list_on_every_node_has_all_urls() -> None:
 def test_member_list_advertises_https_with_tls(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     with running_frontends(
-        credentials=Credentials(certificates.server_context(require_client_cert=False))
+        credentials=TlsCredentials(certificates.server_context(require_client_cert=False))
     ) as frontends:
         authority = certificates.path("ours.pem").read_bytes()
         target = f"127.0.0.1:{frontends.cluster.nodes[0].frontend.port}"

@@ -7,8 +7,8 @@ import pytest
 from quorate.services.membership.commands import Add, Promote, Remove, Swap
 from quorate.services.membership.safety_check import (
     MAX_LAG_ENTRIES,
-    Assessment,
     Change,
+    ChangeAssessment,
     QuorumSummary,
     Transfer,
     assess_change,
@@ -18,7 +18,7 @@ from tests.support.membership_store import MembershipHarness, address
 
 def assess(
     harness: MembershipHarness, change: Change, *, down: tuple[int, ...] = (), lag: dict[int, int | None] | None = None
-) -> Assessment:
+) -> ChangeAssessment:
     """Assess `change`, assuming that members are reachable unless in `down` and caught up unless in `lag`."""
     before = harness.store.serialize()
     alive = {*harness.store.members} - {*down}

@@ -17,7 +17,7 @@ from quorate.services.zookeeper.server import connection as connection_module
 from quorate.services.zookeeper.server.write_pipeline import MAX_OPERATIONS, WritePipeline
 from quorate.services.zookeeper.store.znode import NO_CHILDREN, Znode
 from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import NULL, Reader, pack_buffer
+from quorate.wire.zookeeper.jute import NULL, JuteReader, pack_buffer
 from quorate.wire.zookeeper.protocol import (
     MULTI_END,
     MULTI_HEADER,
@@ -155,15 +155,15 @@ def test_read_operations_return_expected_records() -> None:
             # Trailing bytes are allowed, because newer clients may append fields to a record.
             assert (await raw.call(3, Op.GET_DATA, PathAndWatch(b"/a", False).encode() + b"more"))[1][-68:] == stat
             code, children = await raw.call(4, Op.GET_CHILDREN, PathAndWatch(b"/", False).encode())
-            assert sorted(Reader(children).strings("children")) == [b"a", b"zookeeper"]
+            assert sorted(JuteReader(children).strings("children")) == [b"a", b"zookeeper"]
             code, children2 = await raw.call(5, Op.GET_CHILDREN2, PathAndWatch(b"/", False).encode())
             assert children2[:-68] == children
             code, acl = await raw.call(6, Op.GET_ACL, pack_buffer(b"/a"))
             assert acl[-68:] == stat
             code, ephemerals = await raw.call(7, Op.GET_EPHEMERALS, pack_buffer(b"/"))
-            assert Reader(ephemerals).strings("ephemerals") == [b"/a"]
+            assert JuteReader(ephemerals).strings("ephemerals") == [b"/a"]
             code, ephemerals = await raw.call(7, Op.GET_EPHEMERALS, pack_buffer(b"/b"))
-            assert Reader(ephemerals).strings("ephemerals") == []
+            assert JuteReader(ephemerals).strings("ephemerals") == []
             for op in (Op.EXISTS, Op.GET_DATA, Op.GET_CHILDREN, Op.GET_CHILDREN2):
                 assert await raw.call(8, op, PathAndWatch(b"/none", False).encode()) == (ErrorCode.NO_NODE, b"")
             assert await raw.call(9, Op.GET_ACL, pack_buffer(b"/none")) == (ErrorCode.NO_NODE, b"")
@@ -182,7 +182,7 @@ def test_multi_read_returns_one_result_per_operation() -> None:
             )
             code, body = await raw.call(2, Op.MULTI_READ, record + MULTI_END)
             assert code == 0
-            reader = Reader(body)
+            reader = JuteReader(body)
             assert MULTI_HEADER.unpack_from(body, reader.offset) == (Op.GET_DATA, False, 0)
             reader.offset += MULTI_HEADER.size
             assert reader.buffer("data") == b"data"

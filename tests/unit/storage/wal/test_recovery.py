@@ -19,7 +19,7 @@ from quorate.storage.wal.format import (
     SegmentHeader,
     encode_segment_header,
 )
-from quorate.storage.wal.inspection import Corruption, InspectedRecord, inspect
+from quorate.storage.wal.inspection import InspectedRecord, WalCorruption, inspect
 from quorate.storage.wal.log import WriteAheadLog
 from quorate.storage.wal.recovery import RecoveryResult, TornTail
 from quorate.storage.wal.segments import iter_blocks, read_file, segment_path
@@ -258,7 +258,9 @@ def test_missing_segment_is_corruption(missing: int) -> None:
     with pytest.raises(CorruptWalError, match="missing") as caught:
         WriteAheadLog.open(disk, segment_bytes=SEGMENT_BYTES)
     assert caught.value.file == segment_path("log", missing)
-    assert Corruption(segment_path("log", missing), 0, "the segment is missing") in list(inspect(disk)) or missing == 1
+    assert (
+        WalCorruption(segment_path("log", missing), 0, "the segment is missing") in list(inspect(disk)) or missing == 1
+    )
 
 
 def test_truncated_segment_is_corruption() -> None:
@@ -335,7 +337,7 @@ def test_inspection_lists_records_and_continues_after_corruption() -> None:
     disk.flip_bit(segment_path("log", 1), 8 * (corrupted_block.offset + 60))
     found = list(inspect(disk))
     assert [item.index for item in found if isinstance(item, InspectedRecord)] == [1, 3, 4, 5, 6, 7]
-    assert [(item.file, item.offset) for item in found if isinstance(item, Corruption)] == [
+    assert [(item.file, item.offset) for item in found if isinstance(item, WalCorruption)] == [
         (segment_path("log", 1), corrupted_block.offset)
     ]
 
@@ -346,7 +348,7 @@ def test_inspection_reports_torn_tail() -> None:
     disk.flip_bit(segment_path("log", 2), 8 * (last.offset + 60))
     items = list(inspect(disk))
     assert [item.offset for item in items if isinstance(item, TornTail)] == [last.offset]
-    assert not [item for item in items if isinstance(item, Corruption)]
+    assert not [item for item in items if isinstance(item, WalCorruption)]
 
 
 # --- Random crashes and corruption --------------------------------------------------------------

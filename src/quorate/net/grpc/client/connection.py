@@ -28,11 +28,11 @@ from quorate.net.http2.events import (
     TrailersReceived,
 )
 from quorate.net.http2.headers import Headers
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 
 
 class NotSentError(GrpcError):
-    """The call failed without taking effect, because it was never sent or the server reported it as unprocessed."""
+    """A gRPC call failed without taking effect, because it was never sent or the server reported it unprocessed."""
 
 
 class ClientStream:
@@ -148,7 +148,7 @@ class ClientStream:
 
 
 class UnaryResponseStream(ClientStream):
-    """Assembles a unary response that arrives in several events, and resolves a future with its message."""
+    """Assembles a unary gRPC response that arrives in several HTTP/2 events, and resolves a future with it."""
 
     def __init__(self, connection: ClientConnection, stream_id: int, future: asyncio.Future[bytes]) -> None:
         super().__init__(connection, stream_id)
@@ -197,7 +197,7 @@ class ClientConnection(asyncio.Protocol):
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self.http2 = Http2Connection(Role.CLIENT, Limits())
+        self.http2 = Http2Connection(Role.CLIENT, Http2Limits())
         self.http2.coalesce_responses = True
         self.started: asyncio.Future[None] = self._loop.create_future()
         """Resolves when the server's connection preface arrives, or fails with `NotSentError`."""

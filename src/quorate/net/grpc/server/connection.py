@@ -33,7 +33,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import TYPE_CHECKING, Final, cast
 
-from quorate.net.grpc.api import Call, Streaming, Unary
+from quorate.net.grpc.api import Call, StreamingMethod, UnaryMethod
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.framing import IDENTITY, PREFIX, PREFIX_BYTES, MessageDecoder, encode_message
 from quorate.net.grpc.server.call import ServerCall
@@ -297,7 +297,7 @@ class ServerConnection(asyncio.Protocol):
         if request_info.timeout_s is not None:
             call.deadline_s = self._last_received_s + request_info.timeout_s
             server.deadlines.add(call, call.deadline_s)
-        if type(method) is Streaming:
+        if type(method) is StreamingMethod:
             self._open_streaming_call(call, method)
             if call.is_done:
                 self._non_call_streams.on_data(stream_id, data, event.end_stream)
@@ -305,7 +305,7 @@ class ServerConnection(asyncio.Protocol):
         if data or event.end_stream:
             self._on_request_data(call, data, event.end_stream)
 
-    def _open_streaming_call(self, call: ServerCall, method: Streaming) -> None:
+    def _open_streaming_call(self, call: ServerCall, method: StreamingMethod) -> None:
         handler = method.open(call)
         if call.is_done:
             # The call ended inside `open`, before there was a handler to notify.
@@ -421,7 +421,7 @@ class ServerConnection(asyncio.Protocol):
             self._deferred_calls[call] = None
             return
         method = call.request_info.method
-        assert type(method) is Unary
+        assert type(method) is UnaryMethod
         call.is_dispatched = True
         method.handle(call, message)
 
@@ -480,7 +480,7 @@ class ServerConnection(asyncio.Protocol):
         self._end_call(call)
 
     def _count_failure(self, call: ServerCall, code: Code) -> None:
-        if type(call.request_info.method) is Unary:
+        if type(call.request_info.method) is UnaryMethod:
             self._server.counters.calls_failed[code] += 1
 
     def finish(self, call: ServerCall) -> None:
@@ -488,7 +488,7 @@ class ServerConnection(asyncio.Protocol):
         self._end_call(call)
 
     def send(self, call: ServerCall, message: bytes) -> None:
-        assert type(call.request_info.method) is Streaming, "a unary method must respond with reply"
+        assert type(call.request_info.method) is StreamingMethod, "a unary method must respond with reply"
         if not call.headers_sent:
             call.headers_sent = True
             self._http2.send_headers(call.stream_id, RESPONSE_HEADERS, False)
@@ -506,7 +506,7 @@ class ServerConnection(asyncio.Protocol):
         self._schedule_flush()
 
     def send_chunked(self, call: ServerCall, message: ChunkedMessage) -> None:
-        assert type(call.request_info.method) is Streaming, "a unary method must respond with reply"
+        assert type(call.request_info.method) is StreamingMethod, "a unary method must respond with reply"
         call.unsent_streamed_bytes += message.size_bytes + PREFIX_BYTES
         self._queue_chunked(call, message)
         if call not in self._window_blocked_calls:
@@ -675,7 +675,7 @@ class ServerConnection(asyncio.Protocol):
                 return
             if self._deferred_calls.pop(call, self) is None:
                 method, message = call.request_info.method, call.message
-                assert type(method) is Unary and message is not None
+                assert type(method) is UnaryMethod and message is not None
                 call.message = None
                 call.is_dispatched = True
                 method.handle(call, message)
@@ -743,7 +743,7 @@ class ServerConnection(asyncio.Protocol):
         A stream may never end on its own.
         """
         calls = list(self._calls.values())
-        if not any(isinstance(call.request_info.method, Unary) for call in calls):
+        if not any(isinstance(call.request_info.method, UnaryMethod) for call in calls):
             for call in calls:
                 if not call.is_done:
                     self.fail(call, Code.UNAVAILABLE, STOPPING_MESSAGE)

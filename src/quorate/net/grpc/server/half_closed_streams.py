@@ -16,7 +16,7 @@ MAX_HALF_CLOSED_STREAMS: Final = 100
 
 
 class HalfClosedStreams:
-    """A bounded set of one connection's streams whose response is complete but whose request is not."""
+    """A bounded set of HTTP/2 streams that the gRPC server has responded to while the client is still sending."""
 
     __slots__ = ("_http2", "_is_draining", "_streams")
 

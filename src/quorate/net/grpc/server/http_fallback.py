@@ -28,8 +28,8 @@ MAX_CONCURRENT_REQUESTS: Final = 100
 """Limit per connection. Further requests are reset with REFUSED_STREAM, which clients can safely retry."""
 
 
-class _Exchange:
-    """The state of one HTTP request and its response."""
+class _HttpExchange:
+    """The state of one non-gRPC HTTP request, and its response, on an HTTP/2 connection to the gRPC port."""
 
     def __init__(self, headers: Headers) -> None:
         self.headers = headers
@@ -62,7 +62,7 @@ class HttpFallback:
         self._principal = principal_of(transport)
         address = transport.get_extra_info("peername")
         self._host, self._port = (str(address[0]), int(address[1])) if isinstance(address, tuple) else ("", 0)
-        self._exchanges: dict[int, _Exchange] = {}
+        self._exchanges: dict[int, _HttpExchange] = {}
         """Exchanges in progress, by stream id."""
         self._is_write_paused = False
         """Whether the socket's write buffer is full."""
@@ -74,7 +74,7 @@ class HttpFallback:
             self._http2.reset(event.stream_id, ErrorCode.REFUSED_STREAM)
             self._http2.acknowledge_data(0, len(event.data))
             return
-        self._exchanges[event.stream_id] = _Exchange(event.headers)
+        self._exchanges[event.stream_id] = _HttpExchange(event.headers)
         self.on_data(event.stream_id, event.data, event.end_stream)
 
     def on_data(self, stream_id: int, data: bytes, end_stream: bool) -> bool:
@@ -142,14 +142,14 @@ class HttpFallback:
         self._exchanges.pop(stream_id).response_task = None
         self._report_memory()
 
-    def _start_response(self, stream_id: int, exchange: _Exchange, rejection: Response | None) -> None:
+    def _start_response(self, stream_id: int, exchange: _HttpExchange, rejection: Response | None) -> None:
         request = self._make_request(exchange)
         coroutine = self._respond(stream_id, exchange, request, rejection)
         loop = asyncio.get_running_loop()
         exchange.response_task = task = loop.create_task(coroutine, name=f"{request.method} {request.path}")
         task.add_done_callback(lambda done: self._on_response_done(stream_id, done))
 
-    def _make_request(self, exchange: _Exchange) -> Request:
+    def _make_request(self, exchange: _HttpExchange) -> Request:
         headers = {"host": exchange.headers.authority}
         for name, value in exchange.headers.fields:
             headers[name] = f"{headers[name]}, {value}" if name in headers else value
@@ -164,7 +164,9 @@ class HttpFallback:
         method = exchange.headers.method
         return Request(method, path, query, headers, body, self._principal, self._host, self._port, set_held_bytes)
 
-    async def _respond(self, stream_id: int, exchange: _Exchange, request: Request, rejection: Response | None) -> None:
+    async def _respond(
+        self, stream_id: int, exchange: _HttpExchange, request: Request, rejection: Response | None
+    ) -> None:
         response = rejection or self._http.handle(request)
         if isinstance(response, Awaitable):
             response = await self._http.await_response(request, response)
@@ -201,7 +203,7 @@ class HttpFallback:
             stream_id, encode_headers([(name.lower(), value) for name, value in fields]), not has_body
         )
 
-    async def _wait_until_drained(self, stream_id: int, exchange: _Exchange) -> None:
+    async def _wait_until_drained(self, stream_id: int, exchange: _HttpExchange) -> None:
         """Wait until the client can accept more data."""
         await asyncio.sleep(0)  # Let the scheduled flush run.
         async with asyncio.timeout(self._http.options.drain_timeout_s):

@@ -22,7 +22,7 @@ MAX_BYTES_PER_FLUSH: Final = MAX_CHUNKS_PER_FLUSH * CHUNK_BYTES
 
 
 class _StreamQueue:
-    """The unsent output of one stream, starting at its first large message."""
+    """The unsent output of one gRPC response stream, starting at its first large message."""
 
     def __init__(self) -> None:
         self.items: deque[ChunkedMessage | bytearray] = deque()
@@ -53,7 +53,7 @@ class _StreamQueue:
 
 
 class LargeResponseSender:
-    """Sends one connection's large responses in round-robin order, so that a long one does not delay the others."""
+    """Sends one connection's large gRPC responses in round-robin chunks, so that a long one does not delay others."""
 
     def __init__(self, http2: Http2Connection) -> None:
         self.stream_count = 0

@@ -20,7 +20,7 @@ RFC 9113 allows a response before the request is complete, but some clients then
 
 
 class NonCallStreams:
-    """Handles the streams of one connection that have no active gRPC call, by rejecting, discarding or forwarding."""
+    """Handles a gRPC connection's HTTP/2 streams that carry a rejected call, a finished call or ordinary HTTP."""
 
     def __init__(
         self, http2: Http2Connection, half_closed_streams: HalfClosedStreams, schedule_flush: Callable[[], None]

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
-from quorate.net.grpc.api import Method, Unary
+from quorate.net.grpc.api import Method, UnaryMethod
 from quorate.net.grpc.framing import ENCODINGS, GZIP, IDENTITY
 from quorate.net.grpc.headers import (
     CONTENT_TYPE,
@@ -59,7 +59,7 @@ class RequestInfo:
             self._validate(headers, services)
         except GrpcError as error:
             self.rejection = encode_trailers_only(error.code, error.message)
-        self.is_uncompressed_unary = type(self.method) is Unary and self.encoding == IDENTITY
+        self.is_uncompressed_unary = type(self.method) is UnaryMethod and self.encoding == IDENTITY
         """Whether the request qualifies for the fast path, which only strips the message prefix."""
 
     def _validate(self, headers: Headers, services: frozenset[str]) -> None:

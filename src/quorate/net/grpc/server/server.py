@@ -15,14 +15,14 @@ from quorate.net.grpc.server.call import ServerCall
 from quorate.net.grpc.server.connection import ServerConnection
 from quorate.net.grpc.status import Code
 from quorate.net.http1.server import HttpServer
-from quorate.net.http2.limits import Limits
+from quorate.net.http2.limits import Http2Limits
 from quorate.net.server.acceptor import listen, start_accepting
 from quorate.net.server.error_reporting import report_contained_error
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.server.output_budget import BufferBudget
 from quorate.net.server.protocol_sniffer import HTTP2_PREFIX, ProtocolSniffer
 from quorate.net.server.standalone_input_scheduler import default_input_scheduler
-from quorate.net.tls.credentials import Credentials
+from quorate.net.tls.credentials import TlsCredentials
 from quorate.net.tls.server import TlsAcceptor
 
 KEEPALIVE_CHECK_INTERVAL_S: Final = 10.0
@@ -109,7 +109,7 @@ class GrpcServer:
         self.options = options
         max_streams = options.max_streams
         # A client may open or cancel all of its streams in one burst, with several frames for each.
-        self.limits = Limits(
+        self.limits = Http2Limits(
             max_streams=max_streams, reset_burst=max(max_streams, 1_000), control_burst=max(10 * max_streams, 10_000)
         )
         self.counters = ServerCounters()
@@ -141,7 +141,7 @@ class GrpcServer:
         self,
         host: str,
         port: int,
-        credentials: Credentials | ssl.SSLContext | None = None,
+        credentials: TlsCredentials | ssl.SSLContext | None = None,
         *,
         start_serving: bool = True,
     ) -> None:

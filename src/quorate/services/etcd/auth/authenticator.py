@@ -93,7 +93,7 @@ class StreamAuthenticator:
 
 
 class Authenticator:
-    """Resolves the auth token or client certificate of a call to a user and permissions, and caches the result."""
+    """Resolves the auth token or client certificate of an etcd call to a user and permissions, with a cache."""
 
     def __init__(self, store: Store, tokens: TokenProvider, now_ms: int) -> None:
         self.auth_store: Final = store.auth_store

@@ -36,7 +36,7 @@ _BCRYPT_ALPHABET: Final = "./ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxy
 """The alphabet of bcrypt's base64 variant."""
 
 
-class _Job(NamedTuple):
+class _BcryptJob(NamedTuple):
     """A queued bcrypt operation, with the call that needs it and the callback for its result."""
 
     call: Call
@@ -54,7 +54,7 @@ class PasswordHasher:
         """The random HMAC key for the cache, generated on first use."""
         self._verified_digests: dict[bytes, None] = {}
         """The keyed digest of each verified pair of hash and password."""
-        self._queues: OrderedDict[str, deque[_Job]] = OrderedDict()
+        self._queues: OrderedDict[str, deque[_BcryptJob]] = OrderedDict()
         """The queued jobs of each connection, in round-robin order."""
         self._queued_count = 0
         """The total number of queued jobs."""
@@ -79,7 +79,7 @@ class PasswordHasher:
         # The salt has 128 bits: 21 characters of six bits and one of two bits.
         digits = [_BCRYPT_ALPHABET[self._random.randrange(0, 64)] for _ in range(21)]
         salt = f"$2a${self._cost:02}${''.join(digits)}{'.Oeu'[self._random.randrange(0, 4)]}"
-        self._enqueue(_Job(call, partial(bcrypt.hashpw, encoded, salt.encode()), on_done))
+        self._enqueue(_BcryptJob(call, partial(bcrypt.hashpw, encoded, salt.encode()), on_done))
 
     def check(self, password: str, hashed: bytes, call: Call, on_done: Callable[[bool], None]) -> None:
         """Verify `password` against `hashed` and pass the result to `on_done`, immediately if it is cached.
@@ -105,9 +105,9 @@ class PasswordHasher:
                 self._verified_digests[digest] = None
             on_done(is_valid)
 
-        self._enqueue(_Job(call, verify, on_verified))
+        self._enqueue(_BcryptJob(call, verify, on_verified))
 
-    def _enqueue(self, job: _Job) -> None:
+    def _enqueue(self, job: _BcryptJob) -> None:
         if self._queued_count >= MAX_QUEUED_JOBS:
             raise EtcdRequestError(EtcdError.TOO_MANY_REQUESTS)
         self._queues.setdefault(job.call.peer, deque()).append(job)
@@ -126,7 +126,7 @@ class PasswordHasher:
                 future = asyncio.get_running_loop().run_in_executor(self._pool, job.work)
                 future.add_done_callback(partial(self._on_job_done, job))
 
-    def _on_job_done(self, job: _Job, future: asyncio.Future[Any]) -> None:
+    def _on_job_done(self, job: _BcryptJob, future: asyncio.Future[Any]) -> None:
         self._idle_workers += 1
         if future.cancelled():
             return

@@ -37,7 +37,7 @@ class AuthRevisionAhead(Exception):
 
 
 class TokenProvider(Protocol):
-    """Issues and verifies auth tokens."""
+    """The interface for issuing and verifying the auth tokens of etcd users."""
 
     renewal_ttl_ms: int | None
     """Each use resets a token's remaining lifetime to this. None if use does not extend a token."""

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from quorate.net.grpc.api import Call, ServerOptions, StreamHandler, Streaming
+from quorate.net.grpc.api import Call, ServerOptions, StreamHandler, StreamingMethod
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.headers import parse_timeout
 from quorate.net.grpc.status import Code, GrpcError
@@ -97,7 +97,7 @@ class HttpCall:
 
     # --- called by the gateway -----------------------------------------------------------------
 
-    def open(self, method: Streaming) -> StreamHandler:
+    def open(self, method: StreamingMethod) -> StreamHandler:
         handler = method.open(self)
         if self.is_done:
             # The call ended inside `method.open`, before there was a handler to notify.

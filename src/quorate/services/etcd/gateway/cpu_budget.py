@@ -16,7 +16,7 @@ CHUNK_COST_US: Final = 1_500
 
 
 class CpuBudget:
-    """A budget of CPU time that is refilled in each event loop iteration and granted in FIFO order."""
+    """Limits the CPU time of the etcd gateway's JSON conversions per event loop iteration, in FIFO order."""
 
     def __init__(self) -> None:
         self._remaining_us = ITERATION_BUDGET_US

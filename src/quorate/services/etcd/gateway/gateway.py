@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.net.grpc.api import Method, StreamHandler, Streaming, Unary
+from quorate.net.grpc.api import Method, StreamHandler, StreamingMethod, UnaryMethod
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.headers import unknown_path_error
 from quorate.net.grpc.status import Code, GrpcError
@@ -128,7 +128,7 @@ class Gateway:
         message = self._to_protobuf(route, next(self._parse_body(route, request), None))
         call = HttpCall(request)
         try:
-            if isinstance(method, Unary):
+            if isinstance(method, UnaryMethod):
                 method.handle(call, message)
             else:
                 handler = call.open(method)
@@ -148,7 +148,7 @@ class Gateway:
 
     async def _call_streaming(self, method: Method, route: Route, request: Request) -> AnyResponse:
         """Call a method that streams its responses. Raises `GrpcError` if the first request cannot be decoded."""
-        assert isinstance(method, Streaming)
+        assert isinstance(method, StreamingMethod)
         values = self._parse_body(route, request)
         first_messages = [self._to_protobuf(route, value) for value in islice(values, 1)]
         call = HttpCall(request)

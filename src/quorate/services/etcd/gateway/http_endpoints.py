@@ -27,7 +27,7 @@ _OK: Final = ""
 
 
 class HttpEndpoints:
-    """Serves the version, health and metrics endpoints of one node, for probes and dashboards."""
+    """Serves etcd's version, health and metrics endpoints on the client port, for probes and dashboards."""
 
     def __init__(
         self,

@@ -97,7 +97,7 @@ def to_protobuf(message_type: type[Message], value: object) -> bytes:
         raise InvalidJsonError(TOO_DEEP_MESSAGE) from error
 
 
-class _Field(NamedTuple):
+class _FieldDecoder(NamedTuple):
     """Describes how to set one protobuf field from a JSON value."""
 
     number: int
@@ -109,13 +109,13 @@ class _Field(NamedTuple):
 
 
 @cache
-def _fields_of(descriptor: Descriptor) -> Mapping[str, _Field]:
+def _fields_of(descriptor: Descriptor) -> Mapping[str, _FieldDecoder]:
     """Return the fields of a message type, keyed by both their proto name and their JSON name."""
-    fields: dict[str, _Field] = {}
+    fields: dict[str, _FieldDecoder] = {}
     for field in descriptor.fields:
         # A repeated field has a list as its default value. This test works with every version of the protobuf library.
         is_repeated = isinstance(field.default_value, list)
-        entry = _Field(field.number, field.name, field.json_name, is_repeated, _converter_for(field))
+        entry = _FieldDecoder(field.number, field.name, field.json_name, is_repeated, _converter_for(field))
         fields |= {field.name: entry, field.json_name: entry}
     return MappingProxyType(fields)
 

@@ -30,7 +30,7 @@ _MAX_FIELD_HEADER_BYTES: Final = 15
 
 
 class MessageWindow:
-    """A sliding window over the bytes of a chunked protobuf message. Offsets count from the message's start."""
+    """A sliding window over the bytes of a chunked protobuf response that is being converted to JSON."""
 
     __slots__ = ("_message", "data", "end", "size_bytes", "start")
 
@@ -52,7 +52,7 @@ class MessageWindow:
             self.start = start
 
 
-class _Field(NamedTuple):
+class _FieldEncoder(NamedTuple):
     """Describes how to write one protobuf field as JSON."""
 
     json_key: str
@@ -73,7 +73,7 @@ class MessageSchema:
         self._descriptor = descriptor
 
     @cached_property
-    def fields(self) -> Mapping[int, _Field]:
+    def fields(self) -> Mapping[int, _FieldEncoder]:
         """The fields by wire tag. They are computed on first use because message types can be recursive."""
         fields = {}
         for field in self._descriptor.fields:
@@ -85,7 +85,7 @@ class MessageSchema:
             assert is_length_delimited or not is_repeated, (
                 "packed repeated fields are not supported; no etcd response has one"
             )
-            fields[field.number << 3 | (_WIRE_TYPE_LEN if is_length_delimited else 0)] = _Field(
+            fields[field.number << 3 | (_WIRE_TYPE_LEN if is_length_delimited else 0)] = _FieldEncoder(
                 f'"{field.name}":',
                 is_repeated,
                 is_repeated or nested_type is not None or field.containing_oneof is not None,

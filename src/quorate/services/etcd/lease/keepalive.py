@@ -44,7 +44,7 @@ RESPONSE_BATCH_SIZE: Final = 2_000
 
 
 class KeepAliveRequest:
-    """One pending request to renew a lease."""
+    """An etcd client's request to renew a lease, which is pending until the leader confirms it."""
 
     __slots__ = ("deadline_ms", "lease_id", "revision", "stream", "ttl_s")
 
@@ -162,7 +162,7 @@ class KeepAliveStream:
 
 
 class KeepAliveManager:
-    """Tracks the pending keep-alive requests of all streams on one node until the leader confirms them."""
+    """Tracks the etcd lease renewals of all streams on one node until the leader confirms them."""
 
     def __init__(
         self,

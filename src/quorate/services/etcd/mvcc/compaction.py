@@ -26,7 +26,7 @@ _mod_revision: Final = attrgetter("mod_revision")
 
 
 class Compactor:
-    """Removes compacted versions from the key index and the history, a bounded number at a time.
+    """Frees the key versions that an etcd compaction has made obsolete, a bounded number at a time.
 
     Its cursor is past all revisions before `revision`, and past `kept_count` retained versions of `revision` itself. A
     revision alone would be too coarse, because one deletion can cover a million keys.

@@ -39,7 +39,7 @@ _mod_revision: Final = attrgetter("mod_revision")
 
 
 class Keyspace:
-    """Holds all versions of all keys, and keeps the key index, history, leases and size accounting consistent.
+    """The etcd store's in-memory MVCC data: all retained versions by key and by revision, and the leases.
 
     The caller passes the revision to each method that writes, and must have validated the write.
     """

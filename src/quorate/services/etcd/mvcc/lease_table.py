@@ -15,13 +15,13 @@ LEASE_OVERHEAD_BYTES: Final = 512
 
 
 class WritePermission(Protocol):
-    """Decides which keys a user may write."""
+    """The interface for checking whether an etcd user may write the keys that are attached to a lease."""
 
     def may_write(self, key: bytes) -> bool: ...
 
 
 class Lease:
-    """An active lease and the keys attached to it."""
+    """The replicated record of an active etcd lease: its TTL and the keys attached to it."""
 
     __slots__ = ("epoch", "keys", "lease_id", "ttl_s", "unwritable_keys")
 

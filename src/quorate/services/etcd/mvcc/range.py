@@ -255,7 +255,7 @@ def _select_versions(view: ReadView, request: pb.RangeRequest) -> Steps[tuple[li
     )
     if known_count is not None and (lookup_limit == 0 or not known_count):
         return [], known_count, False
-    collector = _Collector() if is_by_key and not has_filter else _SortingCollector(request)
+    collector = _RangeCollector() if is_by_key and not has_filter else _SortingRangeCollector(request)
     count = 0
     cost = (known_count or 0) // LISTED_KEYS_PER_COST_UNIT if lookup_limit is None else 0
     for batch in batches(keys, collector.batch_size):
@@ -276,8 +276,8 @@ def _select_versions(view: ReadView, request: pb.RangeRequest) -> Steps[tuple[li
     return selected[:limit] if more else selected, count, more and not request.count_only
 
 
-class _Collector:
-    """Collects the candidate versions for a range response, in key order."""
+class _RangeCollector:
+    """Collects the candidate key versions for an etcd Range response, in key order."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -297,8 +297,8 @@ class _Collector:
         return self._versions
 
 
-class _SortingCollector(_Collector):
-    """Collects versions for a range response, applying the request's revision filter and sort order."""
+class _SortingRangeCollector(_RangeCollector):
+    """Collects key versions for an etcd Range response, applying the request's revision filter and sort order."""
 
     def __init__(self, request: pb.RangeRequest) -> None:
         super().__init__()

@@ -22,7 +22,7 @@ from quorate.services.etcd.mvcc.keyspace import Keyspace
 
 
 class ReadView:
-    """Reads keys as of `revision`, plus any changes of the next revision that `advance` has made visible."""
+    """A read-only view of the etcd keyspace at one revision, plus any changes that `advance` has made visible."""
 
     def __init__(self, keyspace: Keyspace, revision: int) -> None:
         self._keyspace = keyspace

@@ -12,7 +12,7 @@ encoded when the client reads it. That takes a second pass, but only 8 bytes of 
 
 
 class ResponseParts(list[Part]):
-    """The fields of a response in order, each either already encoded or deferred until it is sent."""
+    """The protobuf fields of an etcd response in order, each either already encoded or deferred until it is sent."""
 
     __slots__ = ("eager_budget_bytes",)
 

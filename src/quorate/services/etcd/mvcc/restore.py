@@ -12,7 +12,7 @@ from quorate.services.etcd.mvcc.lease_table import MAX_TTL_S, Lease
 
 
 class KeyspaceLoader:
-    """Builds a `Keyspace` from leases and versions, and raises ValueError if they are inconsistent."""
+    """Rebuilds an etcd `Keyspace` from a snapshot or backup, and raises ValueError if the data is inconsistent."""
 
     def __init__(self, keyspace: Keyspace, compacted_revision: int) -> None:
         self._keyspace = keyspace

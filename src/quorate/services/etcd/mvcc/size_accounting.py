@@ -14,7 +14,7 @@ from array import array
 
 
 class SizeTracker:
-    """Tracks the bytes that count against the quota, and how many a compaction at each revision would reclaim."""
+    """Tracks the etcd store's size for the quota, and the bytes that a compaction at each revision would reclaim."""
 
     __slots__ = ("_base_revision", "_reclaimable_by_revision", "_reclaimed_bytes", "reclaimable_bytes", "total_bytes")
 

@@ -64,7 +64,7 @@ call.
 
 
 def async_handler(request_type: type[M], handler: AsyncHandler[M]) -> Callable[[Call], StreamHandler]:
-    """Adapt `handler` to `quorate.net.grpc.api.Streaming.open`, for a method that takes a single request."""
+    """Adapt `handler` to `quorate.net.grpc.api.StreamingMethod.open`, for a method that takes a single request."""
     return lambda call: _TaskStreamHandler(call, request_type, handler)
 
 

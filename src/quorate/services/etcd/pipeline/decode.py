@@ -11,7 +11,7 @@ from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
 
 UnaryHandler: TypeAlias = Callable[[Call, bytes], None]
-"""The signature of `quorate.net.grpc.api.Unary.handle`."""
+"""The signature of `quorate.net.grpc.api.UnaryMethod.handle`."""
 
 M = TypeVar("M", bound=Message)
 

@@ -22,7 +22,7 @@ from quorate.wire.etcd.errors import EtcdError
 
 
 class Proposal:
-    """Base class for callbacks that receive the outcome of a proposed command.
+    """Base class for the callbacks that receive the outcome of an etcd command proposed to the consensus group.
 
     Use it for commands that have no client, or that need more than a plain response. It is not an `abc.ABC`, because an
     `isinstance` check against an ABC costs as much as sending a small response.
@@ -53,7 +53,7 @@ Waiter: TypeAlias = Call | Proposal
 
 
 class Proposer(Protocol):
-    """The interface through which handlers submit commands to the consensus group and receive each outcome once."""
+    """The interface through which etcd's RPC handlers submit commands to consensus and receive each outcome once."""
 
     def propose(self, command: bytes, waiter: Waiter, cost: TxnCost | None = None) -> None:
         """Propose a validated command.

@@ -66,7 +66,7 @@ QueuedRead: TypeAlias = tuple[Call, Any, ReadFunction, int]
 
 
 class _ReadBatch:
-    """The reads that share one read index."""
+    """The linearizable etcd reads of one event loop iteration, which share one read index."""
 
     __slots__ = ("deadline_ms", "reads")
 
@@ -77,7 +77,7 @@ class _ReadBatch:
 
 
 class ReadQueue:
-    """Queues linearizable and serializable reads, and serves them within a budget per event loop iteration."""
+    """Queues linearizable and serializable etcd reads, and serves them within a budget per event loop iteration."""
 
     def __init__(
         self,

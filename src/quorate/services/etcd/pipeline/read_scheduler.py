@@ -48,7 +48,7 @@ MAX_BODY_BYTES: Final = MAX_MESSAGE_BYTES - (1 << 20)
 
 
 class ScheduledRead:
-    """A multi-step read in the `ReadScheduler`, with its call, deadline and accumulated cost."""
+    """A large etcd read that the `ReadScheduler` runs in steps, with its call, deadline and accumulated cost."""
 
     __slots__ = ("call", "charged_bytes", "cost", "deadline_ms", "is_done", "is_long", "peer", "pinned_read")
 
@@ -67,8 +67,8 @@ class ScheduledRead:
         """True once the read has left the scheduler."""
 
 
-class _ConnectionLimiter:
-    """Limits the number of active reads per connection, and queues the others."""
+class _ConnectionReadLimiter:
+    """Limits the number of large etcd reads that are active per connection, and queues the others."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -109,7 +109,7 @@ class _ConnectionLimiter:
 
 
 class ReadScheduler:
-    """Runs large reads incrementally, favoring short ones and limiting the memory of incomplete responses."""
+    """Runs large etcd reads incrementally, cheapest first, and limits the memory of incomplete responses."""
 
     def __init__(self, on_done: Callable[[ScheduledRead], None], try_defer: Callable[[ScheduledRead], bool]) -> None:
         self._on_done = on_done
@@ -123,7 +123,10 @@ class ReadScheduler:
         self._cursor = 0
         """Round-robin position among the first entries of `_long_reads`."""
         self._buffered_bytes = 0
-        self._short_limiter, self._long_limiter = _ConnectionLimiter(MAX_ACTIVE_PER_CONNECTION), _ConnectionLimiter(1)
+        self._short_limiter, self._long_limiter = (
+            _ConnectionReadLimiter(MAX_ACTIVE_PER_CONNECTION),
+            _ConnectionReadLimiter(1),
+        )
 
     def __bool__(self) -> bool:
         return bool(self._short_reads or self._long_reads)
@@ -140,7 +143,7 @@ class ReadScheduler:
         if self._limiter_for(read).acquire(read):
             self._activate(read)
 
-    def _limiter_for(self, read: ScheduledRead) -> _ConnectionLimiter:
+    def _limiter_for(self, read: ScheduledRead) -> _ConnectionReadLimiter:
         return self._long_limiter if read.is_long else self._short_limiter
 
     def _activate(self, read: ScheduledRead) -> None:

@@ -32,7 +32,7 @@ MAX_QUEUED_PER_CONNECTION: Final = 1_000
 
 
 class TxnThrottle(Generic[T]):
-    """A queue of expensive transactions, released round-robin by connection within a rate and an in-flight limit."""
+    """Delays proposing etcd transactions that are expensive to apply, and releases them round-robin by connection."""
 
     def __init__(self, now_ms: Callable[[], int], has_waiter: Callable[[T], bool]) -> None:
         """Create a throttle.

@@ -10,7 +10,7 @@ from quorate.wire.etcd.errors import EtcdError
 
 
 class UnsentResponses:
-    """Tracks unread responses that refer to stored versions, and aborts those that retain too much compacted data."""
+    """Tracks etcd responses that clients have not read, and aborts those that keep too much compacted data alive."""
 
     def __init__(self, store: Store) -> None:
         self._store = store

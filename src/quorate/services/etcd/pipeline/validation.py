@@ -66,7 +66,7 @@ def is_serializable(request: TxnRequest) -> bool:
 
 
 class _TxnValidator:
-    """Validates each operation of a transaction, and enforces the limits on their number."""
+    """Validates the operations of an etcd Txn request and limits their number, before it reaches consensus."""
 
     def __init__(self, max_total_ops: int) -> None:
         self._remaining_ops = max_total_ops
@@ -151,7 +151,7 @@ def _add_put_keys(put_keys: set[bytes], new_keys: set[bytes], deleted: _Interval
 
 
 class _IntervalSet:
-    """A set of keys, stored as sorted, disjoint, half-open intervals."""
+    """A set of keys stored as disjoint half-open intervals, for finding duplicate writes in an etcd transaction."""
 
     def __init__(self) -> None:
         self._starts: list[bytes] = []

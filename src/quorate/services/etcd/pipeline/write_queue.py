@@ -59,7 +59,7 @@ REJECTION_ERRORS: Final[Mapping[RejectReason, EtcdError]] = MappingProxyType(
 
 
 class _InFlightBatch:
-    """The waiters of commands that were submitted together and are awaiting their outcomes."""
+    """The waiters of etcd commands that were submitted to consensus together and are awaiting their outcomes."""
 
     __slots__ = ("deadline_ms", "pending_count", "source", "waiters")
 
@@ -73,7 +73,7 @@ class _InFlightBatch:
 
 
 class _QueuedBatch:
-    """A batch of commands that has not been submitted to the group yet."""
+    """A batch of etcd commands that has not been submitted to the consensus group yet."""
 
     __slots__ = ("commands", "deadline_ms", "size_bytes", "waiters", "weight_bytes")
 
@@ -99,7 +99,7 @@ class _QueuedBatch:
 
 
 class WriteQueue:
-    """Batches and submits this node's writes with backpressure, and responds to each when it is applied or fails.
+    """Submits this node's etcd writes to consensus in batches, and responds to each when it is applied or fails.
 
     Implements `Proposer`. The frontend forwards the group's callbacks to the `on_...` methods.
     """

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias
 
 from google.protobuf.message import DecodeError
 
-from quorate.net.grpc.api import Call, Method, StreamHandler, Streaming, Unary
+from quorate.net.grpc.api import Call, Method, StreamHandler, StreamingMethod, UnaryMethod
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
 from quorate.security.principal import AuthMethod, Principal
@@ -69,23 +69,23 @@ def with_audit(
     for path in _ADMIN_METHODS:
         method = methods[path]
         wrapped[path] = (
-            Streaming(partial(_AdminStream, method, audit, path, get_admin_principal))
-            if isinstance(method, Streaming)
-            else Unary(partial(_handle_admin, method, audit, path, get_admin_principal))
+            StreamingMethod(partial(_AuditedAdminStream, method, audit, path, get_admin_principal))
+            if isinstance(method, StreamingMethod)
+            else UnaryMethod(partial(_handle_admin, method, audit, path, get_admin_principal))
         )
     authenticate = methods[_AUTHENTICATE_PATH]
-    assert isinstance(authenticate, Unary)
-    wrapped[_AUTHENTICATE_PATH] = Unary(
-        lambda call, message: authenticate.handle(_AuthenticateCall(call, audit, message), message)
+    assert isinstance(authenticate, UnaryMethod)
+    wrapped[_AUTHENTICATE_PATH] = UnaryMethod(
+        lambda call, message: authenticate.handle(_AuditedAuthenticateCall(call, audit, message), message)
     )
     for path, (request_type, summarize) in _DATA_METHODS.items() if audit.logs_reads or audit.logs_writes else ():
         method = methods[path]
-        assert isinstance(method, Unary)
-        wrapped[path] = Unary(_audit_unary(path, request_type, summarize, method.handle, audit, get_principal))
+        assert isinstance(method, UnaryMethod)
+        wrapped[path] = UnaryMethod(_audit_unary(path, request_type, summarize, method.handle, audit, get_principal))
     watch = methods[_WATCH_PATH]
     if audit.logs_reads:
-        assert isinstance(watch, Streaming)
-        wrapped[_WATCH_PATH] = Streaming(
+        assert isinstance(watch, StreamingMethod)
+        wrapped[_WATCH_PATH] = StreamingMethod(
             lambda call: _AuditedWatchStream(call, watch.open(call), audit, get_principal(call))
         )
     return wrapped
@@ -166,7 +166,7 @@ class _AuditedCall:
         return self._call.defer_if_backlogged(lambda _: resume(self))
 
 
-class _AuthenticateCall(_AuditedCall):
+class _AuditedAuthenticateCall(_AuditedCall):
     """Wraps an Authenticate call, and writes it to the audit log only if it fails."""
 
     __slots__ = ()
@@ -182,7 +182,7 @@ class _AuthenticateCall(_AuditedCall):
             self._audit.record_denial("etcd", self._audit_principal, self.peer, self._name, outcome)
 
 
-class _AdminCall(_AuditedCall):
+class _AuditedAdminCall(_AuditedCall):
     """Wraps an administrative call, and writes it to the audit log once, with its outcome."""
 
     __slots__ = ("_path",)
@@ -215,12 +215,12 @@ class _AdminCall(_AuditedCall):
 
 
 def _handle_admin(
-    method: Unary, audit: AuditSink, path: str, get_principal: PrincipalGetter, call: Call, message: bytes
+    method: UnaryMethod, audit: AuditSink, path: str, get_principal: PrincipalGetter, call: Call, message: bytes
 ) -> None:
     if path == _ALARM_PATH and _is_alarm_query(message):
         method.handle(call, message)
         return
-    audited_call = _AdminCall(call, audit, path, get_principal(call))
+    audited_call = _AuditedAdminCall(call, audit, path, get_principal(call))
     audited_call.set_subject(message)
     method.handle(audited_call, message)
 
@@ -233,13 +233,13 @@ def _is_alarm_query(message: bytes) -> bool:
         return False
 
 
-class _AdminStream:
+class _AuditedAdminStream:
     """Wraps the `StreamHandler` of an administrative request, and writes the request to the audit log."""
 
     def __init__(
-        self, method: Streaming, audit: AuditSink, path: str, get_principal: PrincipalGetter, call: Call
+        self, method: StreamingMethod, audit: AuditSink, path: str, get_principal: PrincipalGetter, call: Call
     ) -> None:
-        self._call = _AdminCall(call, audit, path, get_principal(call))
+        self._call = _AuditedAdminCall(call, audit, path, get_principal(call))
         self._handler = method.open(self._call)
 
     def on_message(self, message: bytes) -> None:

@@ -14,7 +14,7 @@ from typing import Final
 
 from google.protobuf.message import Message
 
-from quorate.net.grpc.api import Call, Method, Streaming, Unary
+from quorate.net.grpc.api import Call, Method, StreamingMethod, UnaryMethod
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
 from quorate.security.principal import Principal
@@ -27,7 +27,7 @@ MAX_RESPONSE_BYTES: Final = 32 << 20
 
 
 class LocalClient:
-    """Calls this node's gRPC handlers in process, with the credentials of an existing call."""
+    """Calls this node's etcd gRPC handlers in process, on behalf of a remote client and with its credentials."""
 
     def __init__(self, methods: Mapping[str, Method], call: Call) -> None:
         self._methods = methods
@@ -48,13 +48,13 @@ class LocalClient:
 
     def _start_unary(self, path: str, request: Message, call: _LocalCall) -> None:
         method = self._methods[path]
-        assert isinstance(method, Unary)
+        assert isinstance(method, UnaryMethod)
         method.handle(call, request.SerializeToString())
 
     def watch(self, key: bytes, range_end: bytes, start_revision: int) -> LocalWatch:
         """Watch a range from `start_revision`, or one key if `range_end` is empty. The caller must close the watch."""
         method = self._methods[WATCH_PATH]
-        assert isinstance(method, Streaming)
+        assert isinstance(method, StreamingMethod)
         return LocalWatch(method, _StreamingCall(self._caller), key, range_end, start_revision)
 
 
@@ -62,7 +62,7 @@ class LocalWatch:
     """An in-process watch through which the server waits for changes to keys. It must be closed after use."""
 
     def __init__(
-        self, method: Streaming, call: _StreamingCall, key: bytes, range_end: bytes, start_revision: int
+        self, method: StreamingMethod, call: _StreamingCall, key: bytes, range_end: bytes, start_revision: int
     ) -> None:
         self._call = call
         self._handler = method.open(call)

@@ -34,7 +34,7 @@ MISSING_LEADER_KEY: Final = '"leader" field must be provided'
 
 
 class Claim(NamedTuple):
-    """The key that represents one holder or waiter of a lock or election."""
+    """The leased key that represents one holder or waiter in etcd's server-side Lock and Election services."""
 
     prefix: bytes
     key: bytes

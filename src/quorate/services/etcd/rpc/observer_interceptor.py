@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from quorate.net.grpc.api import Call, Method, StreamHandler, Streaming, Unary
+from quorate.net.grpc.api import Call, Method, StreamHandler, StreamingMethod, UnaryMethod
 from quorate.security.principal import OBSERVER_DENIED_MESSAGE
 from quorate.services.api import AuditSink
 from quorate.services.etcd.common.config import ADMIN_METHOD
@@ -39,7 +39,7 @@ def _restrict(path: str, method: Method, audit: AuditSink | None) -> Method:
         # etcd clients recognize errors by their exact text, so only the audit log has the reason.
         call.fail(*EtcdError.PERMISSION_DENIED.value)
 
-    if isinstance(method, Unary):
+    if isinstance(method, UnaryMethod):
 
         def handle(call: Call, message: bytes) -> None:
             if call.principal.is_observer:
@@ -47,7 +47,7 @@ def _restrict(path: str, method: Method, audit: AuditSink | None) -> Method:
             else:
                 method.handle(call, message)
 
-        return Unary(handle)
+        return UnaryMethod(handle)
 
     def open_stream(call: Call) -> StreamHandler:
         if call.principal.is_observer:
@@ -55,4 +55,4 @@ def _restrict(path: str, method: Method, audit: AuditSink | None) -> Method:
             return EndedStream()
         return method.open(call)
 
-    return Streaming(open_stream)
+    return StreamingMethod(open_stream)

@@ -15,7 +15,7 @@ MAX_SAMPLES: Final = 100_000
 
 
 class RevisionTimes:
-    """Maps revisions to the approximate wall-clock time at which they were written."""
+    """Maps etcd revisions to the approximate wall-clock time at which they were written, for the console."""
 
     def __init__(self) -> None:
         self._revisions = array("q")

@@ -13,7 +13,7 @@ ROOT: Final = "root"
 
 
 class Permission(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Grants read access, write access or both to a key or range of keys."""
+    """An etcd role's read access, write access or both to a key or range of keys."""
 
     kind: int
     """An `etcd_pb2.Permission.Type`: READ, WRITE or READWRITE."""
@@ -23,7 +23,7 @@ class Permission(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 class Role(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A named set of permissions that can be granted to users."""
+    """A named set of key permissions that can be granted to etcd users."""
 
     name: str
     permissions: tuple[Permission, ...] = ()

@@ -59,7 +59,7 @@ changed nothing.
 
 
 class AuthState(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Records whether authentication is enabled, and the current auth revision."""
+    """The replicated record of whether etcd authentication is enabled, and of the current auth revision."""
 
     enabled: bool = False
     revision: int = 1

@@ -15,7 +15,7 @@ from quorate.services.etcd.store.pinned_read import RevisionPin
 
 
 class StoreExport:
-    """The history, leases, users and roles of the store at one revision, as returned by `Store.export`.
+    """A view of the etcd store's history, leases, users and roles at one revision, for backups and hashes.
 
     Drop all references to it after use, because it prevents compaction from freeing memory.
     """

@@ -12,7 +12,7 @@ NO_END: Final = b"\0"
 
 
 class KeyRangeSet:
-    """An immutable union of key ranges, each given as (key, range_end) like in a RangeRequest.
+    """An immutable union of etcd key ranges, against which permission checks test a key or a whole range.
 
     Overlapping and adjacent ranges are merged.
     """

@@ -27,7 +27,7 @@ RESPONSE_COST: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class WriteResult:
-    """The result of one put or deletion."""
+    """The result of one etcd put or deletion, from which the responding node encodes the response later."""
 
     field_number: int
     """The field number of the response in a ResponseOp. It happens to be that of `prev_kv` or `prev_kvs` too."""
@@ -42,7 +42,7 @@ class WriteResult:
 
 @dataclass(frozen=True, slots=True)
 class PlainPutsResult:
-    """The result of consecutive puts without options, which all have the same empty response."""
+    """The result of consecutive etcd puts without options, which all have the same empty response."""
 
     revision: int
     count: int
@@ -50,7 +50,7 @@ class PlainPutsResult:
 
 @dataclass(frozen=True, slots=True)
 class KeyReadResult:
-    """The result of reading a single key in a transaction."""
+    """The result of reading a single key in an etcd transaction, kept until the response is encoded."""
 
     revision: int
     request: pb.RangeRequest
@@ -59,7 +59,7 @@ class KeyReadResult:
 
 @dataclass(frozen=True, slots=True)
 class DeferredRange:
-    """A range read in a transaction, to be executed later as of the transaction's first `change_count` changes."""
+    """A range read in an etcd transaction, to be executed later as of its first `change_count` changes."""
 
     revision: int
     request: pb.RangeRequest
@@ -68,7 +68,7 @@ class DeferredRange:
 
 @dataclass(frozen=True, slots=True)
 class TxnResult:
-    """The result of a transaction: which branch ran, and the result of each operation."""
+    """The result of an etcd transaction: which branch ran, and the result of each operation."""
 
     succeeded: bool
     results: list[OpResult]
@@ -79,7 +79,7 @@ OpResult: TypeAlias = WriteResult | PlainPutsResult | KeyReadResult | DeferredRa
 
 @dataclass(frozen=True, slots=True)
 class LazyResponse:
-    """All the information needed to encode the response to one command later."""
+    """The unencoded response to an applied etcd command, which only the node that replies to the client encodes."""
 
     base_revision: int
     """The store's revision before the command."""

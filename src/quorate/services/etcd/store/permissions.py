@@ -22,7 +22,7 @@ ALL_KEYS: Final = KeyRangeSet([(b"", NO_END)])
 
 
 class UserPermissions:
-    """The effective permissions of one user, which are valid until the next change to users or roles."""
+    """Checks requests against one etcd user's effective permissions, until the next change to users or roles."""
 
     __slots__ = ("_readable", "_writable", "key_error", "may_read_key", "may_write", "name", "root_error")
 

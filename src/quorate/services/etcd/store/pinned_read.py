@@ -29,7 +29,7 @@ class RevisionPin:
 
 
 class RevisionPins:
-    """Tracks the revisions that are currently pinned, using weak references to the pins."""
+    """Tracks, through weak references, the etcd revisions that are in use and that the compactor must not free."""
 
     def __init__(self) -> None:
         self._pins: WeakSet[RevisionPin] = WeakSet()
@@ -45,7 +45,7 @@ class RevisionPins:
 
 
 class PinnedRead:
-    """A read that runs incrementally at one revision and collects its response in `parts`.
+    """An incremental etcd read that protects its revision from compaction while it builds its response.
 
     Before its first step, it holds no memory other than its request.
     """

@@ -13,7 +13,7 @@ from quorate.wire.etcd.errors import EtcdError
 
 
 class Result(msgspec.Struct, frozen=True, gc=False):
-    """The outcome of a command or read: a revision, and either a response body or an error."""
+    """The etcd store's result for a command or read: a revision, and a response without its header or an error."""
 
     revision: int
     """The store's revision after the request, for the response header."""

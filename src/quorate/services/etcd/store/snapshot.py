@@ -42,7 +42,7 @@ _Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
-    """The first chunk of a snapshot, with the store's scalar state and the counts that the loader verifies."""
+    """The first chunk of an etcd store snapshot, with the scalar state and the counts that the loader verifies."""
 
     format_version: int
     """Every snapshot format must keep this as its first field."""
@@ -63,20 +63,20 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid
 
 
 class LeaseChunk(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknown_fields=True):
-    """A snapshot chunk that holds leases."""
+    """A chunk of an etcd store snapshot that holds leases."""
 
     leases: list[tuple[int, int, int]]
     """The ID, TTL in seconds and epoch of each lease."""
 
 
 class VersionChunk(msgspec.Struct, frozen=True, array_like=True, tag=3, forbid_unknown_fields=True):
-    """A snapshot chunk that holds the next versions of the history, in order."""
+    """A chunk of an etcd store snapshot that holds the next key versions of the history, in order."""
 
     versions: list[KeyVersion]
 
 
 class AuthChunk(msgspec.Struct, frozen=True, array_like=True, tag=4, forbid_unknown_fields=True):
-    """A snapshot chunk that holds users or roles."""
+    """A chunk of an etcd store snapshot that holds users or roles."""
 
     users: list[User]
     roles: list[Role]
@@ -86,7 +86,7 @@ _Chunk: TypeAlias = SnapshotHeader | LeaseChunk | VersionChunk | AuthChunk
 
 
 class SnapshotWriter:
-    """Iterates over the encoded chunks of a snapshot of the store as it was when the writer was created.
+    """Iterates over the encoded chunks of a snapshot of the etcd store as it was when the writer was created.
 
     The caller must either exhaust the iterator or call `close`.
     """
@@ -163,7 +163,7 @@ class LoadedState:
 
 
 class SnapshotLoader:
-    """Rebuilds and validates the store's state from snapshot chunks, and then passes it to `install`."""
+    """Rebuilds and validates the etcd store's state from snapshot chunks, and then passes it to `install`."""
 
     def __init__(self, install: Callable[[LoadedState], None]) -> None:
         self._install = install

@@ -75,7 +75,7 @@ _COMPARE_OPERATORS: Final[Mapping[int, Callable[[Any, Any], bool]]] = MappingPro
 
 @dataclass(frozen=True, slots=True)
 class TxnPlan:
-    """A transaction after its compares were evaluated: the chosen branch and the operations to run."""
+    """An etcd transaction after its compares were evaluated: the chosen branch and the operations to run."""
 
     succeeded: bool
     ops: list[PlannedOp]
@@ -342,7 +342,7 @@ def estimate_deleted_keys(keyspace: Keyspace, plan: TxnPlan) -> int:
 
 
 class TxnExecutor:
-    """Executes a planned transaction or a single deletion, writing all changes in one new revision."""
+    """Applies a planned etcd transaction or a single deletion to the keyspace, in one new revision."""
 
     def __init__(self, keyspace: Keyspace, revision: int, delete_batch_size: int) -> None:
         self._keyspace = keyspace

@@ -23,8 +23,13 @@ from quorate.services.etcd.store.store import CompactedError, Store
 from quorate.services.etcd.watch.event_batch import Event
 from quorate.services.etcd.watch.range_index import NO_END, SINGLE_KEY
 from quorate.services.etcd.watch.responses import encode_event
-from quorate.services.etcd.watch.sender import DeferredResponse, EncodedResponse, WatchSender, events_for_first_response
-from quorate.services.etcd.watch.watcher_group import StreamState, Topic, Watcher, WatcherGroup, WatchFilter
+from quorate.services.etcd.watch.sender import (
+    DeferredWatchResponse,
+    EncodedWatchResponse,
+    WatchSender,
+    events_for_first_response,
+)
+from quorate.services.etcd.watch.watcher_group import Watcher, WatcherGroup, WatchFilter, WatchStreamState, WatchTopic
 
 MAX_COLLECT_STEPS: Final = 4
 """Further revisions are collected until the changes amount to this many steps."""
@@ -41,7 +46,7 @@ _mod_revision: Final = attrgetter("mod_revision")
 
 
 class ChangeIndex:
-    """Holds the changes of consecutive whole revisions, and finds those that match a watch filter."""
+    """Holds the key changes of consecutive etcd revisions, and finds those that match a watch filter."""
 
     def __init__(self) -> None:
         self._versions: list[KeyVersion] = []
@@ -173,7 +178,7 @@ class BulkFanout:
             versions = self._store.changes_slice(start, len(changes), max_changes)
 
     def _deliver_topic(
-        self, group: WatcherGroup, topic: Topic, versions: list[KeyVersion], revision: int
+        self, group: WatcherGroup, topic: WatchTopic, versions: list[KeyVersion], revision: int
     ) -> Iterator[None]:
         """Send `versions` to the watchers of `topic`. The header of the last response carries `revision`."""
         cursor = group.cursor
@@ -185,17 +190,17 @@ class BulkFanout:
             cursor = versions[0].mod_revision
 
     def _deliver_response(
-        self, group: WatcherGroup, topic: Topic, versions: list[KeyVersion], revision: int, cursor: int
+        self, group: WatcherGroup, topic: WatchTopic, versions: list[KeyVersion], revision: int, cursor: int
     ) -> Generator[None, None, int]:
         """Send one response with the leading `versions`, and return their count, or 0 if no client could accept it.
 
         Clients that keep reading are waited for, up to a limited number of rounds. The other watchers leave the group
         and later resume at `cursor`.
         """
-        remaining: dict[StreamState, list[Watcher]] = {}
+        remaining: dict[WatchStreamState, list[Watcher]] = {}
         for watcher in topic.watchers:
             remaining.setdefault(watcher.stream, []).append(watcher)
-        response: EncodedResponse | DeferredResponse | None = None
+        response: EncodedWatchResponse | DeferredWatchResponse | None = None
         for _ in range(self._max_rounds):
             ready = [watchers for watchers in remaining.values() if self._sender.has_capacity(watchers[-1])]
             if not ready:
@@ -221,7 +226,11 @@ class BulkFanout:
         return 0 if response is None else response.event_count
 
     def _deliver_to_stream(
-        self, group: WatcherGroup, watchers: list[Watcher], response: EncodedResponse | DeferredResponse, cursor: int
+        self,
+        group: WatcherGroup,
+        watchers: list[Watcher],
+        response: EncodedWatchResponse | DeferredWatchResponse,
+        cursor: int,
     ) -> Iterator[None]:
         """Send `response` to the `watchers` of one stream while it has capacity, and remove them from the list."""
         cost = 1 + response.size_bytes * self._step_budget // COPY_STEP_BYTES
@@ -229,7 +238,7 @@ class BulkFanout:
             watcher = watchers.pop()
             if watcher.group is not group:
                 continue  # The watcher was cancelled in the meantime.
-            if isinstance(response, EncodedResponse):
+            if isinstance(response, EncodedWatchResponse):
                 self._sender.send(watcher, response, cursor)
             elif (
                 watcher.allows_fragments
@@ -253,7 +262,7 @@ class BulkFanout:
 
     def _encode_response(
         self, watch_filter: WatchFilter, versions: list[KeyVersion], revision: int
-    ) -> Generator[None, None, EncodedResponse | DeferredResponse]:
+    ) -> Generator[None, None, EncodedWatchResponse | DeferredWatchResponse]:
         """Encode the leading `versions` that fit into one response."""
         events: list[Event] = []
         size_bytes = step_bytes = 0
@@ -272,14 +281,14 @@ class BulkFanout:
                 step_bytes = 0
                 yield
         response_events = events_for_first_response(events, self._response_bytes)
-        return EncodedResponse(
+        return EncodedWatchResponse(
             self._header.write(revision if len(response_events) == len(versions) else response_events[-1][0]),
             response_events,
         )
 
     def _build_deferred_response(
         self, watch_filter: WatchFilter, versions: list[KeyVersion], revision: int
-    ) -> Generator[None, None, DeferredResponse]:
+    ) -> Generator[None, None, DeferredWatchResponse]:
         """Split the first revision of `versions` into parts that hold only references to the stored versions."""
         first_revision = versions[0].mod_revision
         count = bisect_right(versions, first_revision, key=_mod_revision)
@@ -303,7 +312,7 @@ class BulkFanout:
                 yield
         parts.append(_deferred_part(batch, prev_kvs, part_bytes))
         header = self._header.write(revision if count == len(versions) else first_revision)
-        return DeferredResponse(header, first_revision, parts, count)
+        return DeferredWatchResponse(header, first_revision, parts, count)
 
     def _prev_kv(self, watch_filter: WatchFilter, version: KeyVersion) -> KeyVersion | None:
         """Return the `prev_kv` of an event."""

@@ -1,6 +1,6 @@
 """Collects the encoded watch events of a few revisions, and tracks the cost of delivering them.
 
-Events are grouped by `Topic`, the set of watchers that share a filter.
+Events are grouped by `WatchTopic`, the set of watchers that share a filter.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.store.store import Store
 from quorate.services.etcd.watch.responses import encode_event
-from quorate.services.etcd.watch.watcher_group import Topic
+from quorate.services.etcd.watch.watcher_group import WatchTopic
 
 MAX_STEP_BYTES: Final = 256 << 10
 """Event bytes per catch-up step."""
@@ -24,7 +24,7 @@ Event: TypeAlias = tuple[int, bytes]
 
 
 class EventBatch:
-    """The watch events found in one step, grouped by topic, with the cost of finding and sending them."""
+    """The encoded etcd watch events of a few revisions, grouped by topic, with the cost of delivering them."""
 
     __slots__ = (
         "_bytes_before_revision",
@@ -38,7 +38,7 @@ class EventBatch:
 
     def __init__(self, step_budget: int) -> None:
         self._step_budget = step_budget
-        self.by_topic: dict[Topic, list[Event]] = {}
+        self.by_topic: dict[WatchTopic, list[Event]] = {}
         """The events of each topic, in revision order."""
         self.change_count = 0
         """Number of changes examined."""
@@ -74,12 +74,12 @@ class EventBatch:
             if not events:
                 del self.by_topic[topic]
 
-    def take_events(self) -> dict[Topic, list[Event]]:
+    def take_events(self) -> dict[WatchTopic, list[Event]]:
         """Remove and return the events. More can be added afterwards, and the cost keeps accumulating."""
         by_topic, self.by_topic = self.by_topic, {}
         return by_topic
 
-    def add(self, version: KeyVersion, topics: Sequence[Topic], store: Store) -> None:
+    def add(self, version: KeyVersion, topics: Sequence[WatchTopic], store: Store) -> None:
         """Add the event for `version` to each of the `topics` that wants it, encoding each variant only once."""
         self.change_count += 1
         self.cost += 1 + len(topics)

@@ -49,10 +49,10 @@ from quorate.services.etcd.watch import responses, sender
 from quorate.services.etcd.watch.bulk_fanout import BulkFanout
 from quorate.services.etcd.watch.event_batch import EventBatch
 from quorate.services.etcd.watch.memory_quota import STREAM_OVERHEAD_BYTES, WatchMemoryQuota
-from quorate.services.etcd.watch.sender import EncodedResponse, WatchSender, events_for_first_response
+from quorate.services.etcd.watch.sender import EncodedWatchResponse, WatchSender, events_for_first_response
 from quorate.services.etcd.watch.stream import WatchStream
 from quorate.services.etcd.watch.unsynced_groups import UnsyncedGroups, aligned_start
-from quorate.services.etcd.watch.watcher_group import StreamState, Watcher, WatcherGroup, WatchFilter
+from quorate.services.etcd.watch.watcher_group import Watcher, WatcherGroup, WatchFilter, WatchStreamState
 from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
 FRAGMENT_OVERHEAD_BYTES: Final = 512 << 10
@@ -66,7 +66,7 @@ TOO_LARGE_MESSAGE: Final = (
 
 
 class WatchManager:
-    """Manages all watchers of one node: sends new events to the synced ones, and catches up the unsynced ones."""
+    """Manages one node's etcd watchers: sends new events to the synced ones, and catches up the unsynced ones."""
 
     def __init__(self, store: Store, header: HeaderWriter, authenticator: Authenticator, options: EtcdOptions) -> None:
         self._store = store
@@ -86,32 +86,32 @@ class WatchManager:
         self._quota = WatchMemoryQuota()
         self._synced = WatcherGroup(store.revision + 1)
         self._unsynced = UnsyncedGroups()
-        self._streams: dict[StreamState, None] = {}
+        self._streams: dict[WatchStreamState, None] = {}
         self._watcher_count = 0
         self._compacted_revision = store.compacted_revision
         self._now_ms = 0
         self._progress_due_ms: dict[Watcher, int] = {}
         """The watchers that want periodic progress notifications, with the time of the next one, earliest first."""
-        self._awaiting_progress: dict[StreamState, None] = {}
+        self._awaiting_progress: dict[WatchStreamState, None] = {}
         """Streams with a progress request that has no response yet."""
-        self._new_progress_requests: dict[StreamState, None] = {}
+        self._new_progress_requests: dict[WatchStreamState, None] = {}
         """Streams that requested progress in this event loop iteration. They are checked when it ends."""
 
         # Work that continues in later event loop iterations.
         self._step_scheduled = False
         self._active_fanout: tuple[WatcherGroup, Iterator[None]] | None = None
         """The group that `_bulk_fanout` is serving, and the generator that performs its steps."""
-        self._resuming: dict[StreamState, None] = {}
+        self._resuming: dict[WatchStreamState, None] = {}
         """Streams that have become writable and have blocked watchers."""
         self._compacted_groups: deque[WatcherGroup] = deque()
         """Groups whose cursor has been compacted."""
-        self._closed_streams: dict[StreamState, None] = {}
+        self._closed_streams: dict[WatchStreamState, None] = {}
         """Closed streams whose watchers have yet to be removed."""
         self._cleanup_budget = options.watch_step
         """How many more watchers of closed streams may be removed in this iteration."""
 
     def open(self, call: Call) -> WatchStream:
-        """Return the handler of a new Watch call. This is the method's `quorate.net.grpc.api.Streaming.open`."""
+        """Return the handler of a new Watch call. This is the method's `quorate.net.grpc.api.StreamingMethod.open`."""
         stream = WatchStream(self, call, self._quota.usage_of(call.peer))
         if self._quota.reserve(stream.usage, STREAM_OVERHEAD_BYTES):
             self._streams[stream] = None
@@ -195,7 +195,7 @@ class WatchManager:
 
     def create(
         self,
-        stream: StreamState,
+        stream: WatchStreamState,
         watch_id: int,
         watch_filter: WatchFilter,
         start_revision: int,
@@ -235,7 +235,7 @@ class WatchManager:
                 watcher, max(aligned_start(watcher.start_revision, self._synced.cursor), store.compacted_revision)
             )
 
-    def denial_reason(self, stream: StreamState, key: bytes, end: bytes) -> str | None:
+    def denial_reason(self, stream: WatchStreamState, key: bytes, end: bytes) -> str | None:
         """Return why the stream's client may not watch this key range, or None if it may."""
         try:
             permissions = self._authenticator.permissions_if_enabled(stream.call)
@@ -271,7 +271,7 @@ class WatchManager:
                 ):
                     self._cancel_with_reason(watcher, permissions.key_error.reason)
 
-    def reject(self, stream: StreamState, reason: str) -> None:
+    def reject(self, stream: WatchStreamState, reason: str) -> None:
         """Respond to a create request with a rejection for `reason`."""
         stream.call.send(responses.encode_rejected(self._header.write(self._store.revision), reason))
 
@@ -282,7 +282,7 @@ class WatchManager:
         stream.call.send(responses.encode_canceled(self._header.write(self._store.revision), watcher.watch_id))
         self._send_progress_if_synced(stream)
 
-    def close(self, stream: StreamState) -> None:
+    def close(self, stream: WatchStreamState) -> None:
         """Unregister a closed stream. If it has many watchers, they are removed over several steps."""
         if self._streams.pop(stream, self) is self:
             return  # The stream was rejected when it was opened.
@@ -292,14 +292,14 @@ class WatchManager:
         self._closed_streams[stream] = None
         self._clean_up_closed_streams()
 
-    def resume(self, stream: StreamState) -> None:
+    def resume(self, stream: WatchStreamState) -> None:
         """Resume the blocked watchers of `stream`, now that its client has read the earlier responses."""
         if stream.blocked:
             self._resuming[stream] = None
             self._schedule_step()
         self._send_progress_if_synced(stream)
 
-    def request_progress(self, stream: StreamState) -> None:
+    def request_progress(self, stream: WatchStreamState) -> None:
         """Handle a progress request. All requests in one event loop iteration share a response."""
         self._awaiting_progress[stream] = None
         if not self._new_progress_requests:
@@ -311,7 +311,7 @@ class WatchManager:
         for stream in streams:
             self._send_progress_if_synced(stream)
 
-    def _send_progress_if_synced(self, stream: StreamState) -> None:
+    def _send_progress_if_synced(self, stream: WatchStreamState) -> None:
         """Respond to a pending progress request if the stream is writable and all its watchers are synced."""
         if stream not in self._awaiting_progress or stream.call.unsent_bytes() > sender.LOW_WATER_BYTES:
             return
@@ -449,7 +449,7 @@ class WatchManager:
                 )
                 is_last = len(response_events) == len(events)
                 revision = header_revision if header_revision and is_last else response_events[-1][0]
-                response = EncodedResponse(self._header.write(revision), response_events)
+                response = EncodedWatchResponse(self._header.write(revision), response_events)
                 for watcher in [*topic.watchers]:
                     if watcher.group is not None:  # A send to another watcher may have closed this one's stream.
                         send(watcher, response, resume_at)

@@ -13,8 +13,8 @@ WATCHER_OVERHEAD_BYTES: Final = 1 << 10
 """Charged for each watcher, in addition to the size of its key range."""
 
 
-class ConnectionUsage:
-    """The memory charged to the watchers and watch streams of one connection."""
+class ConnectionWatchMemory:
+    """The memory charged to the etcd watchers and watch streams of one connection."""
 
     __slots__ = ("peer", "used_bytes")
 
@@ -29,14 +29,14 @@ class WatchMemoryQuota:
     __slots__ = ("_by_peer", "_used_bytes")
 
     def __init__(self) -> None:
-        self._by_peer: dict[str, ConnectionUsage] = {}
+        self._by_peer: dict[str, ConnectionWatchMemory] = {}
         """The connections that have memory reserved, by client address."""
         self._used_bytes = 0
 
-    def usage_of(self, peer: str) -> ConnectionUsage:
-        return self._by_peer.get(peer) or ConnectionUsage(peer)
+    def usage_of(self, peer: str) -> ConnectionWatchMemory:
+        return self._by_peer.get(peer) or ConnectionWatchMemory(peer)
 
-    def reserve(self, usage: ConnectionUsage, size_bytes: int) -> bool:
+    def reserve(self, usage: ConnectionWatchMemory, size_bytes: int) -> bool:
         """Reserve `size_bytes` and return True, or return False if that would exceed a limit."""
         if usage.used_bytes + size_bytes > MAX_CONNECTION_BYTES or self._used_bytes + size_bytes > MAX_NODE_BYTES:
             return False
@@ -46,7 +46,7 @@ class WatchMemoryQuota:
         self._used_bytes += size_bytes
         return True
 
-    def release(self, usage: ConnectionUsage, size_bytes: int) -> None:
+    def release(self, usage: ConnectionWatchMemory, size_bytes: int) -> None:
         usage.used_bytes -= size_bytes
         self._used_bytes -= size_bytes
         if not usage.used_bytes:

@@ -45,7 +45,7 @@ def _prefix_of(key: bytes, end: bytes) -> bytes | None:
 
 
 class RangeIndex(Generic[T]):
-    """Maps key ranges to items, and finds the items whose range contains a key. Items may share a range."""
+    """Maps watched etcd key ranges to items, and finds all items whose range contains a given key."""
 
     __slots__ = ("_by_key", "_by_prefix", "_intervals", "_prefix_lengths", "has_ranges")
 
@@ -120,8 +120,8 @@ def _remove_item(table: dict[bytes, list[T]], key: bytes, item: T) -> bool:
     return not items
 
 
-class _Block:
-    """A run of consecutive ranges in an `_IntervalList`, with the largest end among them."""
+class _IntervalBlock:
+    """A run of consecutive watched key ranges in an `_IntervalList`, with the largest end among them."""
 
     __slots__ = ("bounds", "max_end")
 
@@ -136,7 +136,7 @@ class _Block:
         self.max_end = b"" if b"" in ends else max(ends)
 
 
-def _first_bounds(block: _Block) -> _Bounds:
+def _first_bounds(block: _IntervalBlock) -> _Bounds:
     return block.bounds[0]
 
 
@@ -146,7 +146,7 @@ class _IntervalList(Generic[T]):
     __slots__ = ("_blocks", "_items")
 
     def __init__(self) -> None:
-        self._blocks: list[_Block] = []
+        self._blocks: list[_IntervalBlock] = []
         """Sorted by their first range."""
         self._items: dict[_Bounds, list[T]] = {}
 
@@ -163,14 +163,14 @@ class _IntervalList(Generic[T]):
             return
         self._items[bounds] = [item]
         if not self._blocks:
-            self._blocks.append(_Block([bounds]))
+            self._blocks.append(_IntervalBlock([bounds]))
             return
         block_index = self._find_block(bounds)
         block = self._blocks[block_index]
         block.bounds.insert(bisect_left(block.bounds, bounds), bounds)
         if len(block.bounds) > _MAX_BLOCK_SIZE:
             half = len(block.bounds) // 2
-            self._blocks.insert(block_index + 1, _Block(block.bounds[half:]))
+            self._blocks.insert(block_index + 1, _IntervalBlock(block.bounds[half:]))
             del block.bounds[half:]
             block.recompute_max_end()
         elif block.max_end and (not bounds[1] or bounds[1] > block.max_end):

@@ -39,8 +39,8 @@ def events_for_first_response(events: Sequence[Event], max_bytes: int) -> Sequen
     return events
 
 
-class EncodedResponse:
-    """A watch response that is encoded once and sent to all watchers of a topic.
+class EncodedWatchResponse:
+    """An etcd watch response that is encoded once and sent to all watchers of a topic.
 
     No later response may contain an event at or before the header's revision, because etcd's `grpc-proxy` would drop
     it.
@@ -59,7 +59,7 @@ class EncodedResponse:
         self.size_bytes = len(self.data)
 
 
-class DeferredResponse:
+class DeferredWatchResponse:
     """A watch response for one very large revision, whose events are encoded only as each client reads them."""
 
     __slots__ = ("event_count", "header", "parts", "revision", "size_bytes")
@@ -100,7 +100,7 @@ class WatchSender:
             stream.budget_bytes = self._round_bytes if stream.call.unsent_bytes() <= LOW_WATER_BYTES else 0
         return stream.budget_bytes > 0
 
-    def send(self, watcher: Watcher, response: EncodedResponse, cursor: int) -> None:
+    def send(self, watcher: Watcher, response: EncodedWatchResponse, cursor: int) -> None:
         """Send `response` to `watcher`, or block the watcher at `cursor` if its stream has no budget left."""
         stream = watcher.stream
         if watcher.start_revision > response.first_revision:
@@ -118,7 +118,7 @@ class WatchSender:
             stream.budget_bytes -= len(data)
             stream.call.send(data)
 
-    def _send_from_start_revision(self, watcher: Watcher, response: EncodedResponse, cursor: int) -> None:
+    def _send_from_start_revision(self, watcher: Watcher, response: EncodedWatchResponse, cursor: int) -> None:
         """Send only the events from the watcher's start revision on.
 
         A watcher's group is behind its start revision if that is in the future, or if `aligned_start` rounded it down.
@@ -133,7 +133,7 @@ class WatchSender:
         else:
             self._send_bytes(watcher, b"".join((response.header, watcher.id_field, *encoded_events)))
 
-    def send_deferred(self, watcher: Watcher, response: DeferredResponse) -> None:
+    def send_deferred(self, watcher: Watcher, response: DeferredWatchResponse) -> None:
         """Send a large revision to a watcher whose stream has capacity."""
         if watcher.start_revision > response.revision:
             return

@@ -13,9 +13,9 @@ from google.protobuf.message import DecodeError
 
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
-from quorate.services.etcd.watch.memory_quota import ConnectionUsage
+from quorate.services.etcd.watch.memory_quota import ConnectionWatchMemory
 from quorate.services.etcd.watch.range_index import NO_END, SINGLE_KEY
-from quorate.services.etcd.watch.watcher_group import StreamState, Watcher, WatchFilter
+from quorate.services.etcd.watch.watcher_group import Watcher, WatchFilter, WatchStreamState
 from quorate.wire.etcd import etcd_pb2 as pb
 
 RANGE_IS_EMPTY: Final = "mvcc: watcher range is empty"
@@ -27,13 +27,13 @@ DUPLICATE_WATCH_ID: Final = "mvcc: duplicate watch ID provided on the WatchStrea
 class WatchRequestHandler(Protocol):
     """Receives the decoded requests and flow-control events of watch streams. `WatchManager` implements it."""
 
-    def denial_reason(self, stream: StreamState, key: bytes, end: bytes) -> str | None:
+    def denial_reason(self, stream: WatchStreamState, key: bytes, end: bytes) -> str | None:
         """Return why the stream's client may not watch this key range, or None if it may."""
         ...
 
     def create(
         self,
-        stream: StreamState,
+        stream: WatchStreamState,
         watch_id: int,
         watch_filter: WatchFilter,
         start_revision: int,
@@ -41,23 +41,23 @@ class WatchRequestHandler(Protocol):
         wants_progress: bool,
     ) -> None: ...
 
-    def reject(self, stream: StreamState, reason: str) -> None: ...
+    def reject(self, stream: WatchStreamState, reason: str) -> None: ...
 
     def cancel(self, watcher: Watcher) -> None: ...
 
-    def request_progress(self, stream: StreamState) -> None: ...
+    def request_progress(self, stream: WatchStreamState) -> None: ...
 
-    def resume(self, stream: StreamState) -> None: ...
+    def resume(self, stream: WatchStreamState) -> None: ...
 
-    def close(self, stream: StreamState) -> None: ...
+    def close(self, stream: WatchStreamState) -> None: ...
 
 
-class WatchStream(StreamState):
+class WatchStream(WatchStreamState):
     """Decodes and validates the requests of one Watch call, and assigns watch IDs."""
 
     __slots__ = ("_manager", "_next_id")
 
-    def __init__(self, manager: WatchRequestHandler, call: Call, usage: ConnectionUsage) -> None:
+    def __init__(self, manager: WatchRequestHandler, call: Call, usage: ConnectionWatchMemory) -> None:
         super().__init__(call, usage)
         self._manager = manager
         self._next_id = 0

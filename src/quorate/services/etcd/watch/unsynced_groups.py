@@ -21,7 +21,7 @@ def aligned_start(revision: int, synced_cursor: int) -> int:
 
 
 class UnsyncedGroups:
-    """A round-robin queue of the watcher groups that are catching up, ordered also by cursor.
+    """A round-robin queue of the etcd watcher groups that are behind the current revision, also sorted by cursor.
 
     In each step, one group reads a bounded part of the history for all its watchers. When it reaches the cursor of
     another group, the two merge. No group waits for another to finish a long catch-up, and the history is read only a

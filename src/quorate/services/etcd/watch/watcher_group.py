@@ -16,7 +16,7 @@ from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from quorate.net.grpc.api import Call
-from quorate.services.etcd.watch.memory_quota import WATCHER_OVERHEAD_BYTES, ConnectionUsage
+from quorate.services.etcd.watch.memory_quota import WATCHER_OVERHEAD_BYTES, ConnectionWatchMemory
 from quorate.services.etcd.watch.range_index import RangeIndex
 from quorate.services.etcd.watch.responses import watch_id_field
 
@@ -35,12 +35,12 @@ class WatchFilter(NamedTuple):
     wants_deletes: bool
 
 
-class StreamState:
-    """The watchers of one Watch call, and the call's flow-control state."""
+class WatchStreamState:
+    """The watchers of one etcd Watch call, and the call's flow-control state."""
 
     __slots__ = ("blocked", "budget_bytes", "call", "last_resumed", "send_round", "usage", "user", "watchers")
 
-    def __init__(self, call: Call, usage: ConnectionUsage) -> None:
+    def __init__(self, call: Call, usage: ConnectionWatchMemory) -> None:
         self.call: Final = call
         self.usage: Final = usage
         """The memory usage of the call's connection."""
@@ -57,7 +57,7 @@ class StreamState:
 
 
 class Watcher:
-    """One watch created by a client: its filter, its options and the group that it currently belongs to."""
+    """The server's record of one etcd watch: its filter, its options and the watcher group that it belongs to."""
 
     __slots__ = (
         "allows_fragments",
@@ -74,7 +74,7 @@ class Watcher:
 
     def __init__(
         self,
-        stream: StreamState,
+        stream: WatchStreamState,
         watch_id: int,
         watch_filter: WatchFilter,
         start_revision: int,
@@ -96,8 +96,8 @@ class Watcher:
         """None while the watcher is blocked, and after it has been cancelled."""
 
 
-class Topic:
-    """The watchers in one group that have the same filter, and so receive identical events."""
+class WatchTopic:
+    """The etcd watchers in one watcher group that have the same filter, and so receive identical events."""
 
     __slots__ = ("watch_filter", "watchers")
 
@@ -107,7 +107,7 @@ class Topic:
 
 
 class WatcherGroup:
-    """A set of watchers that have received all revisions before `cursor`, indexed by key range."""
+    """The etcd watchers that are at the same revision (`cursor`), and so share reads and encoded events."""
 
     __slots__ = ("count", "cursor", "index", "merging", "streams", "topics")
 
@@ -115,10 +115,10 @@ class WatcherGroup:
         self.cursor = cursor
         self.count = 0
         """Number of watchers, excluding those in `merging`."""
-        self.streams: dict[StreamState, int] = {}
+        self.streams: dict[WatchStreamState, int] = {}
         """Number of watchers per stream, which lets `has_all_of` avoid checking each watcher."""
-        self.topics: dict[WatchFilter, Topic] = {}
-        self.index: RangeIndex[Topic] = RangeIndex()
+        self.topics: dict[WatchFilter, WatchTopic] = {}
+        self.index: RangeIndex[WatchTopic] = RangeIndex()
         self.merging: list[WatcherGroup] = []
         """Groups with the same cursor whose watchers have yet to be moved into this one."""
 
@@ -126,7 +126,7 @@ class WatcherGroup:
         watch_filter = watcher.watch_filter
         topic = self.topics.get(watch_filter)
         if topic is None:
-            topic = self.topics[watch_filter] = Topic(watch_filter)
+            topic = self.topics[watch_filter] = WatchTopic(watch_filter)
             self.index.add(watch_filter.key, watch_filter.end, topic)
         topic.watchers[watcher] = None
         watcher.group = self
@@ -154,7 +154,7 @@ class WatcherGroup:
     def is_empty(self) -> bool:
         return not self.count and not any(subgroup.count for subgroup in self.merging)
 
-    def has_all_of(self, stream: StreamState) -> bool:
+    def has_all_of(self, stream: WatchStreamState) -> bool:
         """Return whether every watcher of `stream` is in this group or one of its subgroups."""
         return sum(subgroup.streams.get(stream, 0) for subgroup in self.subgroups()) == len(stream.watchers)
 

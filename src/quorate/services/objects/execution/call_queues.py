@@ -5,7 +5,7 @@ effect is one commit. While that commit is in flight, new calls accumulate for t
 before the commit has been applied on this node.
 
 A batch must be equivalent to running its calls one at a time. The worker therefore ends it early at a call that would
-observe the commit of the earlier ones (`Executor._run_batch`), and the rest of the calls start the next batch.
+observe the commit of the earlier ones (`UserCodeExecutor._run_batch`), and the rest of the calls start the next batch.
 
 If no call in a batch changes anything, there is nothing to commit. However, another node may have become the leader, so
 the state may be stale. The results are returned only if a read index succeeds and the object is still unchanged.
@@ -75,7 +75,7 @@ MAX_LOCK_HOLD_MS: Final = 2_000
 
 
 class QueuedCall:
-    """A request that is pending on the leader, together with the callers that wait for its result."""
+    """A request for a replicated object that is pending on the leader, with the callers that await its result."""
 
     __slots__ = (
         "call",
@@ -139,7 +139,7 @@ class QueuedCall:
 
 
 class TransactionLock:
-    """An advisory lock that reserves objects for one transaction by holding up their call queues.
+    """An advisory lock on the leader that reserves objects for one transaction by holding up their call queues.
 
     The lock only avoids wasted executions. Correctness does not depend on it, and it does not stop commits that bypass
     the queues. Objects are always acquired in sorted order, so two locks cannot deadlock.
@@ -179,7 +179,7 @@ class TransactionLock:
 
 
 class _ObjectQueue:
-    """The calls and transaction locks that wait for one object."""
+    """The method calls and transaction locks that wait on the leader for one replicated object."""
 
     __slots__ = ("active", "key", "target", "unbatched_count", "waiting")
 
@@ -194,7 +194,7 @@ class _ObjectQueue:
 
 
 class _Batch:
-    """Calls to one object that are executed and committed together. It is also the `Waiter` for that commit."""
+    """Method calls to one replicated object that are executed and committed together, and that commit's `Waiter`."""
 
     __slots__ = ("cached_calls", "call_queues", "calls", "changed_result", "queue", "results", "revision")
 

@@ -10,7 +10,7 @@ _NEVER_MS: Final = 1 << 62
 
 
 class Deadlines(Generic[Item]):
-    """A set of items with deadlines, which the owner checks for expiry on each tick."""
+    """A set of pending object requests with deadlines, which is polled on each tick to avoid a timer per request."""
 
     def __init__(self) -> None:
         self._deadlines_ms: dict[Item, int] = {}

@@ -11,7 +11,7 @@ MAX_SIZE_BYTES: Final = 64 << 20
 
 
 class JsonCache:
-    """A bounded first-in, first-out cache of objects' JSON, valid for one revision of each object."""
+    """A bounded FIFO cache of replicated objects' JSON, so that repeated reads of one revision need no worker."""
 
     def __init__(self) -> None:
         self._entries: dict[ObjectName, tuple[int, bytes]] = {}

@@ -39,7 +39,7 @@ MAX_ID_ATTEMPTS: Final = 3
 
 
 class _PendingCall:
-    """A call that this node has accepted, and for which it awaits the leader's response."""
+    """A request for replicated objects that this node has accepted, and for which it awaits the leader's response."""
 
     __slots__ = (
         "attempts",
@@ -80,7 +80,7 @@ class _PendingCall:
 
 
 class LeaderForwarder:
-    """Delivers this node's calls to the leader with retries, and receives forwarded calls when it is the leader."""
+    """Forwards this node's calls on replicated objects to the leader with retries, and receives them as leader."""
 
     def __init__(
         self, store: Store, group: Group, execute: Callable[[QueuedCall], None], messenger: PeerMessenger

@@ -16,7 +16,7 @@ from quorate.services.api import Group
 
 
 class ForwardRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """Asks the leader to execute a call, or a transaction if the target's class name is empty."""
+    """Asks the leader to execute an object's method call, or a transaction if the target's class name is empty."""
 
     call_id: int
     """Matches the response to this request. The sender starts at a random value, so ids are not reused after a
@@ -33,7 +33,7 @@ class ForwardRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 
 
 class ForwardResponse(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """The leader's response to a `ForwardRequest`."""
+    """The leader's response to a forwarded method call or transaction on replicated objects."""
 
     call_id: int
     value: bytes
@@ -46,7 +46,7 @@ PeerMessage: TypeAlias = ForwardRequest | ForwardResponse
 
 
 class PeerMessenger:
-    """Sends messages to other frontends, in one batch per node and event loop iteration."""
+    """Sends forwarded calls and their results to other objects frontends, batched per node and loop iteration."""
 
     def __init__(self, group: Group) -> None:
         self._group: Final = group

@@ -35,7 +35,7 @@ class OpaqueKeyLimits:
 
 
 class Quota:
-    """Rejects commits that would grow the store once objects and tasks have reached the configured size."""
+    """Rejects commits that would grow the objects store beyond its storage quota, before they are proposed."""
 
     def __init__(self, store: Store, quota_bytes: int) -> None:
         self._store: Final = store

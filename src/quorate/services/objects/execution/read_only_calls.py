@@ -22,7 +22,7 @@ READ_RETRY_DELAY_S: Final = 0.05
 
 
 class _PendingRead:
-    """A read-only call that is waiting for a consistency check or for the worker."""
+    """A read-only call on a replicated object that is waiting for a consistency check or for the worker."""
 
     __slots__ = ("call", "on_result", "read_options", "target")
 
@@ -40,7 +40,7 @@ class _PendingRead:
 
 
 class ReadOnlyCalls:
-    """Executes read-only calls locally, without forwarding them to the leader."""
+    """Executes read-only calls on replicated objects from this node's replica, at the requested consistency level."""
 
     def __init__(self, store: Store, group: Group, worker: WorkerClient) -> None:
         self._store: Final = store

@@ -12,7 +12,7 @@ from quorate.services.objects.store.store import Store
 
 
 class RequestIdGenerator:
-    """Generates unique timestamped request ids, and compensates for errors in this node's clock."""
+    """Generates timestamped request ids for object calls without an idempotency key, correcting for clock error."""
 
     def __init__(self, store: Store, group: Group) -> None:
         self._store: Final = store

@@ -21,7 +21,7 @@ OVER_QUOTA: Final = "OverQuota"
 
 
 class RequestResult(msgspec.Struct, frozen=True, gc=False):
-    """The return value of a client request, or the problem that prevented it, with consistency metadata.
+    """The return value or the error of a client's request to the objects service, with consistency metadata.
 
     In addition to the worker's problem codes, the service uses these:
 

@@ -18,7 +18,7 @@ MAX_BEHIND_MS: Final = STRICT_CLOCK_SKEW_MS // 2
 
 
 class Sweeper:
-    """Proposes one `Sweep` at a time on the leader, when the store has data to clean up or its clock has drifted."""
+    """Proposes `Sweep` commands on the leader, which expire cached results and correct the objects store's clock."""
 
     def __init__(self, store: Store, group: Group, is_leader: Callable[[], bool], retention_ms: int) -> None:
         """`retention_ms` is how long the results of requests with opaque idempotency keys are kept."""

@@ -72,7 +72,7 @@ class _CommandWaiter:
 
 
 class TaskScheduler:
-    """Starts due tasks while this node is the leader, and records their completion or retry in the store."""
+    """Runs, on the leader, the durable tasks that objects scheduled with `later`, and retries those that fail."""
 
     def __init__(
         self,

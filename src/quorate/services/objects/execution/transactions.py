@@ -86,8 +86,8 @@ _NOT_EXECUTED_CODE: Final = "again"
 """The problem code for work that was not executed through no fault of its own, and should be retried."""
 
 
-class _Attempt:
-    """One execution of a transaction function, which serves the worker's reads and records the read set."""
+class _TransactionAttempt:
+    """One execution of a user's transaction function, which serves the worker's reads and records the read set."""
 
     def __init__(
         self,
@@ -192,7 +192,7 @@ class _CommitWaiter:
 
 
 class _TransactionRequest:
-    """The state of one transaction request, which persists across its attempts."""
+    """A client's request to run a transaction on replicated objects, with the state that outlasts each attempt."""
 
     __slots__ = (
         *(
@@ -233,7 +233,7 @@ class _TransactionRequest:
 
 
 class TransactionExecutor:
-    """Executes transactions and deletions, and retries them after conflicts until their deadline."""
+    """Runs object transactions and deletions optimistically, and after a conflict on the leader with locks."""
 
     def __init__(
         self,
@@ -406,9 +406,9 @@ class TransactionExecutor:
             return known_result
         if lock is None:
             prefetch, is_busy = self._predictor.predict(txn.transaction, txn.arguments), self._call_queues.is_busy
-            attempt = _Attempt(self._speculative, self._worker, txn, prefetch, is_busy)
+            attempt = _TransactionAttempt(self._speculative, self._worker, txn, prefetch, is_busy)
         else:
-            attempt = _Attempt(self._speculative, self._worker, txn, txn.read_set, None)
+            attempt = _TransactionAttempt(self._speculative, self._worker, txn, txn.read_set, None)
         try:
             response = await attempt.finished
         finally:
@@ -454,7 +454,7 @@ class TransactionExecutor:
         return None if self._store.is_in_window(txn.result_key) else too_old(self._store, self._group.wall_ms())
 
     async def _confirm_read_only(
-        self, txn: _TransactionRequest, attempt: _Attempt, value: bytes, problem: Problem | None
+        self, txn: _TransactionRequest, attempt: _TransactionAttempt, value: bytes, problem: Problem | None
     ) -> RequestResult | None:
         """Validate an attempt that needs no commit after a read index. Return None if it must be retried."""
         confirmed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
@@ -469,7 +469,11 @@ class TransactionExecutor:
         return RequestResult(value, problem, self._group.session_token())
 
     async def _commit(
-        self, txn: _TransactionRequest, attempt: _Attempt, response: TransactionResult, lock: TransactionLock | None
+        self,
+        txn: _TransactionRequest,
+        attempt: _TransactionAttempt,
+        response: TransactionResult,
+        lock: TransactionLock | None,
     ) -> RequestResult | None:
         """Submit the attempt's commit and wait for the outcome. Return None if the transaction must be retried."""
         await self._wait_for_leader()

@@ -25,7 +25,7 @@ MAX_QUEUED_BYTES: Final = 8 << 20
 
 
 class Waiter(Protocol):
-    """Receives the outcome of a submitted command, through exactly one of these methods."""
+    """The callbacks that receive the outcome of a command that the objects service submitted. Exactly one runs."""
 
     def on_applied(self, result: ApplyResult) -> None: ...
 
@@ -57,7 +57,7 @@ class _ThrottledCommit(NamedTuple):
 
 
 class WriteThrottle:
-    """Lets small commits overtake large ones, which wait for an in-flight byte limit and for followers to catch up."""
+    """Limits the objects service's large commits in flight, so that small commits do not wait behind them."""
 
     def __init__(self, group: Group, on_drain: Callable[[], None]) -> None:
         """`on_drain` is called when `is_overloaded` becomes false."""

@@ -67,7 +67,7 @@ def request_fingerprint(target: ObjectName, call: Call) -> int:
 
 
 class CachedResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The stored result of a request, which is returned again if the client retries."""
+    """The replicated result of a request to the objects service, which is returned again if the client retries."""
 
     value: bytes = b""
     problem: Problem | None = None
@@ -83,7 +83,7 @@ def commit_id(result_key: bytes, encoded_result: bytes) -> bytes:
 
 
 class Task(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A scheduled task, as the store keeps it."""
+    """The objects store's record of a scheduled method call, transaction or HTTP request, with its attempt count."""
 
     spec: TaskSpec
     origin: bytes = b""
@@ -93,7 +93,7 @@ class Task(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Commit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
-    """Atomically applies the effects of a batch of calls or of a transaction.
+    """An objects store command that atomically applies the effects of method calls or of a transaction.
 
     The store rejects the whole commit if an object in `reads` has changed, if a request in `results` already has a
     result or is too old, or if a task in `completed_tasks` is no longer pending.
@@ -118,14 +118,14 @@ class Commit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Postpone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """Reschedules a task after a failed attempt."""
+    """An objects store command that reschedules a task after a failed attempt."""
 
     task_id: str
     due_ms: int
 
 
 class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
-    """Deletes a bounded amount of obsolete data, such as expired request results, and may correct the store's time.
+    """An objects store command that deletes a bounded amount of obsolete data, and may correct the store's time.
 
     It does not increment the revision.
     """

@@ -13,7 +13,7 @@ MIN_GAP_MS: Final = 60_000
 
 
 class EvictedRanges:
-    """A small set of time ranges that covers the timestamps of all evicted request results.
+    """The time ranges of evicted request results, in which the objects store rejects retries that could run twice.
 
     A request with a timestamp in one of the ranges may already have been executed, so the store must reject it.
 

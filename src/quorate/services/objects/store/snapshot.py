@@ -17,7 +17,7 @@ TABLE_COUNT_V1: Final = 3
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
-    """The first chunk of a snapshot, with the store's scalar state and the size of each table.
+    """The first chunk of a snapshot of the objects store, with its scalar state and the size of each table.
 
     The fields without a docstring are copies of the `Store` attributes of the same name.
     """
@@ -36,7 +36,7 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid
 
 
 class RowChunk(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknown_fields=True):
-    """A snapshot chunk with rows of one table, which is identified by its index."""
+    """A chunk of a snapshot of the objects store with rows of one table, which is identified by its index."""
 
     rows: Rows
     table: int
@@ -46,7 +46,7 @@ _Chunk: TypeAlias = SnapshotHeader | RowChunk
 
 
 class SnapshotWriter:
-    """Iterates over the chunks of a point-in-time snapshot. The caller must exhaust it or call `close`."""
+    """Iterates over the chunks of a snapshot of the objects store. The caller must exhaust it or call `close`."""
 
     def __init__(self, header: SnapshotHeader, tables: tuple[Table, ...]) -> None:
         self._tables = tables
@@ -87,7 +87,7 @@ class SnapshotWriter:
 
 
 class SnapshotLoader:
-    """Rebuilds the tables from snapshot chunks, and passes them to `install` at the end."""
+    """Rebuilds the objects store's tables from snapshot chunks, and passes them to `install` at the end."""
 
     def __init__(
         self,

@@ -76,7 +76,7 @@ SWEEP_BATCH_SIZE: Final = 500
 
 
 class AbortReason(enum.Enum):
-    """The reason why the store did not apply a command."""
+    """The reason why the objects store did not apply a command from the log."""
 
     CONFLICT = "an object has another revision"
     DUPLICATE = "the request already has a result"
@@ -86,7 +86,7 @@ class AbortReason(enum.Enum):
 
 
 class Aborted(msgspec.Struct, frozen=True, array_like=True):
-    """The result of a command that the store rejected without changing anything."""
+    """The result of a command that the objects store rejected at apply time without changing anything."""
 
     reason: AbortReason
     key: bytes = b""

@@ -27,7 +27,7 @@ SHARD_COUNT: Final = 64
 
 
 class Table:
-    """Maps byte keys to a revision and data, with range scans and copy-on-write snapshots."""
+    """A sorted in-memory table of the objects store, from keys to revision and data, with copy-on-write snapshots."""
 
     __slots__ = ("_keys", "_preimages", "_shards", "_snapshot_cursor", "chunk_rows", "key_bytes", "size_bytes")
 

@@ -33,7 +33,7 @@ MAX_CACHE_ENTRIES: Final = 10_000
 
 
 class WorkerClient:
-    """The node's client for its worker, which assigns work ids and tracks the states that the worker has cached."""
+    """Sends work to the worker that runs a node's user code, routes the responses and tracks its cached states."""
 
     def __init__(self, worker: Worker, cluster_format: Callable[[], int]) -> None:
         """`cluster_format` returns the current `Group.format`. States from the worker are converted to that format."""

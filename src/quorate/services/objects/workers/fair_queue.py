@@ -40,7 +40,7 @@ def method_name(work: Work, call_index: int = 0) -> MethodName:
 
 
 class _MethodQueue:
-    """The queued work and the cost estimate of one method or transaction."""
+    """The queued work and the cost estimate of one user method or transaction in a worker's `FairQueue`."""
 
     __slots__ = ("mean_call_s", "virtual_time_s", "waiting")
 
@@ -53,7 +53,7 @@ class _MethodQueue:
 
 
 class FairQueue:
-    """A fair queue that decides which work one worker process receives next, and when."""
+    """Limits the backlog of a worker process, and shares its time fairly among the methods of user code."""
 
     def __init__(self) -> None:
         self._methods: dict[MethodName, _MethodQueue] = {}

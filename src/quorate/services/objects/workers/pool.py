@@ -36,11 +36,11 @@ RESTART_AFTER_S: Final = 0.15
 """If the slow process is not free to take over, the fast one is restarted once a call has run this long."""
 
 
-class _Lane:
-    """One of the two worker processes, with its queue and the work assigned to it."""
+class _WorkerLane:
+    """The fast or the slow process of a `WorkerPair`, with its queue and the user code calls assigned to it."""
 
     def __init__(
-        self, options: WorkerOptions, on_slow_call: Callable[[_Lane, int, int, float], None], spawn: Spawn
+        self, options: WorkerOptions, on_slow_call: Callable[[_WorkerLane, int, int, float], None], spawn: Spawn
     ) -> None:
         self.process: Final = WorkerProcess(options, partial(on_slow_call, self), spawn)
         self.assigned: dict[int, Work] = {}
@@ -59,11 +59,11 @@ class _Lane:
 
 
 class WorkerPair:
-    """A `Worker` with two processes, which isolates slow methods in one of them."""
+    """Runs user code in a fast and a slow worker process, so that a slow method does not delay other calls."""
 
     def __init__(self, options: WorkerOptions, spawn: Spawn = spawn_subprocess) -> None:
-        self._fast = _Lane(options, self._on_slow_call, spawn)
-        self._slow = _Lane(options, self._on_slow_call, spawn)
+        self._fast = _WorkerLane(options, self._on_slow_call, spawn)
+        self._slow = _WorkerLane(options, self._on_slow_call, spawn)
         self._on_message: Callable[[FromWorker], None] = lambda message: None
         self._catalogue: Catalogue | None = None
         self._slow_until_s: dict[MethodName, float] = {}
@@ -99,11 +99,11 @@ class WorkerPair:
         if lane.queue.add(work):
             self._dispatch(lane, work)
 
-    def _fill_backlog(self, lane: _Lane) -> None:
+    def _fill_backlog(self, lane: _WorkerLane) -> None:
         while (work := lane.queue.pop()) is not None:
             self._dispatch(lane, work)
 
-    def _dispatch(self, lane: _Lane, work: Work) -> None:
+    def _dispatch(self, lane: _WorkerLane, work: Work) -> None:
         if work.work_id not in lane.assigned:
             lane.queue.complete(work.work_id)  # it was cancelled while queued
         else:
@@ -116,7 +116,7 @@ class WorkerPair:
 
     # --- events from the processes ---------------------------------------------------------------------
 
-    def _on_process_message(self, lane: _Lane, message: FromWorker) -> None:
+    def _on_process_message(self, lane: _WorkerLane, message: FromWorker) -> None:
         if isinstance(message, Catalogue):
             self._on_loaded(lane, message)
         elif message.work_id in lane.assigned:  # otherwise it was cancelled, or moved to the other process
@@ -129,7 +129,7 @@ class WorkerPair:
             self._on_message(message)
             self._fill_backlog(lane)
 
-    def _on_loaded(self, lane: _Lane, catalogue: Catalogue) -> None:
+    def _on_loaded(self, lane: _WorkerLane, catalogue: Catalogue) -> None:
         """Handle the start or restart of a process, which has lost all of its work."""
         lane.has_loaded = True
         lost = lane.take_all()
@@ -144,7 +144,7 @@ class WorkerPair:
         for work in lost:
             self._assign(work)
 
-    def _on_slow_call(self, lane: _Lane, work_id: int, call_index: int, elapsed_s: float) -> None:
+    def _on_slow_call(self, lane: _WorkerLane, work_id: int, call_index: int, elapsed_s: float) -> None:
         work = lane.assigned.get(work_id)
         if work is not None:
             self._slow_until_s[method_name(work, call_index)] = asyncio.get_running_loop().time() + SLOW_METHOD_TTL_S

@@ -33,7 +33,7 @@ from quorate.objects.protocol.messages import (
     ToWorker,
     TransactionResult,
 )
-from quorate.objects.protocol.pipe import Pipe
+from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.protocol.progress_marker import EXIT_RESTART, ProgressMarker
 from quorate.runtime.log_config import LogConfig
 
@@ -101,7 +101,7 @@ class ChildProcess(Protocol):
         ...
 
 
-Spawn: TypeAlias = Callable[[WorkerOptions, Pipe], Awaitable[ChildProcess]]
+Spawn: TypeAlias = Callable[[WorkerOptions, WorkerPipe], Awaitable[ChildProcess]]
 """Starts a worker process and connects the pipe to it.  Raises OSError."""
 
 
@@ -133,7 +133,7 @@ class _Subprocess:
             return 0.0
 
 
-async def spawn_subprocess(options: WorkerOptions, pipe: Pipe) -> ChildProcess:
+async def spawn_subprocess(options: WorkerOptions, pipe: WorkerPipe) -> ChildProcess:
     """Start `quorate.objects.worker.main` and connect the pipe to it.  Raises OSError."""
     node_socket, worker_socket = socket.socketpair()
     with contextlib.ExitStack() as on_error:
@@ -167,7 +167,7 @@ async def spawn_subprocess(options: WorkerOptions, pipe: Pipe) -> ChildProcess:
 
 
 class WorkerProcess:
-    """A `Worker` that runs one supervised process, and restarts it after a crash or timeout."""
+    """Supervises one process that runs user code, and restarts it after a crash or timeout."""
 
     def __init__(
         self,
@@ -184,7 +184,7 @@ class WorkerProcess:
         self._on_slow_call = on_slow_call
         self._spawn = spawn
         self._on_message: Callable[[FromWorker], None] = lambda message: None
-        self._pipe: Pipe | None = None
+        self._pipe: WorkerPipe | None = None
         self._supervisor_task: asyncio.Task[None] | None = None
         self._process: ChildProcess | None = None
         self._restart_requested = False
@@ -262,7 +262,7 @@ class WorkerProcess:
         """Run one process until it ends.  Return the failure, if it failed, and the work that it was executing."""
         self._has_loaded = self._restart_requested = self.is_stuck = False
         self._in_flight.clear()
-        pipe = Pipe(FromWorker, self._on_pipe_message, lambda: None)
+        pipe = WorkerPipe(FromWorker, self._on_pipe_message, lambda: None)
         process = await self._spawn(self._options, pipe)
         self._pipe, self._process = pipe, process
         try:

@@ -23,14 +23,14 @@ from quorate.services.common.browse import (
     MAX_VALUE_BYTES,
     MAX_WAIT_QUEUES,
     PAGE_SIZE,
-    Claim,
-    Entry,
-    EntryPage,
+    ClaimView,
     KeyDetails,
-    Session,
+    ListingEntry,
+    ListingPage,
     SessionOverview,
-    WaitQueue,
-    Watch,
+    SessionView,
+    WaitQueueView,
+    WatchView,
     as_text,
 )
 from quorate.services.zookeeper.admin.delete import close_session, delete
@@ -73,16 +73,16 @@ class ZnodeBrowser:
 
     # --- znodes ------------------------------------------------------------------------------
 
-    async def entries(self, directory: bytes, start: bytes, search: bytes) -> EntryPage:
+    async def entries(self, directory: bytes, start: bytes, search: bytes) -> ListingPage:
         """Return one page of children or search results. `directory` is a znode path with a trailing slash."""
         parent = directory.rstrip(b"/")
         names = await (self._search(parent, start, search) if search else self._list_children(parent, start))
-        page = EntryPage([])
+        page = ListingPage([])
         for name in names[:PAGE_SIZE]:
             path = parent + b"/" + name
             znode = self._store.tree.get(path)
             if znode is not None:
-                page.entries.append(Entry(as_text(name), as_text(path), len(znode.children)))
+                page.entries.append(ListingEntry(as_text(name), as_text(path), len(znode.children)))
         if len(names) > PAGE_SIZE:
             page.next = as_text(names[PAGE_SIZE])
         return page
@@ -141,7 +141,7 @@ class ZnodeBrowser:
 
     # --- locks and elections -----------------------------------------------------------------
 
-    async def wait_queues(self) -> list[WaitQueue]:
+    async def wait_queues(self) -> list[WaitQueueView]:
         claims_by_parent: dict[bytes, list[tuple[int, bytes, bytes]]] = {}
         """Parent path -> (sequence number, marker, path) of each claim."""
         scanned = 0
@@ -174,7 +174,7 @@ class ZnodeBrowser:
         zxid, _, _, _, _, _, _, owner, _, _, _ = STAT.unpack(znode.stat)
         return int(owner) if zxid == token else 0
 
-    def _build_wait_queue(self, path: bytes, claims: list[tuple[int, bytes, bytes]]) -> WaitQueue:
+    def _build_wait_queue(self, path: bytes, claims: list[tuple[int, bytes, bytes]]) -> WaitQueueView:
         markers = [marker for _, marker, _ in claims]
         kind = "rwlock" if any(marker in READ_LOCK_MARKERS for marker in markers) else RECIPE_BY_MARKER[markers[0]]
         holders = len(claims) if kind == "semaphore" else 1
@@ -186,9 +186,9 @@ class ZnodeBrowser:
                 zxid, _, created_ms, _, _, _, _, owner, _, _, _ = STAT.unpack(znode.stat)
                 description = as_text(_data(znode)[:200])
                 listed_claims.append(
-                    Claim(description, as_text(claim_path), zxid, _format_session_id(owner), created_ms)
+                    ClaimView(description, as_text(claim_path), zxid, _format_session_id(owner), created_ms)
                 )
-        return WaitQueue(kind, as_text(path), as_text(path), listed_claims, holders, len(claims))
+        return WaitQueueView(kind, as_text(path), as_text(path), listed_claims, holders, len(claims))
 
     # --- sessions and watches ----------------------------------------------------------------
 
@@ -199,7 +199,7 @@ class ZnodeBrowser:
             paths = ephemerals.get(session.session_id, {})
             keys = [*map(as_text, sorted(islice(paths, MAX_KEYS_PER_SESSION)))]
             listed.append(
-                Session(_format_session_id(session.session_id), session.timeout_ms, keys, len(paths), session.owner)
+                SessionView(_format_session_id(session.session_id), session.timeout_ms, keys, len(paths), session.owner)
             )
         tables = self._watches.tables
         watcher_counts: Counter[bytes] = Counter()
@@ -208,7 +208,7 @@ class ZnodeBrowser:
                 watcher_counts[path] += len(watchers)
         recursive = tables[-1].by_path
         watches = [
-            Watch(as_text(path), path in recursive, clients)
+            WatchView(as_text(path), path in recursive, clients)
             for path, clients in watcher_counts.most_common(MAX_SESSIONS)
         ]
         return SessionOverview(listed, len(sessions), watches)

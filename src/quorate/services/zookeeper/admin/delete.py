@@ -19,7 +19,7 @@ _ANY_VERSION: Final = (-1).to_bytes(4, "big", signed=True)
 
 
 class _LoopbackTransport:
-    """An in-memory transport that lets code in this process await the frames that a server connection writes."""
+    """An in-memory transport through which an operator's request reaches this node's ZooKeeper frontend."""
 
     def __init__(self) -> None:
         self._received = bytearray()

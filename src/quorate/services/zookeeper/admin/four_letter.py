@@ -39,7 +39,7 @@ MAX_LIST_CHARACTERS: Final = 4 << 20
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerView:
-    """The state and statistics that four-letter commands report. Each command computes only the totals it needs."""
+    """The server state and statistics that ZooKeeper's four-letter commands, such as `mntr`, report."""
 
     store: Store
     group: Group

@@ -21,7 +21,7 @@ MAX_CACHED_LISTS: Final = 8
 
 
 class BackgroundTasks:
-    """Runs a frontend's incremental tasks round-robin, within a work budget per event loop iteration."""
+    """Runs the ZooKeeper frontend's long tasks in steps, round-robin, within a budget per event loop iteration."""
 
     __slots__ = ("_tasks",)
 
@@ -50,7 +50,7 @@ class BackgroundTasks:
             budget -= WORK_PER_TASK - task_budget
 
 
-class _ChildList:
+class _ChildListEncoder:
     """Incrementally encodes the names of a znode's children for a getChildren reply."""
 
     __slots__ = ("_parts", "_remaining", "packed")
@@ -74,20 +74,20 @@ class ChildListCache:
     __slots__ = ("_lists",)
 
     def __init__(self) -> None:
-        self._lists: dict[tuple[bytes, bytes], _ChildList] = {}
+        self._lists: dict[tuple[bytes, bytes], _ChildListEncoder] = {}
         """Keyed by the znode's path and pzxid, least recently used first."""
 
     def pack(self, path: bytes, znode: Znode) -> Steps[bytes]:
         """Encode the znode's current children for a getChildren reply. All callers get the same `bytes` object."""
         key = path, znode.stat[-8:]
-        child_list = self._lists.pop(key, None) or _ChildList(znode)
+        child_list = self._lists.pop(key, None) or _ChildListEncoder(znode)
         self._lists[key] = child_list
         if len(self._lists) > MAX_CACHED_LISTS:
             del self._lists[next(iter(self._lists))]
         return _pack_in_steps(child_list)
 
 
-def _pack_in_steps(child_list: _ChildList) -> Steps[bytes]:
+def _pack_in_steps(child_list: _ChildListEncoder) -> Steps[bytes]:
     while child_list.packed is None:
         child_list.pack_next_batch()
         yield NAME_BATCH_SIZE // 6

@@ -30,11 +30,11 @@ from quorate.security.principal import ANONYMOUS, OBSERVER_DENIED_MESSAGE, princ
 from quorate.services.api import LARGE_COMMAND_BYTES
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, WRITE_OPS, ReplyParts, RequestError
-from quorate.services.zookeeper.server.scheduler import Scheduler
+from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.store.commands import COMMAND_HEADER
 from quorate.services.zookeeper.store.tree import StoreBusy
 from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteError, Reader
+from quorate.wire.zookeeper.jute import JuteError, JuteReader
 from quorate.wire.zookeeper.protocol import PING_XID, ConnectRequest, ConnectResponse
 
 FRAME_HEADER: Final = Struct(">iii")
@@ -68,7 +68,7 @@ class ConnectionState(enum.Enum):
 
 
 class PauseReason:
-    """Bit flags for the reasons why a connection has paused parsing its requests.
+    """Bit flags for the reasons why a ZooKeeper connection has paused parsing its requests.
 
     They are plain integers because an operation on an `enum.Flag` costs a microsecond.
     """
@@ -95,7 +95,7 @@ _STOPS_READING: Final = PauseReason.OVERLOADED | PauseReason.SLOW_CLIENT
 
 
 class PendingWrite:
-    """A client's write request that was submitted to the replication group and is waiting for its result."""
+    """A ZooKeeper client's write that was submitted to the consensus group and is waiting for its result."""
 
     __slots__ = ("connection", "reply", "xid")
 
@@ -107,7 +107,7 @@ class PendingWrite:
 
 
 class ConnectionHost(Protocol):
-    """The callbacks through which a connection reports events to the frontend. Ordinary requests need none of them."""
+    """The callbacks through which a ZooKeeper connection reports lifecycle and other rare events to its frontend."""
 
     def connection_made(self, connection: Connection) -> None:
         """Register a new connection."""
@@ -165,7 +165,9 @@ class Connection(asyncio.Protocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, context: ServerContext[Connection], scheduler: Scheduler, host: ConnectionHost) -> None:
+    def __init__(
+        self, context: ServerContext[Connection], scheduler: ConnectionScheduler, host: ConnectionHost
+    ) -> None:
         self.context = context
         self.scheduler = scheduler
         self.host = host
@@ -317,7 +319,7 @@ class Connection(asyncio.Protocol):
         if len(data) < 4 + length:
             return 0
         try:
-            request = ConnectRequest.decode(Reader(data[4 : 4 + length]))
+            request = ConnectRequest.decode(JuteReader(data[4 : 4 + length]))
         except JuteError as error:
             self.fail("handshake", f"sent a connect request that cannot be decoded: {error}")
             return 0
@@ -455,7 +457,7 @@ class Connection(asyncio.Protocol):
             self.context.log_throttled("operation", "%s requested unsupported operation %d", self.peer, op)
             return self.reply(xid, ErrorCode.UNIMPLEMENTED)
         try:
-            body = handler(self, xid, Reader(record))
+            body = handler(self, xid, JuteReader(record))
         except RequestError as failure:
             return self.reply(xid, failure.code)
         except StoreBusy:

@@ -15,7 +15,7 @@ CLOSE_TIMEOUT_MS: Final = 5_000
 
 
 class ConnectionRegistry:
-    """Tracks the open client connections, and enforces the connection limit and the handshake and close timeouts."""
+    """Tracks open ZooKeeper connections, and enforces the connection limit and the handshake and close timeouts."""
 
     def __init__(self, context: ServerContext[Connection]) -> None:
         self._context = context

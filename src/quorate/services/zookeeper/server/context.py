@@ -22,7 +22,7 @@ C = TypeVar("C")
 
 
 class ServerContext(Generic[C]):
-    """The store, settings, watches and limits that a connection needs to serve requests.
+    """The store, settings, watches and limits that all connections of one ZooKeeper frontend share.
 
     `C` is the connection type. It is a parameter so that this module does not import `connection`.
     """

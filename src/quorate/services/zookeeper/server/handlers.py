@@ -1,9 +1,9 @@
 """Handlers for the ZooKeeper requests that a node answers from its own store, such as reads and watches.
 
 `WRITE_OPS` lists the operations that are submitted to the group instead. `LOCAL_HANDLERS` maps each local operation to
-its handler, which takes the connection, the request's xid and a `Reader` positioned at the record. A handler returns
-the reply record, steps that build it, or `None` if it sends the reply itself. It raises `RequestError` to send an error
-code to the client, and `JuteError` if the record is malformed.
+its handler, which takes the connection, the request's xid and a `JuteReader` positioned at the record. A handler
+returns the reply record, steps that build it, or `None` if it sends the reply itself. It raises `RequestError` to send
+an error code to the client, and `JuteError` if the record is malformed.
 
 Source: `FinalRequestProcessor` of ZooKeeper 3.8.
 """
@@ -23,7 +23,7 @@ from quorate.services.zookeeper.store.costs import sort_in_steps
 from quorate.services.zookeeper.store.tree import StoreBusy
 from quorate.services.zookeeper.store.znode import Znode
 from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import Reader, pack_buffer, pack_strings
+from quorate.wire.zookeeper.jute import JuteReader, pack_buffer, pack_strings
 from quorate.wire.zookeeper.protocol import (
     MULTI_END,
     MULTI_HEADER,
@@ -67,7 +67,7 @@ _EVENT_HEADER: Final = Struct(">iiqi")
 
 
 class ClientConnection(Protocol):
-    """The part of `Connection` that request handlers use."""
+    """The part of a server-side `Connection` that ZooKeeper request handlers use to reply to the client."""
 
     context: ServerContext[Any]
     peer: str
@@ -88,7 +88,7 @@ class ClientConnection(Protocol):
 
 
 class RequestError(Exception):
-    """Raised by a handler when a well-formed request fails. `code` is sent to the client in the reply header."""
+    """Raised by a ZooKeeper handler when a well-formed request fails. `code` is sent in the reply header."""
 
     def __init__(self, code: ErrorCode) -> None:
         super().__init__(code.name)
@@ -97,7 +97,7 @@ class RequestError(Exception):
 
 ReplyParts: TypeAlias = tuple[bytes, ...]
 """The frames to send before the reply, followed by the parts of the reply record."""
-Handler = Callable[[ClientConnection, int, Reader], bytes | Steps[ReplyParts] | None]
+Handler = Callable[[ClientConnection, int, JuteReader], bytes | Steps[ReplyParts] | None]
 
 
 def encode_event(event_type: int, path: bytes) -> bytes:
@@ -106,7 +106,7 @@ def encode_event(event_type: int, path: bytes) -> bytes:
     return _EVENT_HEADER.pack(16 + len(record), -1, -1, 0) + record
 
 
-def _exists(connection: ClientConnection, xid: int, reader: Reader) -> bytes:
+def _exists(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes:
     request = PathAndWatch.decode(reader)
     if b"\0" in request.path:
         raise RequestError(ErrorCode.BAD_ARGUMENTS)
@@ -119,7 +119,7 @@ def _exists(connection: ClientConnection, xid: int, reader: Reader) -> bytes:
     return znode.stat
 
 
-def _get_data(connection: ClientConnection, xid: int, reader: Reader) -> bytes:
+def _get_data(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes:
     request = PathAndWatch.decode(reader)
     znode = _require_znode(connection, request.path)
     if request.watch:
@@ -139,15 +139,15 @@ def _check_store_idle(connection: ClientConnection) -> None:
         raise StoreBusy
 
 
-def _get_children(connection: ClientConnection, xid: int, reader: Reader) -> bytes | Steps[ReplyParts]:
+def _get_children(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes | Steps[ReplyParts]:
     return _list_children(connection, reader, False)
 
 
-def _get_children2(connection: ClientConnection, xid: int, reader: Reader) -> bytes | Steps[ReplyParts]:
+def _get_children2(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes | Steps[ReplyParts]:
     return _list_children(connection, reader, True)
 
 
-def _list_children(connection: ClientConnection, reader: Reader, with_stat: bool) -> bytes | Steps[ReplyParts]:
+def _list_children(connection: ClientConnection, reader: JuteReader, with_stat: bool) -> bytes | Steps[ReplyParts]:
     request = PathAndWatch.decode(reader)
     if connection.context.store.tree.has_pending_changes(request.path):
         raise StoreBusy
@@ -171,12 +171,12 @@ def _require_znode(connection: ClientConnection, path: bytes) -> Znode:
     return znode
 
 
-def _get_acl(connection: ClientConnection, xid: int, reader: Reader) -> bytes:
+def _get_acl(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes:
     znode = _require_znode(connection, reader.string("path"))
     return znode.acl + znode.stat
 
 
-def _multi_read(connection: ClientConnection, xid: int, reader: Reader) -> bytes | Steps[ReplyParts]:
+def _multi_read(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes | Steps[ReplyParts]:
     """Read several znodes at one zxid. Each operation succeeds or fails independently.
 
     A request can name the same znode repeatedly, so the size of the response is limited.
@@ -230,11 +230,11 @@ def _build_parts(parts: list[bytes | Steps[bytes]]) -> Steps[ReplyParts]:
     return tuple(record)
 
 
-def _sync(connection: ClientConnection, xid: int, reader: Reader) -> None:
+def _sync(connection: ClientConnection, xid: int, reader: JuteReader) -> None:
     connection.sync(xid, pack_buffer(reader.string("path")))
 
 
-def _auth(connection: ClientConnection, xid: int, reader: Reader) -> bytes | None:
+def _auth(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes | None:
     """Record the identity for whoAmI. Credentials are not verified, and ACLs are not enforced yet."""
     packet = AuthPacket.decode(reader)
     identities = connection.identities
@@ -254,19 +254,19 @@ def _auth(connection: ClientConnection, xid: int, reader: Reader) -> bytes | Non
     return None
 
 
-def _who_am_i(connection: ClientConnection, xid: int, reader: Reader) -> bytes:
+def _who_am_i(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes:
     identities = [(b"ip", connection.peer.rpartition(":")[0].encode()), *connection.identities]
     return _INT.pack(len(identities)) + b"".join(
         [pack_buffer(scheme) + pack_buffer(user) for scheme, user in identities]
     )
 
 
-def _set_watches(connection: ClientConnection, xid: int, reader: Reader) -> Steps[ReplyParts]:
+def _set_watches(connection: ClientConnection, xid: int, reader: JuteReader) -> Steps[ReplyParts]:
     _check_store_idle(connection)
     return _restore_watches(connection, SetWatches.decode(reader, Op.SET_WATCHES))
 
 
-def _set_watches2(connection: ClientConnection, xid: int, reader: Reader) -> Steps[ReplyParts]:
+def _set_watches2(connection: ClientConnection, xid: int, reader: JuteReader) -> Steps[ReplyParts]:
     _check_store_idle(connection)
     return _restore_watches(connection, SetWatches.decode(reader, Op.SET_WATCHES2))
 
@@ -302,7 +302,7 @@ def _restore_watches(connection: ClientConnection, request: SetWatches) -> Steps
     return (b"".join([encode_event(event_type, path) for event_type, path in missed]),)
 
 
-def _add_watch(connection: ClientConnection, xid: int, reader: Reader) -> bytes:
+def _add_watch(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes:
     request = PathAndMode.decode(reader)
     if request.mode not in (0, 1):
         raise RequestError(ErrorCode.BAD_ARGUMENTS)
@@ -313,14 +313,14 @@ def _add_watch(connection: ClientConnection, xid: int, reader: Reader) -> bytes:
     return _INT.pack(ErrorCode.OK)
 
 
-def _check_watches(connection: ClientConnection, xid: int, reader: Reader) -> bytes:
+def _check_watches(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes:
     request = PathAndMode.decode(reader)
     if not connection.context.watches.has(_watch_kind(request), request.path, connection):
         raise RequestError(ErrorCode.NO_WATCHER)
     return b""
 
 
-def _remove_watches(connection: ClientConnection, xid: int, reader: Reader) -> bytes:
+def _remove_watches(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes:
     request = PathAndMode.decode(reader)
     if not connection.context.watches.remove(_watch_kind(request), request.path, connection):
         raise RequestError(ErrorCode.NO_WATCHER)
@@ -334,7 +334,7 @@ def _watch_kind(request: PathAndMode) -> WatchKind:
         raise RequestError(ErrorCode.BAD_ARGUMENTS) from error
 
 
-def _get_ephemerals(connection: ClientConnection, xid: int, reader: Reader) -> Steps[ReplyParts]:
+def _get_ephemerals(connection: ClientConnection, xid: int, reader: JuteReader) -> Steps[ReplyParts]:
     prefix = (reader.buffer("prefixPath") or b"").strip()
     _check_store_idle(connection)
     return _list_ephemerals(connection.context.store.tree.ephemerals.get(connection.session, ()), prefix)

@@ -6,7 +6,7 @@ from quorate.services.zookeeper.server.connection import Connection, PendingWrit
 
 
 class PendingConnect:
-    """A client's connect request that is waiting for the command that creates or attaches its session."""
+    """A ZooKeeper connect request that is waiting for the command that creates or attaches its session."""
 
     __slots__ = ("connection", "has_read_only_flag", "password", "session")
 
@@ -18,7 +18,7 @@ class PendingConnect:
 
 
 class PendingExpiry:
-    """Identifies the session of an expiry command that the leader has proposed and whose result is outstanding."""
+    """Identifies a ZooKeeper session whose expiry the leader has proposed, while the result is outstanding."""
 
     __slots__ = ("session",)
 

@@ -12,7 +12,7 @@ from typing import Final
 from quorate.services.zookeeper.server.connection import PendingWrite
 from quorate.services.zookeeper.server.pending_requests import Waiter
 from quorate.services.zookeeper.store.commands import COMMAND_HEADER
-from quorate.services.zookeeper.store.tree import Tree
+from quorate.services.zookeeper.store.tree import ZnodeTree
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.protocol import MULTI_HEADER, Op
 
@@ -20,7 +20,7 @@ ZNODE_OVERHEAD_BYTES: Final = 300
 """Approximate memory that a znode uses in addition to its path, data and ACL."""
 
 
-def is_exceeded(tree: Tree, quota_bytes: int) -> bool:
+def is_exceeded(tree: ZnodeTree, quota_bytes: int) -> bool:
     """Return whether the estimated memory use of the tree has reached `quota_bytes`."""
     return tree.data_bytes + tree.acl_bytes + ZNODE_OVERHEAD_BYTES * tree.node_count >= quota_bytes
 

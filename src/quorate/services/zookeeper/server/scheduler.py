@@ -24,8 +24,8 @@ requested a megabyte.
 """
 
 
-class Schedulable(Protocol):
-    """The part of `Connection` that the scheduler uses."""
+class SchedulableConnection(Protocol):
+    """The part of a ZooKeeper `Connection` through which the scheduler resumes its parsing and flushes its output."""
 
     is_flush_scheduled: bool
     has_large_reply: bool
@@ -37,24 +37,24 @@ class Schedulable(Protocol):
         """Write the buffered responses to the socket."""
 
 
-class Scheduler:
-    """Resumes and flushes connections at the end of an event-loop iteration, within a byte and a time budget."""
+class ConnectionScheduler:
+    """Resumes and flushes ZooKeeper connections at the end of an event loop iteration, within a budget."""
 
     def __init__(self, store: Store, input_scheduler: InputScheduler, before_flush: Callable[[], None]) -> None:
         self._store = store
         self._input_scheduler = input_scheduler
         self._before_flush = before_flush
-        self.resumable: list[Schedulable] = []
+        self.resumable: list[SchedulableConnection] = []
         """Paused connections that may continue to parse requests."""
         self.produced_bytes = 0
         """The size of the responses that resumed connections produced in this iteration."""
         self.store_waiters: list[Callable[[], None]] = []
         """Callbacks that wait until the store has no partly applied command."""
         self._tasks = BackgroundTasks()
-        self._to_flush: list[Schedulable] = []
+        self._to_flush: list[SchedulableConnection] = []
         self._is_run_scheduled = False
 
-    def schedule(self, connection: Schedulable) -> None:
+    def schedule(self, connection: SchedulableConnection) -> None:
         """Flush this connection, and run all other pending work, at the end of this event loop iteration."""
         if not connection.is_flush_scheduled:
             connection.is_flush_scheduled = True
@@ -91,7 +91,7 @@ class Scheduler:
         elif to_flush:
             self._flush(to_flush)
 
-    def _flush(self, connections: list[Schedulable]) -> None:
+    def _flush(self, connections: list[SchedulableConnection]) -> None:
         """Flush connections until the time budget is used up, starting with those that have no large replies."""
         connections.sort(key=attrgetter("has_large_reply"))
         clock = self._input_scheduler.clock

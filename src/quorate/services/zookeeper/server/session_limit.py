@@ -22,7 +22,7 @@ RESERVE_SESSIONS_PER_HOST: Final = 60
 
 
 class SessionLimit:
-    """Decides whether a client may open another session on this node, with a reserve for hosts that have few."""
+    """Caps a node's ZooKeeper sessions at twice its connection limit, plus a reserve for client hosts with few."""
 
     def __init__(self, store: Store, node: NodeId, max_connections: int) -> None:
         self._store = store

@@ -23,9 +23,9 @@ from quorate.services.zookeeper.server.connection import Connection, ConnectionS
 from quorate.services.zookeeper.server.connection_registry import ConnectionRegistry
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.pending_requests import PendingConnect, PendingExpiry, Waiter
-from quorate.services.zookeeper.server.scheduler import Scheduler
+from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.server.session_limit import SessionLimit
-from quorate.services.zookeeper.server.submitter import Submitter
+from quorate.services.zookeeper.server.submitter import CommandSubmitter
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.session import SessionTimeouts
 from quorate.wire.zookeeper.errors import ErrorCode
@@ -45,14 +45,14 @@ CHECK_INTERVAL_MS: Final = 500
 
 
 class SessionManager:
-    """Binds sessions to this node's connections and, on the leader, expires sessions that have timed out."""
+    """Binds ZooKeeper sessions to this node's connections and, on the leader, expires those that have timed out."""
 
     def __init__(
         self,
         context: ServerContext[Connection],
         connections: ConnectionRegistry,
-        scheduler: Scheduler,
-        submitter: Submitter,
+        scheduler: ConnectionScheduler,
+        submitter: CommandSubmitter,
         timeouts: SessionTimeouts,
     ) -> None:
         self.timeouts = timeouts

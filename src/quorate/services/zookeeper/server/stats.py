@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class ServerStats:
-    """Counts a frontend's requests and watch events, and samples the latency of its writes in milliseconds.
+    """Counts a ZooKeeper frontend's requests and watch events, and samples its write latency in milliseconds.
 
     Commands complete in the order in which they were submitted, so they need no individual timestamps. A sample records
     the time and the number of commands submitted so far, and ends when that many have completed. Only one sample is in

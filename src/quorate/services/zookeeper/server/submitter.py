@@ -23,7 +23,7 @@ MULTI_WEIGHT: Final = 8
 
 
 class LargeWriteQueue:
-    """A queue of large writes that releases one batch at a time."""
+    """Releases large ZooKeeper writes one batch at a time, so that small writes can run between them."""
 
     def __init__(self, group: Group) -> None:
         self._group = group
@@ -67,8 +67,8 @@ def _is_pending(write: PendingWrite) -> bool:
     return write in write.connection.in_flight
 
 
-class Submitter:
-    """Submits a frontend's pending commands as one batch, subject to the storage quota and to backpressure."""
+class CommandSubmitter:
+    """Submits a ZooKeeper frontend's pending commands as one batch, subject to the storage quota and backpressure."""
 
     def __init__(self, context: ServerContext[Connection]) -> None:
         self._context = context

@@ -50,7 +50,7 @@ class WatchKind(enum.IntEnum):
 
 
 class WatchBudget(Generic[W]):
-    """Limits the memory that watches use, both per watcher and in total."""
+    """Limits the memory that ZooKeeper watches use on one node, both per watcher and in total."""
 
     __slots__ = ("_bytes_by_watcher", "_total_bytes", "max_total_bytes", "max_watcher_bytes")
 
@@ -79,7 +79,7 @@ class WatchBudget(Generic[W]):
 
 
 class WatchTable(Generic[W]):
-    """A two-way index of the watches of one kind, from paths to watchers and from watchers to paths."""
+    """A two-way index of the ZooKeeper watches of one kind, from paths to watchers and from watchers to paths."""
 
     __slots__ = ("_budget", "by_path", "by_watcher")
 
@@ -131,7 +131,7 @@ class WatchTable(Generic[W]):
 
 
 class WatchManager(Generic[W]):
-    """Registers, fires and removes the data, child, persistent and recursive watches of a node's connections."""
+    """Registers, fires and removes one node's ZooKeeper watches: data, child, persistent and recursive."""
 
     __slots__ = (
         *("_child", "_data", "_persistent", "_recursive", "budget"),

@@ -24,7 +24,7 @@ BYTES_PER_OPERATION: Final = 32
 
 
 class WritePipeline:
-    """Collects a frontend's commands for the next submission, and limits the number of operations in flight."""
+    """Collects a ZooKeeper frontend's commands for the next submission, and limits its operations in flight."""
 
     def __init__(self, group: Group, counters: ServerStats, max_in_flight: int) -> None:
         self.min_in_flight = min(IN_FLIGHT_WHEN_FULL, max_in_flight)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import ipaddress
 from typing import Final
 
-from quorate.wire.zookeeper.jute import Reader
+from quorate.wire.zookeeper.jute import JuteReader
 from quorate.wire.zookeeper.protocol import OPEN_ACL_UNSAFE, AclEntry, pack_acl, read_acl
 
 _MAX_CACHED_ACLS: Final = 4096
@@ -35,7 +35,7 @@ class AclCache:
         """Return the interned ACL for an encoded vector, or `None` if it is not cached."""
         return self._cache.get(raw)
 
-    def read(self, reader: Reader) -> bytes | None:
+    def read(self, reader: JuteReader) -> bytes | None:
         """Read and validate an ACL.
 
         Return the interned copy, or `None` for INVALID_ACL. Raise `JuteError` if malformed.

@@ -1,9 +1,9 @@
 """Fast paths that create or delete many children of one znode in a single call.
 
-They take an eighth of the time of `Tree.create` and `Tree.delete`, because the parent is looked up and updated once and
-new children share equal values. The result is the same as if the operations had been applied one by one. Each call
-stops at the first operation that is unusual or would fail, and leaves it to the methods of `Tree`, which determine the
-error code.
+They take an eighth of the time of `ZnodeTree.create` and `ZnodeTree.delete`, because the parent is looked up and
+updated once and new children share equal values. The result is the same as if the operations had been applied one by
+one. Each call stops at the first operation that is unusual or would fail, and leaves it to the methods of `ZnodeTree`,
+which determine the error code.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from quorate.services.zookeeper.store.tree import (
     MAX_CREATE_PATH_BYTES,
     RESERVED_PATHS,
     EventItem,
-    Tree,
+    ZnodeTree,
     ephemeral_owner,
     record_child_deletions,
 )
@@ -46,7 +46,7 @@ _unpack_stat: Final = STAT.unpack
 
 
 def create_siblings(
-    tree: Tree,
+    tree: ZnodeTree,
     paths: list[bytes],
     data_buffers: list[bytes],
     acl: bytes,
@@ -55,7 +55,8 @@ def create_siblings(
     time_ms: int,
     with_stat: bool,
 ) -> list[bytes]:
-    """Create a prefix of `paths`, as `Tree.create` would, and return the reply body of each znode that was created.
+    """Create a prefix of `paths`, as `ZnodeTree.create` would, and return the reply body of each znode that was
+    created.
 
     The znodes are ephemeral if `owner` is a session id, and persistent if it is 0.
     """
@@ -118,8 +119,8 @@ def create_siblings(
     return bodies
 
 
-def delete_siblings(tree: Tree, paths: list[bytes], zxid: int) -> int:
-    """Delete a prefix of `paths`, as `Tree.delete` would with version -1, and return how many were deleted.
+def delete_siblings(tree: ZnodeTree, paths: list[bytes], zxid: int) -> int:
+    """Delete a prefix of `paths`, as `ZnodeTree.delete` would with version -1, and return how many were deleted.
 
     The undo log must be active.
     """
@@ -176,8 +177,8 @@ def delete_siblings(tree: Tree, paths: list[bytes], zxid: int) -> int:
     return len(nodes)
 
 
-def delete_ephemerals(tree: Tree, owner: int, paths: list[bytes], zxid: int) -> Steps[None]:
-    """Delete a session's ephemeral znodes. The caller has already removed `paths` from `Tree.ephemerals`.
+def delete_ephemerals(tree: ZnodeTree, owner: int, paths: list[bytes], zxid: int) -> Steps[None]:
+    """Delete a session's ephemeral znodes. The caller has already removed `paths` from `ZnodeTree.ephemerals`.
 
     If they make up a large part of a parent's children, the surviving children are copied to a new dict, which takes a
     fifth of the time of individual deletions. The old dict stays in place until the copy is complete.
@@ -231,7 +232,7 @@ def _group_by_parent(paths: list[bytes], by_parent: dict[bytes, list[bytes]]) ->
 
 
 def _filter_children(
-    tree: Tree,
+    tree: ZnodeTree,
     owner: int,
     prefix: bytes,
     names: list[bytes],

@@ -25,9 +25,17 @@ from quorate.services.zookeeper.store.bulk_children import (
     sibling_events,
 )
 from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_STEP
-from quorate.services.zookeeper.store.tree import CREATED, DELETED, EPHEMERAL, EventItem, Result, Tree, error_result
+from quorate.services.zookeeper.store.tree import (
+    CREATED,
+    DELETED,
+    EPHEMERAL,
+    EventItem,
+    Result,
+    ZnodeTree,
+    error_result,
+)
 from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteError, Reader
+from quorate.wire.zookeeper.jute import JuteError, JuteReader
 from quorate.wire.zookeeper.protocol import MULTI_END, MULTI_HEADER, Op
 
 _MIN_BULK_SIBLINGS: Final = 4
@@ -52,7 +60,7 @@ EventBatch: TypeAlias = tuple[int, Iterable[EventItem]]
 
 
 class OperationRun:
-    """Consecutive operations of a multi request that differ only in their paths and data.
+    """Consecutive operations of a ZooKeeper multi request that differ only in their paths and data.
 
     Fields that do not apply to the operation are empty.
     """
@@ -99,7 +107,7 @@ def parse_multi(command: bytes, offset: int, acls: AclCache) -> Steps[list[Opera
                 start = offset
                 if op in _CREATE_OPS:
                     if not raw_acl or not command.startswith(raw_acl, offset):
-                        reader = Reader(command, offset)
+                        reader = JuteReader(command, offset)
                         acl = acls.read(reader)
                         raw_acl = command[offset : reader.offset]
                         yield len(raw_acl) // 32
@@ -161,7 +169,7 @@ def _read_length(command: bytes, offset: int, minimum: int, field: str) -> int:
 
 
 def apply_multi(
-    tree: Tree, runs: list[OperationRun], session_id: int, zxid: int, time_ms: int
+    tree: ZnodeTree, runs: list[OperationRun], session_id: int, zxid: int, time_ms: int
 ) -> Steps[tuple[bytes, list[EventBatch]]]:
     """Apply all operations, or roll back if one fails. Return the reply body and the events.
 
@@ -213,7 +221,7 @@ def apply_multi(
     return b"".join(parts), events
 
 
-def _roll_back(tree: Tree) -> Steps[None]:
+def _roll_back(tree: ZnodeTree) -> Steps[None]:
     work = 0
     for znode_count in tree.roll_back():
         work += znode_count
@@ -227,7 +235,7 @@ def _pack_error(code: int) -> bytes:
 
 
 def _apply_bulk(
-    tree: Tree,
+    tree: ZnodeTree,
     run: OperationRun,
     start: int,
     session_id: int,
@@ -260,7 +268,7 @@ def _apply_bulk(
     return len(bodies)
 
 
-def _apply_single(tree: Tree, run: OperationRun, index: int, session_id: int, zxid: int, time_ms: int) -> Result:
+def _apply_single(tree: ZnodeTree, run: OperationRun, index: int, session_id: int, zxid: int, time_ms: int) -> Result:
     op, path = run.op, run.paths[index]
     if op in _CREATE_OPS and op != _CREATE_TTL:
         data_buffer, with_stat = run.data_buffers[index], op != _CREATE

@@ -19,10 +19,10 @@ class SessionTimeouts:
 
 
 class Session(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The replicated state of a client session: its id, timeout, password and current owner.
+    """The replicated state of a ZooKeeper session: its id, timeout, password and the node that owns it.
 
     It is immutable because a snapshot in progress may refer to it. Its ephemeral znodes are listed in
-    `Tree.ephemerals`.
+    `ZnodeTree.ephemerals`.
     """
 
     session_id: int

@@ -26,7 +26,7 @@ import msgspec
 from quorate.runtime import format_version
 from quorate.services.zookeeper.store.acls import AclCache
 from quorate.services.zookeeper.store.session import Session
-from quorate.services.zookeeper.store.tree import Tree
+from quorate.services.zookeeper.store.tree import ZnodeTree
 from quorate.services.zookeeper.store.znode import NO_CHILDREN, Preimage, Znode
 from quorate.wire.zookeeper.protocol import STAT
 
@@ -60,7 +60,7 @@ class HeaderChunk(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class SessionsChunk(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """A snapshot chunk that holds a batch of client sessions."""
+    """A chunk of a ZooKeeper snapshot that holds a batch of client sessions."""
 
     sessions: list[Session]
 
@@ -146,12 +146,12 @@ class _ChunkBuilder:
 
 
 class SnapshotWriter:
-    """Iterates over the encoded chunks of a snapshot of the store, as it was when the writer was created.
+    """Iterates over the encoded chunks of a snapshot of the ZooKeeper store as it was when the writer was created.
 
     Call `close` unless the iterator is exhausted.
     """
 
-    def __init__(self, tree: Tree, sessions: list[Session], zxid: int, time_ms: int) -> None:
+    def __init__(self, tree: ZnodeTree, sessions: list[Session], zxid: int, time_ms: int) -> None:
         self.nodes_per_chunk = _NODES_PER_CHUNK
         """Lower this before reading the first chunk to split even a small tree into many chunks."""
         self._tree = tree
@@ -245,7 +245,7 @@ class LoadedState(msgspec.Struct, frozen=True):
 
 
 class SnapshotLoader:
-    """Rebuilds the store's state from snapshot chunks, and passes it to `install` when it is complete."""
+    """Rebuilds the ZooKeeper store's state from snapshot chunks, and passes it to `install` when it is complete."""
 
     def __init__(self, acls: AclCache, install: Callable[[LoadedState], None]) -> None:
         self._acls = acls

@@ -9,8 +9,8 @@ attached there. A command with any other epoch has no effect and fails with SESS
 the requests that it sent over its previous connection can therefore no longer take effect.
 
 A multi or the end of a session can change very many znodes, so these commands are applied incrementally, over several
-calls (see `costs`). Until such a command completes, clients read the previous state (`Tree.read`), and the store's zxid
-remains that of the previous command.
+calls (see `costs`). Until such a command completes, clients read the previous state (`ZnodeTree.read`), and the store's
+zxid remains that of the previous command.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_AP
 from quorate.services.zookeeper.store.multi import EventBatch, apply_multi, parse_multi
 from quorate.services.zookeeper.store.session import Session
 from quorate.services.zookeeper.store.snapshot import FORMAT_VERSION, LoadedState, SnapshotLoader, SnapshotWriter
-from quorate.services.zookeeper.store.tree import DELETED, EventItem, Result, Tree, error_result
+from quorate.services.zookeeper.store.tree import DELETED, EventItem, Result, ZnodeTree, error_result
 from quorate.services.zookeeper.store.znode import Znode
 from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteError, Reader
+from quorate.wire.zookeeper.jute import JuteError, JuteReader
 from quorate.wire.zookeeper.protocol import PASSWORD_BYTES, Op
 
 _unpack_int: Final = Struct(">i").unpack_from
@@ -69,7 +69,7 @@ class Store:
     format: Final = FORMAT_VERSION
 
     def __init__(self, first_zxid: int = 0) -> None:
-        self.tree: Final = Tree()
+        self.tree: Final = ZnodeTree()
         self.sessions: dict[int, Session] = {}
         self.cluster_format = format_version.UNVERSIONED
         self.zxid = first_zxid
@@ -233,7 +233,7 @@ class Store:
         else:
             if data_end > len(command):
                 raise JuteError(f"data: expected {data_size} bytes, found fewer")
-            reader = Reader(command, data_end)
+            reader = JuteReader(command, data_end)
             acl = self.acls.read(reader)
             flags = reader.int32("flags")
         return self.tree.create(
@@ -248,12 +248,12 @@ class Store:
         )
 
     def _delete(self, command: bytes, session_id: int, zxid: int) -> Result:
-        reader = Reader(command, _BODY_OFFSET)
+        reader = JuteReader(command, _BODY_OFFSET)
         path = reader.string("path")
         return self.tree.delete(path, reader.int32("version"), zxid)
 
     def _set_acl(self, command: bytes, session_id: int, zxid: int) -> Result:
-        reader = Reader(command, _BODY_OFFSET)
+        reader = JuteReader(command, _BODY_OFFSET)
         path = reader.string("path")
         acl = self.acls.read(reader)
         return self.tree.set_acl(path, acl, reader.int32("version"), zxid)
@@ -286,7 +286,7 @@ class Store:
 
     def _apply_unfenced(self, command: bytes, session_id: int, op: int, zxid: int) -> Result:
         """Apply an operation that needs no epoch check: creating or attaching a session, or deleting a container."""
-        reader = Reader(command, _BODY_OFFSET)
+        reader = JuteReader(command, _BODY_OFFSET)
         try:
             if op == Op.CREATE_SESSION:
                 timeout_ms = reader.int32("timeout")

@@ -76,7 +76,7 @@ EdgeChange: TypeAlias = tuple[bytes | list[bytes], Znode | list[Znode] | None, Z
 
 
 class UndoLog:
-    """Records the changes of a partly applied command, so that it can be rolled back and readers see the old state."""
+    """Records the znode changes of a partly applied command, for rollback and so that readers see the old state."""
 
     __slots__ = (
         "acl_bytes",
@@ -129,10 +129,10 @@ def next_version(value: int) -> int:
     return 0 if value == -2 else value + 1
 
 
-class Tree:
+class ZnodeTree:
     """The hierarchy of znodes in a ZooKeeper store, with the operations that read and modify it.
 
-    A store keeps the same `Tree` object for its whole life. `replace` swaps the contents.
+    A store keeps the same `ZnodeTree` object for its whole life. `replace` swaps the contents.
     """
 
     __slots__ = (

@@ -29,7 +29,10 @@ def prefix_end(prefix: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class WorkloadOptions:
-    """The size and shape of the etcd workload. Each client derives its own random generator from the seed."""
+    """The size and shape of the simulated etcd workload.
+
+    Each client derives its own random generator from the seed.
+    """
 
     seed: int
     clients: int = 10
@@ -60,7 +63,7 @@ class WorkloadOptions:
 
 
 class FencedResource:
-    """A lock-protected resource outside the cluster that rejects fencing tokens lower than the highest it has seen."""
+    """The etcd workload's simulated lock-protected resource, which rejects fencing tokens below the highest seen."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder
@@ -80,7 +83,7 @@ class FencedResource:
 
 @dataclass(slots=True)
 class SharedState:
-    """State that all clients of a run share.
+    """The options, recorder and cluster observations that all simulated etcd clients of a run share.
 
     It holds no asyncio objects, because each client has its own event loop.
     """

@@ -28,7 +28,7 @@ LIFETIME_RANGE_S: Final = (0.5, 8.0)
 
 
 class ActiveLease:
-    """A granted lease that a background task keeps alive until it is abandoned, is revoked or expires."""
+    """An etcd lease that a simulated client keeps alive until it is abandoned, is revoked or expires."""
 
     def __init__(self, client: WorkloadClient, lease_id: int, ttl_s: int) -> None:
         self.id = lease_id

@@ -58,7 +58,7 @@ def make_observed_etcd(checker: StateHashChecker, node: NodeId) -> Service:
 
 
 class SmallChunkStore(Store):
-    """An etcd store that writes snapshots in very small chunks, so that writes can interleave with them."""
+    """An etcd store for simulations that writes snapshots in tiny chunks, so that writes interleave with them."""
 
     def snapshot(self) -> SnapshotWriter:
         writer = super().snapshot()
@@ -67,7 +67,7 @@ class SmallChunkStore(Store):
 
 
 class ObservedStore(SmallChunkStore):
-    """An etcd store that checks its invariants and reports its results and state for comparison across replicas."""
+    """An etcd store for simulations that checks invariants and reports results and state to compare replicas."""
 
     def __init__(self, checker: StateHashChecker, node: NodeId) -> None:
         super().__init__(OPTIONS.quota_bytes)
@@ -159,7 +159,7 @@ class ObservedStore(SmallChunkStore):
 
 
 class CountedChunks:
-    """Wraps a snapshot's chunks and prepends one that holds the number of applied commands."""
+    """Prepends the number of applied commands to a simulated store's snapshot, so that replicas can be compared."""
 
     def __init__(self, count: bytes, chunks: SnapshotChunks) -> None:
         self._count = count

@@ -47,7 +47,10 @@ TraceCallback: TypeAlias = Callable[[str, str, str], object]
 
 @dataclass(slots=True)
 class Recorder:
-    """Collects the history, coverage counters and violations of all clients in a run. `now_s` returns true time."""
+    """Collects the history, coverage counters and violations of all simulated etcd clients in a run.
+
+    `now_s` returns true time.
+    """
 
     now_s: Callable[[], float]
     on_trace: TraceCallback | None = None
@@ -65,7 +68,7 @@ class Recorder:
 
 
 class RecordedWatch:
-    """An etcd watch that appends every response to the history and lets callers wait for the next one."""
+    """A simulated client's etcd watch, which records responses for the checker and lets callers await the next."""
 
     def __init__(self, recorder: Recorder, client: str, watch: ClientWatch) -> None:
         self.record = Watch(client, watch.request.replaced(), recorder.now_s())
@@ -132,7 +135,7 @@ class RecordedWatch:
 
 
 class RecordedClient:
-    """An etcd client whose calls are added to the history and return their record instead of raising errors."""
+    """A simulated etcd client whose calls are recorded for the checker and return their record instead of raising."""
 
     def __init__(self, recorder: Recorder, name: str, servers: Sequence[str], random: Random, user: str = "") -> None:
         """Create the client. `user` is both the user name and the password."""

@@ -114,7 +114,7 @@ LEASE_EXPIRY_TIMEOUT_S: Final = 20.0
 
 
 class EtcdWorkload:
-    """A set of etcd clients that run random activities and record a history for the checker.
+    """A set of simulated etcd clients that run random activities and record a history for the checker.
 
     `now_s` returns true time. The findings are complete once all clients have ended.
     """

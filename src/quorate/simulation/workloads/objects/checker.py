@@ -19,7 +19,7 @@ used.
 
 @dataclass(slots=True)
 class RequestRecord:
-    """One request to read or update cells, with the versions that its response reported."""
+    """A simulated client's request to read or update test objects, with the versions that its response reported."""
 
     id: str
     started_s: float
@@ -38,7 +38,10 @@ class RequestRecord:
 
 
 class ObjectsHistory:
-    """The requests and responses of all clients in one run of the objects workload. All times are true time."""
+    """Records simulated clients' requests to objects, and checks for exactly-once, atomic, serializable execution.
+
+    All times are true time.
+    """
 
     def __init__(self) -> None:
         self.requests: list[RequestRecord] = []

@@ -35,7 +35,7 @@ TASK_TIMEOUT_S: Final = 30.0
 
 
 class WorkloadClient:
-    """One client session that sends random requests to objects and records the results.
+    """A simulated client session that sends random requests to replicated objects and records the results.
 
     It ends if its process is killed.
     """

@@ -22,7 +22,7 @@ SCRATCH_KEY: Final = "dust"
 
 @dataclass(slots=True)
 class DeletionHistory:
-    """The responses to writes and deletions of the source and scratch cells during one run."""
+    """Records and checks the responses for test objects that simulated clients repeatedly delete and recreate."""
 
     source_writes: dict[str, int | None] = field(default_factory=dict)
     """Maps each request id to the version that it wrote, counted from the last deletion, or to `None` if unknown."""

@@ -13,7 +13,7 @@ import msgspec
 from quorate.objects.protocol.messages import ObjectName, Problem
 from quorate.services.api import ConsistencyLevel, FrontendConfig, ReadOptions
 from quorate.services.objects.frontend import ObjectsFrontend
-from quorate.simulation.harness.framed_wire import REQUEST_HEADER, FrameDecoder, FrameError, Status, encode_reply
+from quorate.simulation.harness.framed_wire import REQUEST_HEADER, FrameDecoder, FrameError, ReplyStatus, encode_reply
 
 DEADLINE_S: Final = 2.0
 DELETE: Final = "delete"
@@ -21,7 +21,7 @@ DELETE: Final = "delete"
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
-    """A request to call an object's method or, if `key` is empty, to run a transaction.
+    """A simulated client's request to call an object's method or, if `key` is empty, to run a transaction.
 
     `request` is the request ID, `again` marks a retry after an unknown outcome, `token` is the session token, and
     `kind` is the object type.
@@ -40,7 +40,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):
-    """The wire form of a call's outcome: a result or a problem, with the session token, age and revision."""
+    """The reply to a simulated client's object call: a result or problem, with session token, age and revision."""
 
     result: bytes
     problem: Problem | None
@@ -106,7 +106,7 @@ class FramedServer:
 
 
 class _Connection(asyncio.Protocol):
-    """One client connection, which handles each request in its own task."""
+    """The server side of a simulated objects client's connection, which handles each request in its own task."""
 
     transport: asyncio.Transport
 
@@ -131,7 +131,7 @@ class _Connection(asyncio.Protocol):
 
     async def _respond(self, request_id: int, body: bytes) -> None:
         reply = await self._server.handle_request(body)
-        self.transport.write(encode_reply(request_id, Status.DONE, reply))
+        self.transport.write(encode_reply(request_id, ReplyStatus.DONE, reply))
 
     def connection_lost(self, exc: Exception | None) -> None:
         for task in [*self._tasks]:

@@ -20,7 +20,7 @@ ROWS_PER_CHUNK: Final = 4
 
 
 class ObservedStore(Store):
-    """An objects store that checks its invariants and reports its results and state for comparison across replicas."""
+    """An objects store for simulations that checks invariants and reports results and state to compare replicas."""
 
     def __init__(self, checker: StateHashChecker, node: NodeId) -> None:
         super().__init__()

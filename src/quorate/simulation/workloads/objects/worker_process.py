@@ -1,7 +1,8 @@
 """Runs the production objects worker in a simulated process with its own CPU time, socket and progress marker.
 
-Everything above the operating system is production code: `WorkerPair`, the supervision in `WorkerProcess`, `Pipe`, the
-process's main loop `serve`, and `Executor`. This module replaces the process, its socket and its shared memory.
+Everything above the operating system is production code: `WorkerPair`, the supervision in `WorkerProcess`,
+`WorkerPipe`, the process's main loop `serve`, and `UserCodeExecutor`. This module replaces the process, its socket and
+its shared memory.
 
 A simulated process runs on its node's event loop but has its own CPU. Code runs instantly, and `spend` advances the
 process's clock ahead of the node's. The node sees output and updates of the progress marker only when its own clock
@@ -23,9 +24,9 @@ from typing import Any, Final
 
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import OutboundRequest
-from quorate.objects.protocol.pipe import Pipe
+from quorate.objects.protocol.pipe import WorkerPipe
 from quorate.objects.protocol.progress_marker import EXIT_RESTART, ProgressMarker
-from quorate.objects.worker.executor import Environment
+from quorate.objects.worker.executor import WorkerEnvironment
 from quorate.objects.worker.main import EXIT_CANNOT_LOAD, serve
 from quorate.services.objects.workers.pool import WorkerPair
 from quorate.services.objects.workers.supervisor import WorkerOptions
@@ -40,7 +41,10 @@ _CURRENT_PROCESS: Final[ContextVar[SimulatedProcess]] = ContextVar("simulated wo
 
 @dataclass(slots=True)
 class ProcessBehavior:
-    """The speed and reliability of simulated worker processes.  Changes also apply to running processes."""
+    """The speed and reliability of the simulated worker processes that run object methods.
+
+    Changes also apply to running processes.
+    """
 
     max_step_s: float = 0.0
     """The maximum random CPU time for each step of user code, in addition to what the code spends itself."""
@@ -59,7 +63,7 @@ def simulated_worker(
 ) -> WorkerPair:
     """Return a production worker whose processes are simulated.  `post` handles outbound HTTP requests."""
 
-    async def spawn(options: WorkerOptions, pipe: Pipe) -> SimulatedProcess:
+    async def spawn(options: WorkerOptions, pipe: WorkerPipe) -> SimulatedProcess:
         return SimulatedProcess(code, behavior, post, options.time_limit_s, pipe)
 
     return WorkerPair(WorkerOptions(Path("simulated.py"), METHOD_TIMEOUT_S), spawn)
@@ -71,7 +75,7 @@ def current_process() -> SimulatedProcess:
 
 
 class _Socket(asyncio.Transport):
-    """One end of the connection between a node and its worker process."""
+    """One end of the in-memory connection between a simulated node and its objects worker process."""
 
     def __init__(self, write: Callable[[bytes], None], close: Callable[[], None]) -> None:
         super().__init__()
@@ -105,7 +109,9 @@ class _DelayedProgressMarker(ProgressMarker):
 
 
 class SimulatedProcess:
-    """A simulated worker process. It implements `ChildProcess` for the node and `System` for the worker's main loop."""
+    """A simulated worker process. It implements `ChildProcess` for the node and `WorkerSystem` for the worker's main
+    loop.
+    """
 
     def __init__(
         self,
@@ -113,7 +119,7 @@ class SimulatedProcess:
         behavior: ProcessBehavior,
         post: Callable[[OutboundRequest], Awaitable[int]],
         timeout_s: float,
-        node_pipe: Pipe,
+        node_pipe: WorkerPipe,
     ) -> None:
         loop = asyncio.get_running_loop()
         assert isinstance(loop, SimulatedLoop)
@@ -122,7 +128,7 @@ class SimulatedProcess:
         self._loop: Final = loop
         self._behavior: Final = behavior
         self._node_pipe: Final = node_pipe
-        self._process_pipe: Pipe | None = None
+        self._process_pipe: WorkerPipe | None = None
         self._input = bytearray()
         self._busy_until_s = 0.0
         self._marker: Final = _DelayedProgressMarker(self._clock_s)
@@ -134,7 +140,7 @@ class SimulatedProcess:
         node_pipe.connection_made(_Socket(self._receive, self.kill))
         self._main_task: asyncio.Task[None] | None = None
         if behavior.can_load:
-            environment = Environment(self.wall_ms, self.random.getrandbits, post, self._on_work, self._clock_s)
+            environment = WorkerEnvironment(self.wall_ms, self.random.getrandbits, post, self._on_work, self._clock_s)
             self._main_task = loop.create_task(serve(code, environment, self._marker, timeout_s, self))
         else:
             self.exit(EXIT_CANNOT_LOAD)
@@ -163,7 +169,7 @@ class SimulatedProcess:
 
     # --- quorate.objects.worker.main.System ------------------------------------------------------
 
-    async def connect(self, pipe: Pipe) -> None:
+    async def connect(self, pipe: WorkerPipe) -> None:
         self._process_pipe = pipe
         pipe.connection_made(_Socket(self._send, lambda: pipe.connection_lost(None)))
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from quorate.simulation.workloads.recipes.checker import Hold
-from quorate.simulation.workloads.recipes.client import TTL_CHOICES_S, Actor
+from quorate.simulation.workloads.recipes.client import TTL_CHOICES_S, RecipeActor
 
 PARTICIPANT_COUNT: Final = 2
 WAIT_TIMEOUT_S: Final = 3.0
@@ -16,8 +16,8 @@ LINGER_S: Final = 2 * max(TTL_CHOICES_S) + WAIT_TIMEOUT_S
 
 
 @dataclass(slots=True)
-class Round:
-    """The participants that are inside one round of a double barrier, and whether the round has ended."""
+class BarrierRound:
+    """The simulated clients that are inside one round of a double barrier, and whether the round has ended."""
 
     inside: dict[Hold, None] = field(default_factory=dict)
     has_ended: bool = False
@@ -25,18 +25,21 @@ class Round:
 
 @dataclass(slots=True)
 class BarrierHistory:
-    """The true state of all barriers in a run. A *gate* is a simple barrier."""
+    """What simulated clients did to the barrier recipes, recorded to check that none releases a client too early.
+
+    A *gate* is a simple barrier.
+    """
 
     gate_count: int = 0
     closed_gates: dict[int, None] = field(default_factory=dict)
     """The gates that are certainly closed."""
     counted_until_s: dict[int, float] = field(default_factory=dict)
     """For each attempt to enter the double barrier, the time until which it may count as a participant."""
-    rounds: dict[int, Round] = field(default_factory=dict)
+    rounds: dict[int, BarrierRound] = field(default_factory=dict)
     """The rounds by fencing token."""
 
 
-async def close_and_open_barrier(actor: Actor) -> None:
+async def close_and_open_barrier(actor: RecipeActor) -> None:
     """Close a new barrier and open it after a random delay."""
     history = actor.shared.history(BarrierHistory)
     history.gate_count += 1
@@ -49,7 +52,7 @@ async def close_and_open_barrier(actor: Actor) -> None:
     await barrier.open()
 
 
-async def wait_at_barrier(actor: Actor) -> None:
+async def wait_at_barrier(actor: RecipeActor) -> None:
     """Wait at a recently closed barrier, and check that the wait does not end while it is closed."""
     closed_gates = actor.shared.history(BarrierHistory).closed_gates
     if closed_gates:
@@ -60,7 +63,7 @@ async def wait_at_barrier(actor: Actor) -> None:
         actor.world.coverage["barriers passed"] += 1
 
 
-async def use_double_barrier(actor: Actor) -> None:
+async def use_double_barrier(actor: RecipeActor) -> None:
     """Enter and leave a double barrier, and check that both steps wait for the other participants."""
     history, world = actor.shared.history(BarrierHistory), actor.world
     attempt_id = len(history.counted_until_s)
@@ -72,7 +75,7 @@ async def use_double_barrier(actor: Actor) -> None:
         await barrier.enter()
         if sum(until_s > world.now_s() for until_s in history.counted_until_s.values()) < PARTICIPANT_COUNT:
             world.fail("double barrier", "a client entered without enough other participants")
-        round_ = history.rounds.setdefault(barrier.token, Round())
+        round_ = history.rounds.setdefault(barrier.token, BarrierRound())
         hold = Hold(actor, barrier, shared=True)
         if hold.is_reported_held():
             if round_.has_ended:

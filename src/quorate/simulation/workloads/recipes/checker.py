@@ -23,7 +23,7 @@ class Holdable(Protocol):
 
 
 class Holder:
-    """A client that can hold locks, as seen by the mutual exclusion checker."""
+    """A simulated client that can hold locks, as seen by the mutual exclusion checker."""
 
     def __init__(self, world: ClientWorld) -> None:
         self.world = world
@@ -34,7 +34,7 @@ class Holder:
 
 
 class Hold:
-    """One acquisition of a lock, permit, leadership or job by one client."""
+    """One acquisition of a lock, permit, leadership or job by a simulated client, kept to check mutual exclusion."""
 
     def __init__(self, holder: Holder, handle: Holdable, *, shared: bool) -> None:
         self.holder = holder
@@ -58,7 +58,7 @@ class Hold:
 
 
 class FencedResource:
-    """A resource outside the cluster that checks mutual exclusion and fencing for the recipe that protects it."""
+    """A simulated external resource that checks mutual exclusion and fencing for the recipe that protects it."""
 
     def __init__(self, name: str, capacity: int) -> None:
         self.name = name

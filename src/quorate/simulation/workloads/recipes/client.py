@@ -23,7 +23,7 @@ LIFETIME_RANGE_S: Final = (5.0, 60.0)
 
 @dataclass(slots=True)
 class SharedState:
-    """The histories and external resources that all clients of a recipes run share."""
+    """The histories and fenced resources that all simulated clients of the recipes workload share."""
 
     pause_s: float
     """The average delay between two activities of a task."""
@@ -45,7 +45,7 @@ class SharedState:
         return self._resources[name]
 
 
-class Actor(Holder):
+class RecipeActor(Holder):
     """A simulated application that runs random recipe activities in several tasks on one `AsyncClient`."""
 
     def __init__(self, shared: SharedState, world: ClientWorld, client: AsyncClient) -> None:
@@ -80,4 +80,4 @@ class Actor(Holder):
             await asyncio.sleep(self.shared.pause_s * self.random.uniform(0.5, 1.5))
 
 
-Activity: TypeAlias = Callable[[Actor], Awaitable[None]]
+Activity: TypeAlias = Callable[[RecipeActor], Awaitable[None]]

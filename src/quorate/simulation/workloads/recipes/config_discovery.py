@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Final
 
-from quorate.simulation.workloads.recipes.client import TTL_CHOICES_S, Actor
+from quorate.simulation.workloads.recipes.client import TTL_CHOICES_S, RecipeActor
 
 DEFAULT_CONFIG: Final = MappingProxyType({"left": 0, "right": 0})
 """Both fields are always updated together, so a difference reveals a partial update."""
@@ -17,8 +17,11 @@ PROPAGATION_TIMEOUT_S: Final = 10.0
 
 
 @dataclass(slots=True)
-class ConfigState:
-    """The true state of one configuration. It has one writer at a time, and its value only increases."""
+class ConfigWriteRecord:
+    """The latest values that simulated clients attempted and confirmed writing to one live configuration.
+
+    It has one writer at a time, and its value only increases.
+    """
 
     last_attempted: int = 0
     last_confirmed: int = 0
@@ -30,12 +33,12 @@ class ConfigState:
 
 @dataclass(slots=True)
 class ConfigHistory:
-    """The true state of all configurations in a run."""
+    """The write records of all live configurations that simulated clients update in a run."""
 
-    configs: tuple[ConfigState, ...] = field(default_factory=lambda: tuple(ConfigState() for _ in range(5)))
+    configs: tuple[ConfigWriteRecord, ...] = field(default_factory=lambda: tuple(ConfigWriteRecord() for _ in range(5)))
 
 
-async def update_config(actor: Actor) -> None:
+async def update_config(actor: RecipeActor) -> None:
     """Increase the value of a random configuration, unless another write to it may be in progress."""
     number = actor.random.randrange(len(actor.shared.history(ConfigHistory).configs))
     state = actor.shared.history(ConfigHistory).configs[number]
@@ -51,7 +54,7 @@ async def update_config(actor: Actor) -> None:
     actor.world.coverage["config updates"] += 1
 
 
-async def read_config(actor: Actor) -> None:
+async def read_config(actor: RecipeActor) -> None:
     """Follow a configuration, and check that it never goes backwards or shows a partial update."""
     number = actor.random.randrange(len(actor.shared.history(ConfigHistory).configs))
     last_seen = 0
@@ -69,20 +72,20 @@ async def read_config(actor: Actor) -> None:
     check(config.current)
 
 
-async def register_service(actor: Actor) -> None:
+async def register_service(actor: RecipeActor) -> None:
     async with actor.client.register("api", address=actor.world.name, ttl=actor.random.choice(TTL_CHOICES_S)):
         await asyncio.sleep(actor.random.uniform(0.0, 2.0))
     actor.world.coverage["services deregistered"] += 1
 
 
-async def put_leased_key(actor: Actor) -> None:
+async def put_leased_key(actor: RecipeActor) -> None:
     """Write a key under a lease. The final check detects the key if it outlives the lease."""
     async with actor.client.lease(actor.random.choice(TTL_CHOICES_S)) as lease:
         await actor.client.put(f"lent/{actor.world.name}", "here", lease=lease)
         await asyncio.sleep(actor.random.uniform(0.0, 1.0))
 
 
-async def check_views_converge(actor: Actor) -> None:
+async def check_views_converge(actor: RecipeActor) -> None:
     """Check that the cached configurations and service instances become current once the faults have ended."""
     deadline_s = actor.world.now_s() + PROPAGATION_TIMEOUT_S
     async with (

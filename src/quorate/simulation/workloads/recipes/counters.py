@@ -8,7 +8,7 @@ from typing import Final
 from quorate.client.async_client import AsyncClient
 from quorate.errors import Conflict, Refused
 from quorate.simulation.harness.scenario import ClientWorld
-from quorate.simulation.workloads.recipes.client import Actor
+from quorate.simulation.workloads.recipes.client import RecipeActor
 
 COUNTER_NAME: Final = "pages"
 LIMITER_NAME: Final = "login"
@@ -18,7 +18,7 @@ WINDOW_S: Final = 3.0
 
 @dataclass(slots=True)
 class CounterHistory:
-    """The results of all counter increments and rate limiter hits in a run."""
+    """The results of simulated clients' counter increments and rate limiter hits, recorded for checking."""
 
     totals: dict[int, None] = field(default_factory=dict)
     """The value that each increment returned, as an ordered set."""
@@ -29,7 +29,7 @@ class CounterHistory:
     """The (request, response) times of each accepted hit."""
 
 
-async def increment_counter(actor: Actor) -> None:
+async def increment_counter(actor: RecipeActor) -> None:
     """Add 1 to the counter, and check that the result is unique and greater than all results known before the call."""
     history, world = actor.shared.history(CounterHistory), actor.world
     max_before = history.max_total
@@ -60,7 +60,7 @@ async def check_counter(history: CounterHistory, world: ClientWorld, client: Asy
         world.fail("counter", f"the counter is {value}, expected between {minimum} and {maximum}")
 
 
-async def hit_limiter(actor: Actor) -> None:
+async def hit_limiter(actor: RecipeActor) -> None:
     """Hit the rate limiter, and check that the accepted hits entirely within one window never exceed the limit."""
     history, world = actor.shared.history(CounterHistory), actor.world
     sent_s = world.now_s()
@@ -79,7 +79,7 @@ async def hit_limiter(actor: Actor) -> None:
     world.coverage["hits accepted"] += 1
 
 
-async def transfer(actor: Actor) -> None:
+async def transfer(actor: RecipeActor) -> None:
     """Move money between two accounts in a transaction, and check that the balances still add up to zero."""
     client, amount = actor.client, actor.random.randint(1, 10)
     try:

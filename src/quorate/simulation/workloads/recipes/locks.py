@@ -12,7 +12,7 @@ from quorate.client.async_client import AsyncClient
 from quorate.client.recipes.lock_base import AsyncBaseLock
 from quorate.errors import Compacted
 from quorate.simulation.workloads.recipes.checker import FencedResource, Hold
-from quorate.simulation.workloads.recipes.client import TTL_CHOICES_S, Actor
+from quorate.simulation.workloads.recipes.client import TTL_CHOICES_S, RecipeActor
 
 TIMEOUT_CHOICES_S: Final = (None, None, 0.0, 0.3, 4.0)
 GPU_COUNT: Final = 2
@@ -21,7 +21,7 @@ OBSERVE_DURATION_S: Final = 4.0
 
 @dataclass(frozen=True, slots=True)
 class LockType:
-    """A lock-like recipe under test and the resource that it protects."""
+    """A lock-like recipe that the simulator tests, and the resource that it protects."""
 
     name: str
     """Prefix of this recipe's coverage counters."""
@@ -61,7 +61,7 @@ LOCK_TYPES: Final = (
 )
 
 
-async def use_lock(actor: Actor) -> None:
+async def use_lock(actor: RecipeActor) -> None:
     """Acquire a random type of lock, hold it for a while and release it."""
     random = actor.random
     lock_type = random.choice(LOCK_TYPES)
@@ -74,7 +74,7 @@ async def use_lock(actor: Actor) -> None:
     actor.world.coverage[f"{lock_type.name} released"] += 1
 
 
-async def _cancel_acquire(actor: Actor, lock: AsyncBaseLock) -> None:
+async def _cancel_acquire(actor: RecipeActor, lock: AsyncBaseLock) -> None:
     """Cancel an acquisition while it is waiting or just after it has succeeded."""
     acquire_task = asyncio.ensure_future(lock.acquire())
     await asyncio.wait([acquire_task], timeout=actor.random.uniform(0.0, 0.05))
@@ -85,7 +85,7 @@ async def _cancel_acquire(actor: Actor, lock: AsyncBaseLock) -> None:
     actor.world.coverage["acquisitions cancelled"] += 1
 
 
-async def _run_critical_section(actor: Actor, lock: AsyncBaseLock, lock_type: LockType) -> None:
+async def _run_critical_section(actor: RecipeActor, lock: AsyncBaseLock, lock_type: LockType) -> None:
     random, world = actor.random, actor.world
     resource = actor.shared.resource(lock_type.resource, lock_type.capacity)
     hold = resource.record_acquisition(actor, lock, shared=lock_type.shared)
@@ -107,7 +107,7 @@ async def _run_critical_section(actor: Actor, lock: AsyncBaseLock, lock_type: Lo
 
 
 async def _fenced_write(
-    actor: Actor, resource: FencedResource, lock: AsyncBaseLock, hold: Hold, lock_type: LockType
+    actor: RecipeActor, resource: FencedResource, lock: AsyncBaseLock, hold: Hold, lock_type: LockType
 ) -> None:
     """Write to the external resource, and sometimes to a ledger key in a transaction that the servers fence."""
     if lock_type.capacity > 1 or lock_type.shared:
@@ -121,7 +121,7 @@ async def _fenced_write(
         resource.confirmed_token = max(resource.confirmed_token, hold.token)
 
 
-async def read_ledger(actor: Actor) -> None:
+async def read_ledger(actor: RecipeActor) -> None:
     """Check that a ledger key never holds an older token than one that is known to have been written."""
     lock_type = actor.random.choice(LOCK_TYPES)
     min_token = actor.shared.resource(lock_type.resource, lock_type.capacity).confirmed_token
@@ -132,7 +132,7 @@ async def read_ledger(actor: Actor) -> None:
         )
 
 
-async def watch_ledger(actor: Actor) -> None:
+async def watch_ledger(actor: RecipeActor) -> None:
     """Watch the ledger keys, and check that their tokens never decrease."""
     last_tokens: dict[str, int] = {}
     with suppress(TimeoutError, Compacted):
@@ -147,7 +147,7 @@ async def watch_ledger(actor: Actor) -> None:
                 actor.world.coverage["changes watched"] += 1
 
 
-async def observe_leaders(actor: Actor) -> None:
+async def observe_leaders(actor: RecipeActor) -> None:
     """Observe an election, and check that leaders are reported in order and at most once each."""
     world = actor.world
     min_token = actor.shared.resource("throne").newest_token
@@ -164,7 +164,7 @@ async def observe_leaders(actor: Actor) -> None:
                 world.coverage["leaders observed"] += 1
 
 
-async def acquire_all_locks(actor: Actor) -> None:
+async def acquire_all_locks(actor: RecipeActor) -> None:
     """Acquire each type of lock in sequence, to check that no abandoned claim blocks it."""
     for lock_type in LOCK_TYPES:
         async with lock_type.create(actor.client, ttl=TTL_CHOICES_S[0], timeout=None) as lock:

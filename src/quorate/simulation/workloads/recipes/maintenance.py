@@ -6,17 +6,17 @@ import asyncio
 
 from quorate.client.async_client import AsyncClient
 from quorate.client.etcd.errors import EtcdClientError
-from quorate.simulation.workloads.recipes.client import CALL_TIMEOUT_S, TTL_CHOICES_S, Actor
+from quorate.simulation.workloads.recipes.client import CALL_TIMEOUT_S, TTL_CHOICES_S, RecipeActor
 from quorate.simulation.workloads.recipes.locks import LOCK_TYPES, TIMEOUT_CHOICES_S
 from quorate.wire.etcd.messages import CompactionRequest, LeaseRevokeRequest, RangeRequest
 
 
-async def compact(actor: Actor) -> None:
+async def compact(actor: RecipeActor) -> None:
     """Compact the whole history, which forces watchers that are behind to read the current state again."""
     await _compact(actor, actor.client)
 
 
-async def _compact(actor: Actor, client: AsyncClient) -> None:
+async def _compact(actor: RecipeActor, client: AsyncClient) -> None:
     etcd = client._context.etcd
     revision = (await etcd.range(RangeRequest(key=b"quorate"))).header.revision
     try:
@@ -26,7 +26,7 @@ async def _compact(actor: Actor, client: AsyncClient) -> None:
         actor.world.coverage["compactions failed"] += 1
 
 
-async def force_release_lock(actor: Actor) -> None:
+async def force_release_lock(actor: RecipeActor) -> None:
     """Force-release a lock that this client holds, and check that the client is notified.
 
     Half of the time, the client is disconnected while this happens, and the operator also compacts the deletion.
@@ -53,7 +53,7 @@ async def force_release_lock(actor: Actor) -> None:
         await lock.end_block(failed=True)
 
 
-async def revoke_session(actor: Actor) -> None:
+async def revoke_session(actor: RecipeActor) -> None:
     """Revoke this client's session as an operator would. Other clients may acquire its locks before it is notified."""
     context = actor.client._context
     session = await context.sessions.get_shared(actor.random.choice(TTL_CHOICES_S))

@@ -11,7 +11,7 @@ from typing import Final
 from quorate.client.async_client import AsyncClient
 from quorate.client.recipes.queue import QueueEmpty
 from quorate.simulation.harness.scenario import ClientWorld
-from quorate.simulation.workloads.recipes.client import TTL_CHOICES_S, Actor
+from quorate.simulation.workloads.recipes.client import TTL_CHOICES_S, RecipeActor
 
 QUEUE_NAME: Final = "jobs"
 MAX_ATTEMPTS: Final = 2
@@ -21,8 +21,11 @@ DRAIN_TIMEOUT_S: Final = 6.0
 
 
 @dataclass(slots=True)
-class JobHistory:
-    """The true state of all jobs in a run. Each job's value is a unique number."""
+class JobObservations:
+    """The progress of each queue job, as the simulated producers and workers observed it.
+
+    Each job's value is a unique number.
+    """
 
     last_number: int = 0
     enqueued: dict[int, None] = field(default_factory=dict)
@@ -40,8 +43,8 @@ class Failed(Exception):
     """Raised by a worker to simulate a failed job."""
 
 
-async def enqueue_job(actor: Actor) -> None:
-    jobs, random = actor.shared.history(JobHistory), actor.random
+async def enqueue_job(actor: RecipeActor) -> None:
+    jobs, random = actor.shared.history(JobObservations), actor.random
     jobs.last_number += 1
     number = jobs.last_number
     delay_s = random.choice((0.0, 0.0, 0.0, 2.0 * random.random()))
@@ -50,9 +53,9 @@ async def enqueue_job(actor: Actor) -> None:
     actor.world.coverage["jobs enqueued"] += 1
 
 
-async def process_job(actor: Actor) -> None:
+async def process_job(actor: RecipeActor) -> None:
     """Take one job, and finish it, fail it, or let a time limit cancel it."""
-    jobs, random, world = actor.shared.history(JobHistory), actor.random, actor.world
+    jobs, random, world = actor.shared.history(JobObservations), actor.random, actor.world
     queue = actor.client.queue(
         QUEUE_NAME, ttl=random.choice(TTL_CHOICES_S), attempts=MAX_ATTEMPTS, retry_after=random.random()
     )
@@ -90,7 +93,7 @@ async def process_job(actor: Actor) -> None:
         world.coverage["jobs done"] += 1
 
 
-async def drain_and_check(jobs: JobHistory, world: ClientWorld, client: AsyncClient) -> None:
+async def drain_and_check(jobs: JobObservations, world: ClientWorld, client: AsyncClient) -> None:
     """Drain the queue after all workers have stopped, and check that every job was completed or dead-lettered."""
     with suppress(QueueEmpty):
         while True:

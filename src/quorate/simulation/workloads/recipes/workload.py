@@ -13,7 +13,7 @@ from quorate.simulation.harness.scenario import ClientWorld, Scenario, ScenarioU
 from quorate.simulation.runtime.plan import Plan
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.workloads.recipes import barriers, config_discovery, counters, locks, maintenance, queues
-from quorate.simulation.workloads.recipes.client import CALL_TIMEOUT_S, Activity, Actor, SharedState
+from quorate.simulation.workloads.recipes.client import CALL_TIMEOUT_S, Activity, RecipeActor, SharedState
 
 INSPECTION_CALL_TIMEOUT_S: Final = 15.0
 """The final inspection must not time out. A node whose disk stays slow can take several seconds to serve a read."""
@@ -51,7 +51,7 @@ async def run_client(shared: SharedState, world: ClientWorld) -> None:
     """Run activities on a series of `AsyncClient` instances until the workload stops."""
     while world.number not in shared.finished_clients:
         async with _create_client(world) as client:
-            actor = Actor(shared, world, client)
+            actor = RecipeActor(shared, world, client)
             await actor.run(ACTIVITIES)
             if world.stopping:
                 await _check_liveness(actor)
@@ -67,7 +67,7 @@ def _create_client(world: ClientWorld, timeout_s: float = CALL_TIMEOUT_S) -> Asy
     return AsyncClient(world.servers, random=world.random, wall_clock=world.wall_clock, timeout=timeout_s)
 
 
-async def _check_liveness(actor: Actor) -> None:
+async def _check_liveness(actor: RecipeActor) -> None:
     """Check that every lock can be acquired and every cached view converges, now that the faults have ended."""
     while True:
         try:
@@ -91,7 +91,7 @@ async def check_final_state(shared: SharedState, world: ClientWorld) -> None:
                 )
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
-        await queues.drain_and_check(shared.history(queues.JobHistory), world, client)
+        await queues.drain_and_check(shared.history(queues.JobObservations), world, client)
         await counters.check_counter(shared.history(counters.CounterHistory), world, client)
 
 

@@ -37,7 +37,10 @@ DIRECTORIES: Final = (
 
 @dataclass(frozen=True, slots=True)
 class WorkloadOptions:
-    """The size and shape of the ZooKeeper workload. Each client derives its own random generator from the seed."""
+    """The size and shape of the simulated ZooKeeper workload.
+
+    Each client derives its own random generator from the seed.
+    """
 
     seed: int
     clients: int = 10
@@ -63,7 +66,7 @@ class WorkloadOptions:
 
 @dataclass(slots=True, eq=False)
 class TrackedEphemeral:
-    """An ephemeral znode that is known to have been created, and whose existence clients keep checking."""
+    """An ephemeral znode that a simulated client created, and whose existence the clients keep checking."""
 
     path: str
     create_zxid: int
@@ -74,7 +77,7 @@ class TrackedEphemeral:
 
 
 class FencedResource:
-    """A lock-protected resource outside the cluster that rejects fencing tokens lower than the highest it has seen."""
+    """The ZooKeeper workload's simulated lock-protected resource, which rejects tokens below the highest seen."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder
@@ -95,7 +98,7 @@ class FencedResource:
 
 @dataclass(slots=True)
 class SharedState:
-    """State that all clients of a run share.
+    """The options, recorder and known znodes that all simulated ZooKeeper clients of a run share.
 
     It holds no asyncio objects, because each client has its own event loop.
     """

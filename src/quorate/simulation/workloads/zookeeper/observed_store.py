@@ -58,7 +58,7 @@ def _create_frontend(store: Store, group: Group, config: FrontendConfig) -> ZooK
 
 
 class SmallChunkStore(Store):
-    """A ZooKeeper store that writes snapshots in very small chunks, so that writes can interleave with them."""
+    """A ZooKeeper store for simulations that writes snapshots in tiny chunks, so that writes interleave with them."""
 
     def snapshot(self) -> SnapshotWriter:
         writer = super().snapshot()
@@ -67,7 +67,7 @@ class SmallChunkStore(Store):
 
 
 class ObservedStore(SmallChunkStore):
-    """A ZooKeeper store that checks its invariants and reports its results and state for comparison across replicas."""
+    """A ZooKeeper store for simulations that checks invariants and reports results and state to compare replicas."""
 
     def __init__(self, checker: StateHashChecker, node: NodeId) -> None:
         super().__init__()

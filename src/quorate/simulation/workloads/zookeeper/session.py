@@ -46,7 +46,10 @@ TraceCallback: TypeAlias = Callable[[str, str, str], object]
 
 @dataclass(slots=True)
 class Recorder:
-    """Collects the history and coverage counters of all clients in a run. `now_s` returns true time."""
+    """Collects the history and coverage counters of all simulated ZooKeeper clients in a run.
+
+    `now_s` returns true time.
+    """
 
     now_s: Callable[[], float]
     on_trace: TraceCallback | None = None
@@ -56,7 +59,7 @@ class Recorder:
 
 
 class RecordedWatch:
-    """A ZooKeeper watch's history record, with an event to wait on until it fires."""
+    """The history record of a simulated client's ZooKeeper watch, with an event to wait on until it fires."""
 
     __slots__ = ("finished", "record")
 
@@ -67,7 +70,7 @@ class RecordedWatch:
 
 
 class RecordedSession:
-    """A ZooKeeper session whose calls are added to the history and return their record instead of raising errors.
+    """A simulated client's ZooKeeper session, whose calls are recorded and return their record instead of raising.
 
     The session has ended once `record.end` is set. `is_linearizable` marks a call as part of the history that is
     checked for linearizability.

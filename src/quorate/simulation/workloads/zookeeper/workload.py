@@ -114,7 +114,7 @@ timeout.
 
 
 class ZooKeeperWorkload:
-    """A set of ZooKeeper clients that run random activities and record a history for the checker.
+    """A set of simulated ZooKeeper clients that run random activities and record a history for the checker.
 
     `now_s` returns true time. The findings are complete once all clients have ended.
     """

@@ -12,7 +12,7 @@ import pytest
 from google.protobuf.message import Message
 
 from quorate.net.tls.contexts import server_context
-from quorate.net.tls.credentials import Credentials
+from quorate.net.tls.credentials import TlsCredentials
 from quorate.security.ca import CertificateAuthority
 from quorate.security.principal import ANONYMOUS, AuthMethod, Principal
 from quorate.services.etcd.common.config import EtcdOptions
@@ -368,7 +368,7 @@ def test_certificate_common_name_authenticates_user(tmp_path: Path) -> None:
     ann = authority.issue("client", "ann", [], 2)
     trusted = (tmp_path / "ca.pem").read_bytes()
     context = server_context(server, server.with_suffix(".key"), tmp_path / "ca.pem", protocols=["h2"])
-    with running_frontends(1, OPTIONS, credentials=Credentials(context, allows_plaintext=True)) as frontends:
+    with running_frontends(1, OPTIONS, credentials=TlsCredentials(context, allows_plaintext=True)) as frontends:
         anonymous = AuthClient(frontends)
         anonymous.call_all(
             pb.AuthUserAddRequest(name="ann", options=pb.UserAddOptions(no_password=True)),

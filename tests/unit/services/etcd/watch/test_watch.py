@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from quorate.net.grpc.api import Streaming
+from quorate.net.grpc.api import StreamingMethod
 from quorate.net.grpc.status import Code
 from quorate.services.etcd.pipeline.async_handlers import RpcError
 from quorate.services.etcd.rpc.local_client import WATCH_PATH, LocalClient
@@ -365,7 +365,7 @@ def test_local_client_watch_raises_when_memory_quota_is_exceeded(
     harness.apply(put(b"a"), put(b"a"), compact(3))
 
     async def follow(start_revision: int) -> None:
-        local_client = LocalClient({WATCH_PATH: Streaming(harness.manager.open)}, RecordedCall())
+        local_client = LocalClient({WATCH_PATH: StreamingMethod(harness.manager.open)}, RecordedCall())
         watch = local_client.watch(b"a", b"", start_revision)
         assert await watch.next_response() is None
         watch.close()

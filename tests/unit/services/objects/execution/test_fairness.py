@@ -7,7 +7,7 @@ import json
 import pytest
 
 from quorate.objects.protocol.messages import CallBatch, ToWorker
-from quorate.objects.worker.executor import Executor
+from quorate.objects.worker.executor import UserCodeExecutor
 from quorate.services.objects.execution.call_queues import INITIAL_BATCH_SIZE
 from tests.support.objects_cluster import APPLES, PEARS, Cluster
 
@@ -27,14 +27,14 @@ def test_backlog_of_due_tasks_does_not_starve_calls() -> None:
 
 def test_slow_calls_run_in_small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = []
-    original_handle = Executor.handle
+    original_handle = UserCodeExecutor.handle
 
-    def record_size(executor: Executor, message: ToWorker) -> None:
+    def record_size(executor: UserCodeExecutor, message: ToWorker) -> None:
         if isinstance(message, CallBatch):
             sizes.append(len(message.calls))
         original_handle(executor, message)
 
-    monkeypatch.setattr(Executor, "handle", record_size)
+    monkeypatch.setattr(UserCodeExecutor, "handle", record_size)
     cluster = Cluster()
     frontend = cluster.frontend(cluster.leader)
     machine = cluster.nodes.machine(cluster.leader)

@@ -11,7 +11,7 @@ from quorate.services.zookeeper.server.container_reaper import SCAN_BATCH_SIZE, 
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.tree import CONTAINER
 from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import Reader
+from quorate.wire.zookeeper.jute import JuteReader
 from quorate.wire.zookeeper.protocol import (
     PING_XID,
     Create,
@@ -39,7 +39,7 @@ def writer() -> Writer:
 def test_create_container_returns_path_and_stat() -> None:
     writer = Writer()
     result = writer.write(Op.CREATE_CONTAINER, Create(b"/box", b"data", flags=CONTAINER).encode())
-    reader = Reader(result[2])
+    reader = JuteReader(result[2])
     assert (reader.string("path"), Stat.decode(reader)) == (b"/box", writer.stat(b"/box"))
 
 

@@ -14,7 +14,7 @@ from quorate.services.zookeeper.server.connection import REPLY_BUDGET_BYTES, Con
 from quorate.services.zookeeper.server.handlers import MAX_IDENTITIES, MAX_MULTI_READ_OPERATIONS
 from quorate.services.zookeeper.server.scheduler import RESUME_BUDGET_BYTES
 from quorate.services.zookeeper.server.session_manager import MAX_EXPIRIES_PER_TICK
-from quorate.wire.zookeeper.jute import Reader, pack_buffer, pack_strings
+from quorate.wire.zookeeper.jute import JuteReader, pack_buffer, pack_strings
 from quorate.wire.zookeeper.protocol import (
     MAX_ACL_ENTRIES,
     MULTI_END,
@@ -61,14 +61,14 @@ def test_large_child_list_is_encoded_once_and_reflects_state_at_request_time() -
             clients[0].send_create(3, b"/p/later")
             for raw in clients:
                 xid, zxid, code, record = await raw.reply()
-                reader = Reader(record)
+                reader = JuteReader(record)
                 assert (xid, code) == (2, 0) and sorted(reader.strings("children")) == names
                 assert reader.remaining() == 68
                 assert await raw.event() == (4, b"/p")
             assert len(lists) == 1
             assert (await clients[0].reply())[1] > zxid
             _, record = await clients[1].call(4, Op.GET_CHILDREN, read_record(b"/p"))
-            assert sorted(Reader(record).strings("children")) == [*names, b"later"]
+            assert sorted(JuteReader(record).strings("children")) == [*names, b"later"]
 
     on_simulated_loop(scenario)
 
@@ -79,7 +79,7 @@ def test_get_ephemerals_handles_session_with_many_znodes() -> None:
             raw = await RawClient.open(cluster.endpoints[0])
             names = await create_children(raw, b"/p", NAME_BATCH_SIZE, flags=1)
             code, record = await raw.call(2, Op.GET_EPHEMERALS, b"\0\0\0\2/p")
-            assert (code, Reader(record).strings("paths")) == (0, [b"/p/" + name for name in names])
+            assert (code, JuteReader(record).strings("paths")) == (0, [b"/p/" + name for name in names])
             assert await raw.call(3, Op.GET_EPHEMERALS, b"\0\0\0\2/q") == (0, pack_strings(()))
 
     on_simulated_loop(scenario)

@@ -8,7 +8,7 @@ from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_APPLY
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.tree import EventItem, Result, StoreBusy
-from quorate.wire.zookeeper.jute import Reader
+from quorate.wire.zookeeper.jute import JuteReader
 from quorate.wire.zookeeper.protocol import (
     Check,
     Create,
@@ -177,7 +177,7 @@ def test_reads_see_old_state_until_events_of_long_command_are_sent() -> None:
             assert await late.is_silent() and await reader.is_silent() and tree.undo is not None
             cluster.release()
             xid, _, code, body = await reader.reply()
-            names = Reader(body).strings("children")
+            names = JuteReader(body).strings("children")
             assert (xid, code, len(names)) == (7, 0, ZNODE_COUNT + 2) and b"b" not in names
             assert data_of((await late.reply())[3]) == b"new"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorate.services.zookeeper.store.tree import Result
-from quorate.wire.zookeeper.jute import Reader
+from quorate.wire.zookeeper.jute import JuteReader
 from quorate.wire.zookeeper.protocol import (
     MULTI_END,
     MULTI_HEADER,
@@ -29,7 +29,7 @@ def multi(writer: Writer, *items: MultiItem) -> Result:
 
 
 def errors(result: Result) -> list[int]:
-    results = read_multi_results(Reader(result[2]))
+    results = read_multi_results(JuteReader(result[2]))
     assert all(item.op is Op.ERROR for item in results)
     return [item.error for item in results]
 
@@ -45,7 +45,7 @@ def test_all_operations_share_one_zxid() -> None:
         Delete(b"/a/b"),
     )
     assert result[:2] == (0, 2)
-    results = read_multi_results(Reader(result[2]))
+    results = read_multi_results(JuteReader(result[2]))
     assert [item.op for item in results] == [Op.CREATE, Op.CREATE2, Op.CHECK, Op.SET_DATA, Op.DELETE]
     assert [item.path for item in results] == [b"/a", b"/a/b", None, None, None]
     assert results[3].stat is not None and results[3].stat.version == 1
@@ -81,7 +81,7 @@ def test_failed_multi_is_fully_rolled_back() -> None:
 def test_sequence_numbers_increase_within_one_multi() -> None:
     writer = Writer()
     result = multi(writer, Create(b"/n", b"", flags=2), Create(b"/n", b"", flags=2))
-    paths = [item.path for item in read_multi_results(Reader(result[2]))]
+    paths = [item.path for item in read_multi_results(JuteReader(result[2]))]
     assert paths == [b"/n0000000000", b"/n0000000001"]
 
 
@@ -104,7 +104,7 @@ def test_create_with_unsupported_flags_is_rejected(flags: int, error: int) -> No
 def test_create_container_in_multi_returns_create2_result() -> None:
     writer = Writer()
     result = multi(writer, Create(b"/box", b"", flags=4, op=Op.CREATE_CONTAINER), Create(b"/box/a", b""))
-    (box, child) = read_multi_results(Reader(result[2]))
+    (box, child) = read_multi_results(JuteReader(result[2]))
     assert (box.op, box.path, box.stat and box.stat.ephemeral_owner) == (Op.CREATE2, b"/box", 0)
     assert child == MultiResult(Op.CREATE, path=b"/box/a")
 
@@ -114,7 +114,7 @@ def test_create_ttl_in_multi_is_unimplemented() -> None:
     result = Writer().write(
         Op.MULTI, items + MULTI_HEADER.pack(Op.DELETE, False, -1) + Delete(b"/").encode() + MULTI_END
     )
-    assert read_multi_results(Reader(result[2])) == [MultiResult(Op.ERROR, -6), MultiResult(Op.ERROR, -2)]
+    assert read_multi_results(JuteReader(result[2])) == [MultiResult(Op.ERROR, -6), MultiResult(Op.ERROR, -2)]
 
 
 def test_set_acl_in_multi_is_a_marshalling_error() -> None:

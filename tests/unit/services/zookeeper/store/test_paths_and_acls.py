@@ -6,7 +6,7 @@ import pytest
 
 from quorate.services.zookeeper.store.acls import OPEN_ACL, AclCache
 from quorate.services.zookeeper.store.paths import is_valid_path
-from quorate.wire.zookeeper.jute import NULL, Reader
+from quorate.wire.zookeeper.jute import NULL, JuteReader
 from quorate.wire.zookeeper.protocol import OPEN_ACL_UNSAFE, AclEntry, pack_acl
 
 
@@ -69,28 +69,28 @@ def test_characters_forbidden_by_zookeeper_are_rejected(character: str) -> None:
 )
 def test_acl_identity_is_validated_per_scheme(scheme: bytes, identity: bytes, valid: bool) -> None:
     encoded = pack_acl((AclEntry(1, scheme, identity),))
-    assert AclCache().read(Reader(encoded)) == (encoded if valid else None)
+    assert AclCache().read(JuteReader(encoded)) == (encoded if valid else None)
 
 
 def test_empty_and_null_acls_are_invalid() -> None:
-    assert AclCache().read(Reader(bytes(4))) is None
-    assert AclCache().read(Reader(NULL)) is None
+    assert AclCache().read(JuteReader(bytes(4))) is None
+    assert AclCache().read(JuteReader(NULL)) is None
 
 
 def test_duplicate_entries_are_dropped_and_equal_acls_are_interned() -> None:
     acls = AclCache()
-    first = acls.read(Reader(pack_acl(OPEN_ACL_UNSAFE)))
+    first = acls.read(JuteReader(pack_acl(OPEN_ACL_UNSAFE)))
     duplicated = pack_acl(OPEN_ACL_UNSAFE + OPEN_ACL_UNSAFE)
     assert first == OPEN_ACL
-    assert acls.read(Reader(duplicated)) is first
+    assert acls.read(JuteReader(duplicated)) is first
     assert acls.lookup(duplicated) is first
 
 
 def test_acl_cache_is_bounded() -> None:
     acls = AclCache()
     for number in range(10_000):
-        acls.read(Reader(pack_acl((AclEntry(1, b"digest", b"user:%d" % number),))))
+        acls.read(JuteReader(pack_acl((AclEntry(1, b"digest", b"user:%d" % number),))))
     assert len(acls._cache) <= 4098
     long_acl = pack_acl((AclEntry(1, b"digest", b"user:" + b"x" * 2000),))
-    assert acls.read(Reader(long_acl)) == long_acl
+    assert acls.read(JuteReader(long_acl)) == long_acl
     assert acls.lookup(long_acl) is None

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.store import Store
-from quorate.wire.zookeeper.jute import NULL, Reader, pack_buffer
+from quorate.wire.zookeeper.jute import NULL, JuteReader, pack_buffer
 from quorate.wire.zookeeper.protocol import (
     OPEN_ACL_UNSAFE,
     STAT,
@@ -309,4 +309,4 @@ def test_data_bytes_counts_all_paths_and_data() -> None:
 
 
 def test_result_body_can_be_decoded_with_reader() -> None:
-    assert Reader(Writer().create(b"/a")[2]).string("path") == b"/a"
+    assert JuteReader(Writer().create(b"/a")[2]).string("path") == b"/a"

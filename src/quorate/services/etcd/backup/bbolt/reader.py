@@ -60,7 +60,7 @@ class Database:
 
 @dataclass(frozen=True, slots=True)
 class _Page:
-    """A parsed branch or leaf page, including its overflow pages."""
+    """A branch or leaf page parsed from a bbolt database file, including its overflow pages."""
 
     data: FileData
     page_id: int

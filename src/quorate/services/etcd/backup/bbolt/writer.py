@@ -31,15 +31,15 @@ EntrySource: TypeAlias = Callable[[], Iterable[tuple[bytes, bytes]]]
 
 
 class Bucket(NamedTuple):
-    """The name and entries of a bucket to write."""
+    """The name and entries of a bucket to write to a bbolt database file."""
 
     name: bytes
     entries: EntrySource
     """Returns the keys and values, sorted by key. Every call must return the same entries."""
 
 
-class _Leaf(NamedTuple):
-    """The planned layout of one leaf page: its first key, entry count and size in pages."""
+class _LeafLayout(NamedTuple):
+    """The planned layout of one leaf page of a bbolt file: its first key, entry count and size in pages."""
 
     first_key: bytes
     entry_count: int
@@ -47,12 +47,12 @@ class _Leaf(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class _Tree:
-    """The planned B+ tree of one bucket, with its page IDs assigned."""
+class _TreeLayout:
+    """The planned B+ tree of one bucket in a bbolt file that is being written, with its page IDs assigned."""
 
     bucket: Bucket
     first_page: int
-    leaves: list[_Leaf]
+    leaves: list[_LeafLayout]
     branches: list[bytes]
     """The encoded branch pages, which follow the leaves in the file."""
     root: int
@@ -64,7 +64,7 @@ class DatabaseWriter:
     def __init__(self, buckets: Sequence[Bucket]) -> None:
         """Create a writer for `buckets`, which must be sorted by name."""
         self._buckets = buckets
-        self._trees: list[_Tree] = []
+        self._trees: list[_TreeLayout] = []
         self.size_bytes = 0
         """The size of the file, which `measure` sets."""
 
@@ -72,7 +72,7 @@ class DatabaseWriter:
         """Plan the page layout of every bucket, and compute `size_bytes`."""
         next_page = FREELIST_PAGE_ID + 1
         for bucket in self._buckets:
-            leaves: list[_Leaf] = []
+            leaves: list[_LeafLayout] = []
             yield from _plan_leaves(bucket.entries(), leaves)
             tree = _build_tree(bucket, next_page, leaves)
             self._trees.append(tree)
@@ -95,14 +95,14 @@ class DatabaseWriter:
         yield self._root_page()
 
 
-def _plan_leaves(entries: Iterable[tuple[bytes, bytes]], leaves: list[_Leaf]) -> Steps[None]:
+def _plan_leaves(entries: Iterable[tuple[bytes, bytes]], leaves: list[_LeafLayout]) -> Steps[None]:
     """Append the planned leaves to `leaves`. Each gets as many entries as fit in a page, but at least one."""
     first_key, count, size_bytes = b"", 0, PAGE_HEADER.size
     batch_count = batch_bytes = 0
     for key, value in entries:
         entry_bytes = ELEMENT_BYTES + len(key) + len(value)
         if count and size_bytes + entry_bytes > PAGE_BYTES:
-            leaves.append(_Leaf(first_key, count, pages_for(size_bytes)))
+            leaves.append(_LeafLayout(first_key, count, pages_for(size_bytes)))
             count, size_bytes = 0, PAGE_HEADER.size
         if not count:
             first_key = key
@@ -114,14 +114,14 @@ def _plan_leaves(entries: Iterable[tuple[bytes, bytes]], leaves: list[_Leaf]) ->
             yield batch_count
             batch_count = batch_bytes = 0
     # An empty bucket has an empty leaf.
-    leaves.append(_Leaf(first_key, count, pages_for(size_bytes)))
+    leaves.append(_LeafLayout(first_key, count, pages_for(size_bytes)))
 
 
-def _count_leaf_pages(leaves: Iterable[_Leaf]) -> int:
+def _count_leaf_pages(leaves: Iterable[_LeafLayout]) -> int:
     return sum(leaf.page_count for leaf in leaves)
 
 
-def _build_tree(bucket: Bucket, first_page: int, leaves: list[_Leaf]) -> _Tree:
+def _build_tree(bucket: Bucket, first_page: int, leaves: list[_LeafLayout]) -> _TreeLayout:
     """Build the branch pages above `leaves`, level by level, until a single root page remains."""
     level: list[tuple[bytes, int]] = []
     next_page = first_page
@@ -136,7 +136,7 @@ def _build_tree(bucket: Bucket, first_page: int, leaves: list[_Leaf]) -> _Tree:
             branches.append(branch_page(next_page, children))
             next_page += len(branches[-1]) // PAGE_BYTES
         level = parent_level
-    return _Tree(bucket, first_page, leaves, branches, level[0][1])
+    return _TreeLayout(bucket, first_page, leaves, branches, level[0][1])
 
 
 def _group_children(level: Sequence[tuple[bytes, int]]) -> Iterator[Sequence[tuple[bytes, int]]]:
@@ -150,7 +150,7 @@ def _group_children(level: Sequence[tuple[bytes, int]]) -> Iterator[Sequence[tup
     yield level[start:]
 
 
-def _write_leaves(tree: _Tree) -> Iterator[bytes]:
+def _write_leaves(tree: _TreeLayout) -> Iterator[bytes]:
     entries = iter(tree.bucket.entries())
     page_id = tree.first_page
     pages: list[bytes] = []
