@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 
 from quorate.consensus.api.records import CompactedThrough, SaveEntry, SaveState, TruncateFrom
 from quorate.consensus.registry import PROTOCOLS
-from quorate.node.replication.messages import items_decoder
+from quorate.node.replication.messages import frame_decoder
 from quorate.storage.wal.format import SEGMENT_HEADER_BYTES, Block, WalRecord, decode_block, decode_records
 from tests.support.e2e.durability_claims import DurableState, durability_claims
 from tests.support.e2e.strace import Call, parse
@@ -161,7 +161,7 @@ class _TraceChecker:
         if frame.to_node is None:
             self._on_reply_sent(frame)
             return
-        for group, message in items_decoder(PROTOCOLS.values()).decode(frame.body):
+        for group, message in frame_decoder(PROTOCOLS.values()).decode(frame.body):
             for claim in durability_claims(message, self._node, frame.to_node, self._durable[group]):
                 self._check(frame.line, message, claim.satisfied, claim.actual)
                 if claim.kind:

@@ -24,7 +24,7 @@ MAX_ROUND_TRIP_MS: Final = 1 << 20
 
 
 class AdaptiveElectionTimeout:
-    """Derives the election timeout from the group's round-trip time and the local disk's sync time.
+    """Derives the election timeout from the round-trip time, and extends elections after slow syncs or failures.
 
     The leader measures the round-trip time and sends it to its followers. The estimate survives role changes, so that a
     candidate uses the same timeout that it used as a follower.

@@ -32,7 +32,10 @@ _log = logging.getLogger(__name__)
 
 
 class ClusterApi:
-    """Performs membership changes and leadership transfers that arrive on a client port, such as etcd's MemberAdd."""
+    """Performs membership changes and leadership transfers that arrive on a client port, such as etcd's MemberAdd.
+
+    This class implements `quorate.services.api.ClusterAdmin`, which documents the methods.
+    """
 
     def __init__(self, node: AdministeredNode, service: str, authorizer: Authorizer) -> None:
         self._node = node

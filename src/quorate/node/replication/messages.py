@@ -221,7 +221,7 @@ class PayloadCodec:
         return payload
 
 
-def items_decoder(protocols: Iterable[ConsensusProtocol]) -> msgspec.msgpack.Decoder[list[tuple[int, Message]]]:
+def frame_decoder(protocols: Iterable[ConsensusProtocol]) -> msgspec.msgpack.Decoder[list[tuple[int, Message]]]:
     """Return a decoder for a frame's `(group, message)` pairs, which accepts node messages and those of `protocols`.
 
     The decoder raises `msgspec.DecodeError` for invalid input.
@@ -234,7 +234,7 @@ class PeerFrameDecoder:
     """Decodes and validates frames from peers, ensuring that each group receives only messages of its own protocol."""
 
     def __init__(self, protocols: Mapping[int, ConsensusProtocol], payload_codec: PayloadCodec) -> None:
-        """Create a reader.
+        """Create a decoder.
 
         Args:
             protocols: The consensus protocol of each group, by group ID.
@@ -242,7 +242,7 @@ class PeerFrameDecoder:
         """
         self._protocols = protocols
         self._payload_codec = payload_codec
-        self._decode = items_decoder(protocols.values()).decode
+        self._decode = frame_decoder(protocols.values()).decode
         self._allowed_types = {
             group: frozenset((*get_args(protocol.message_type), *get_args(NodeMessage)))
             for group, protocol in protocols.items()

@@ -55,7 +55,7 @@ class PendingTask:
 
 
 class ObjectBase:
-    """The bookkeeping attributes of a replicated object.  `quorate.Object` is the only direct subclass."""
+    """The base class of `quorate.Object`, which holds an instance's key, revision and scheduled tasks."""
 
     __slots__ = ("__dict__", "__weakref__", "_key", "_quorate_tasks", "_revision")
 

@@ -36,9 +36,9 @@ from quorate.simulation.faults.partitions import (
     BridgePartition,
     ClientPartition,
     FlappingPartition,
-    HalvesPartition,
     IsolationPartition,
     OneWayPartition,
+    TwoWayPartition,
 )
 from quorate.simulation.faults.snapshots import ForcedSnapshot
 
@@ -50,7 +50,7 @@ _ALL: tuple[Fault, ...] = (
     MessageLoss(),
     MessageDuplication(),
     MessageReordering(),
-    HalvesPartition(),
+    TwoWayPartition(),
     IsolationPartition(),
     OneWayPartition(),
     BridgePartition(),

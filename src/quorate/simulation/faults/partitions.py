@@ -37,7 +37,7 @@ def _maybe_with_clients(random: Random) -> float:
     return WITH_CLIENTS if random.random() < 0.3 else 0.0
 
 
-class HalvesPartition:
+class TwoWayPartition:
     """A simulator fault that splits the nodes into two groups that cannot communicate."""
 
     name = "partition-halves"

@@ -22,7 +22,7 @@ from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import messages as zab
 from quorate.net.framing import HEADER_BYTES
 from quorate.net.http2 import frames
-from quorate.node.replication.messages import Forward, items_decoder
+from quorate.node.replication.messages import Forward, frame_decoder
 from quorate.wire.zookeeper.protocol import NOTIFICATION_XID, PING_XID, REPLY_HEADER, REQUEST_HEADER, Op
 
 Address: TypeAlias = tuple[str, int]
@@ -51,7 +51,7 @@ class TrafficLabeler:
         client_port: int,
         describe_client: Callable[[bytes, bool], str],
     ) -> None:
-        self._decode = items_decoder(PROTOCOLS.values()).decode
+        self._decode = frame_decoder(PROTOCOLS.values()).decode
         self._peer_port = peer_port
         self._client_port = client_port
         self._describe_client = describe_client

@@ -56,7 +56,7 @@ def as_byte_factory(factory: Callable[[], ByteStateMachine | StateMachine]) -> C
 
 
 class _ResultCodec:
-    """Serializes the return values of a simulated `StateMachine`, by annotation or else as plain MessagePack."""
+    """Serializes a simulated `StateMachine`'s results by their return annotation, or as MessagePack without one."""
 
     def __init__(self) -> None:
         self._codecs: dict[str, ArgumentsCodec | None] = {}

@@ -61,7 +61,7 @@ def compute_cluster_id(cluster: str, founders: Mapping[NodeId, str]) -> str:
 
 
 class CorruptIdentityError(Exception):
-    """A data directory's `identity.json` is corrupt, or the directory has a pending quarantine."""
+    """A data directory's `identity.json` or rename plan is corrupt, or its quarantine is unfinished."""
 
 
 class IdentityMismatchError(Exception):

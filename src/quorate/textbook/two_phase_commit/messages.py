@@ -1,4 +1,4 @@
-"""Messages exchanged by the coordinator, participants and clients in two-phase commit.
+"""The two-phase commit messages between coordinator and participants, and the outcome that the client receives.
 
 Messages may be lost, delayed, duplicated and reordered. Every message names its transaction and is idempotent.
 """

@@ -32,7 +32,7 @@ export function mergedEvents() {
       }
       continue;
     }
-    const isAboutPeer = event.what !== "slow" && event.what !== "started";
+    const isAboutPeer = event.what !== "slow";
     if (isAboutPeer && merged.some((other) => other.what === event.what && other.node === event.node && event.at_ms - other.at_ms < DUPLICATE_WINDOW_MS)) continue;
     if (event.what === "found" && !disconnected.delete(event.node)) continue;
     if (event.what === "lost" || event.what === "stops") disconnected.add(event.node);

@@ -453,6 +453,7 @@ class ServerConnection(asyncio.Protocol):
     # --- Responses ---------------------------------------------------------------------------
 
     def reply(self, call: ServerCall, message: bytes) -> None:
+        """Send a final response message, and end the call with status OK."""
         if call.headers_sent:
             self.send(call, message)
             self.finish(call)
@@ -462,6 +463,7 @@ class ServerConnection(asyncio.Protocol):
         self._end_call(call)
 
     def reply_chunked(self, call: ServerCall, message: ChunkedMessage) -> None:
+        """Like `reply`, for a large message that is sent incrementally."""
         self._queue_chunked(call, message)
         self.finish(call)
 
@@ -474,6 +476,7 @@ class ServerConnection(asyncio.Protocol):
         self._unsent_bytes += self._large_responses.backlog_bytes - previous_bytes
 
     def fail(self, call: ServerCall, code: Code, message: str) -> None:
+        """End the call with an error status."""
         block = encode_trailers(code, message) if call.headers_sent else encode_trailers_only(code, message)
         self._large_responses.end_stream(call.stream_id, block)
         self._count_failure(call, code)
@@ -484,10 +487,12 @@ class ServerConnection(asyncio.Protocol):
             self._server.counters.calls_failed[code] += 1
 
     def finish(self, call: ServerCall) -> None:
+        """End the call with status OK, without another message."""
         self._large_responses.end_stream(call.stream_id, OK_TRAILERS if call.headers_sent else OK_TRAILERS_ONLY)
         self._end_call(call)
 
     def send(self, call: ServerCall, message: bytes) -> None:
+        """Send one message of a streaming response, and keep the call open."""
         assert type(call.request_info.method) is StreamingMethod, "a unary method must respond with reply"
         if not call.headers_sent:
             call.headers_sent = True
@@ -757,6 +762,7 @@ class ServerConnection(asyncio.Protocol):
         self._schedule_flush()
 
     def abort(self) -> None:
+        """Close the connection immediately, discarding any unsent data."""
         if self._transport is not None:
             self._transport.abort()
 

@@ -1,4 +1,4 @@
-"""The replicated record of a ZooKeeper session, and the range of allowed session timeouts."""
+"""A ZooKeeper session's replicated id, timeout, password and owning node, and the allowed range of timeouts."""
 
 from __future__ import annotations
 

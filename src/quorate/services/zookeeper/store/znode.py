@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 Preimage: TypeAlias = tuple[bytes, bytes, bytes]
-"""(data buffer, stat, acl) of a znode."""
+"""A znode's (data buffer, stat, ACL) from before a change, kept for a rollback or an open snapshot."""
 
 
 class Znode(msgspec.Struct, gc=False):

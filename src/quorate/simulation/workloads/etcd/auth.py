@@ -54,8 +54,8 @@ class GrantPermissionRequest(Message):
     perm: Permission = message(2, Permission)
 
 
-class AuthResponse(Message):
-    """The response to any auth request. Only an `AuthStatusResponse` sets `authRevision`."""
+class PartialAuthResponse(Message):
+    """The fields that the simulated etcd workload reads from any response of the Auth service."""
 
     header: ResponseHeader = message(1, ResponseHeader)
     authRevision: int = uint64(3)
@@ -70,14 +70,14 @@ async def enable_auth(client: WorkloadClient) -> None:
     client.shared.recorder.coverage["auth enabled"] += 1
 
 
-async def _call_with_retries(client: WorkloadClient, method: str, request: Message) -> AuthResponse:
+async def _call_with_retries(client: WorkloadClient, method: str, request: Message) -> PartialAuthResponse:
     """Call an auth method until it succeeds. The request must be safe to repeat."""
     while True:
         try:
-            return await client.etcd.raw.call(f"Auth/{method}", request, AuthResponse)
+            return await client.etcd.raw.call(f"Auth/{method}", request, PartialAuthResponse)
         except NotExecuted as error:
             if error.error in _IGNORED_ERRORS:
-                return AuthResponse()
+                return PartialAuthResponse()
         except EtcdClientError:
             pass
         await asyncio.sleep(RETRY_DELAY_S)
@@ -130,7 +130,7 @@ async def grant_and_revoke_role(client: WorkloadClient) -> None:
 async def _try_role_change(client: WorkloadClient, method: str, user: str, role: str) -> bool:
     """Make one attempt to grant or revoke a role. Return false if it failed or its outcome is unknown."""
     try:
-        await client.etcd.raw.call(f"Auth/{method}", UserRoleRequest(user=user, role=role), AuthResponse)
+        await client.etcd.raw.call(f"Auth/{method}", UserRoleRequest(user=user, role=role), PartialAuthResponse)
     except EtcdClientError:
         return False
     return True

@@ -24,8 +24,8 @@ class BarrierRound:
 
 
 @dataclass(slots=True)
-class BarrierHistory:
-    """What simulated clients did to the barrier recipes, recorded to check that none releases a client too early.
+class BarrierState:
+    """The closed barriers and double-barrier participants, which simulated clients use to detect early releases.
 
     A *gate* is a simple barrier.
     """
@@ -41,7 +41,7 @@ class BarrierHistory:
 
 async def close_and_open_barrier(actor: RecipeActor) -> None:
     """Close a new barrier and open it after a random delay."""
-    history = actor.shared.history(BarrierHistory)
+    history = actor.shared.history(BarrierState)
     history.gate_count += 1
     gate = history.gate_count
     barrier = actor.client.barrier(f"gate {gate}")
@@ -54,7 +54,7 @@ async def close_and_open_barrier(actor: RecipeActor) -> None:
 
 async def wait_at_barrier(actor: RecipeActor) -> None:
     """Wait at a recently closed barrier, and check that the wait does not end while it is closed."""
-    closed_gates = actor.shared.history(BarrierHistory).closed_gates
+    closed_gates = actor.shared.history(BarrierState).closed_gates
     if closed_gates:
         gate = actor.random.choice([*closed_gates][-3:])
         await actor.client.barrier(f"gate {gate}").wait(WAIT_TIMEOUT_S)
@@ -65,7 +65,7 @@ async def wait_at_barrier(actor: RecipeActor) -> None:
 
 async def use_double_barrier(actor: RecipeActor) -> None:
     """Enter and leave a double barrier, and check that both steps wait for the other participants."""
-    history, world = actor.shared.history(BarrierHistory), actor.world
+    history, world = actor.shared.history(BarrierState), actor.world
     attempt_id = len(history.counted_until_s)
     history.counted_until_s[attempt_id] = world.now_s() + WAIT_TIMEOUT_S + LINGER_S
     try:
