@@ -99,5 +99,5 @@ def test_release_can_be_rolled_back_until_it_changes_an_object(tmp_path: Path, r
     deploy(release, lambda shop, stock: shop.get(stock, "a"))
     deploy(STOCK, lambda shop, stock: shop.get(stock, "a"))
     deploy(release, lambda shop, stock: shop.call(stock.add, "b"))
-    with pytest.raises(CommandError, match="For example: Stock b was stored"):
+    with pytest.raises(CommandError, match=r"For example: Stock b was (stored|written)"):
         deploy(STOCK, lambda shop, stock: None)
