@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import json
 import os
 import shutil
 import subprocess
@@ -170,11 +171,13 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespac
     parser.add_argument(
         "--data", type=Path, help="directory for the servers' data (default: the system's temporary directory)"
     )
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the calls per second to this file")
     return parser.parse_args(arguments)
 
 
 def main() -> None:
     arguments = parse_arguments()
+    rates: dict[str, dict[str, float]] = {}
     with (
         tempfile.TemporaryDirectory(prefix="bench-client-", dir=arguments.data) as directory,
         contextlib.ExitStack() as stack,
@@ -188,6 +191,11 @@ def main() -> None:
                     for setup in setups:
                         results[setup.name].append(setup.run(operation, callers, arguments.seconds))
                 print_report(operation, callers, results)
+                for name, runs in results.items():
+                    rate = median(load.calls_per_second for load in runs)
+                    rates.setdefault(name, {})[f"{operation}-{callers}"] = round(rate)
+    if arguments.json is not None:
+        arguments.json.write_text(json.dumps(rates, indent=2))
 
 
 if __name__ == "__main__":

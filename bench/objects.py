@@ -64,6 +64,7 @@ def measure(
 def compare(options: argparse.Namespace, directory: Path) -> bool:
     """Print a row for each case and client type, and return whether all ratios meet their targets."""
     targets_met = True
+    rates: dict[str, dict[str, float]] = {"Quorate": {}, "PostgreSQL": {}}
     settings = f'[objects]\ncode = "{classes.__file__}"\n'
     with (
         PostgresPair(directory) as postgres,
@@ -80,6 +81,10 @@ def compare(options: argparse.Namespace, directory: Path) -> bool:
                 targets_met = targets_met and ratio >= min_ratio
                 verdict = f", target {min_ratio:g}" if min_ratio else ""
                 print(f"{case:17} {clients:9} {quorate_stats} {postgres_stats} {ratio:5.2f}{verdict}", flush=True)
+                rates["Quorate"][f"{case}, {clients}"] = round(quorate_stats.per_second())
+                rates["PostgreSQL"][f"{case}, {clients}"] = round(postgres_stats.per_second())
+    if options.json is not None:
+        options.json.write_text(json.dumps(rates, indent=2))
     return targets_met
 
 
@@ -90,6 +95,7 @@ def main() -> None:
     parser.add_argument("--spread", action="store_true", help="spread requests over all nodes that can serve them")
     parser.add_argument("--only", nargs="+", choices=CASES, default=CASES)
     parser.add_argument("--clients", nargs="+", choices=CLIENTS, default=CLIENTS)
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the calls per second to this file")
     options = parser.parse_args()
     with exit_on_error(), tempfile.TemporaryDirectory(prefix="quorate-objects-") as directory:
         if not compare(options, Path(directory)):
