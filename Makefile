@@ -129,6 +129,15 @@ bench: $(VENV)/.stamp-dev
 	$(BIN)/python bench/client.py
 	$(BIN)/python bench/memory.py
 
+.PHONY: docs
+docs: $(VENV)/.stamp-dev
+	$(BIN)/mkdocs build
+	@echo "The site is in site/. To read it: make docs-serve"
+
+.PHONY: docs-serve
+docs-serve: $(VENV)/.stamp-dev
+	$(BIN)/mkdocs serve --dev-addr 127.0.0.1:8080
+
 .PHONY: dist
 dist:
 	@scripts/build-dist.sh

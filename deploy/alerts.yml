@@ -14,7 +14,7 @@ groups:
         annotations:
           summary: "All nodes of cluster {{ $labels.cluster }} are down"
           description: "Prometheus cannot scrape any node. If the nodes are running, check whether its client certificate has expired."
-          runbook: docs/operations.md#a-node-is-down
+          runbook: docs/operations/troubleshoot.md#a-node-is-down
       - alert: QuorateNoLeader
         expr: max by (cluster, service) (quorate_has_leader) == 0
         for: 30s
@@ -22,35 +22,35 @@ groups:
         annotations:
           summary: "Service {{ $labels.service }} in cluster {{ $labels.cluster }} has no leader"
           description: "All writes fail. A majority of the nodes is down or partitioned."
-          runbook: docs/operations.md#the-quorum-is-lost
+          runbook: docs/operations/troubleshoot.md#the-quorum-is-lost
       - alert: QuorateDiskFull
         expr: quorate_disk_full == 1
         labels: {severity: critical}
         annotations:
           summary: "Disk full on {{ $labels.instance }}"
           description: "The node rejects writes until disk space is freed."
-          runbook: docs/operations.md#the-disk-is-full
+          runbook: docs/operations/troubleshoot.md#the-disk-is-full
       - alert: QuorateEtcdFull
         expr: max by (cluster) (quorate_service_value{service="etcd", part="frontend", name="alarm"}) == 1
         labels: {severity: critical}
         annotations:
           summary: "The etcd keyspace of cluster {{ $labels.cluster }} has reached etcd.quota_bytes"
           description: "Writes are rejected until keys are deleted or their history is compacted."
-          runbook: docs/operations.md#the-keys-reach-the-quota
+          runbook: docs/operations/troubleshoot.md#the-keys-reach-the-quota
       - alert: QuorateQuotaReached
         expr: max by (cluster, service) (quorate_service_value{service!="etcd", part="frontend", name="alarm"}) == 1
         labels: {severity: critical}
         annotations:
           summary: "Service {{ $labels.service }} in cluster {{ $labels.cluster }} has reached limits.quota_bytes"
           description: "Writes that add data are rejected until data is deleted."
-          runbook: docs/operations.md#znodes-or-objects-reach-the-quota
+          runbook: docs/operations/troubleshoot.md#znodes-or-objects-reach-the-quota
       - alert: QuorateDataDiverged
         expr: max by (cluster, service) (quorate_divergent_voters) > 0
         labels: {severity: critical}
         annotations:
           summary: "Replicas of service {{ $labels.service }} in cluster {{ $labels.cluster }} have diverged"
           description: "Clients may read incorrect data."
-          runbook: docs/operations.md#nodes-hold-different-data
+          runbook: docs/operations/troubleshoot.md#nodes-hold-different-data
 
       # --- warning -----------------------------------------------------------------------------------
       - alert: QuorateNodeDown
@@ -60,7 +60,7 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} in cluster {{ $labels.cluster }} is down"
           description: "The cluster stays available while the remaining nodes form a quorum."
-          runbook: docs/operations.md#a-node-is-down
+          runbook: docs/operations/troubleshoot.md#a-node-is-down
       - alert: QuorateNodePartitioned
         expr: |
           quorate_members_connected < sum without (role) (quorate_members)
@@ -70,7 +70,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is connected to only {{ $value }} members of cluster {{ $labels.cluster }}"
           description: "Prometheus can scrape every node, so check the network between the nodes."
-          runbook: docs/operations.md#log-lines
+          runbook: docs/operations/troubleshoot.md#log-lines
       - alert: QuorateHighApplyLag
         expr: quorate_apply_lag_entries > 10000
         for: 1m
@@ -78,21 +78,21 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} unapplied entries for service {{ $labels.service }}"
           description: "The node cannot keep up with the load and fails its readiness check."
-          runbook: docs/operations.md#health-pages
+          runbook: docs/operations/troubleshoot.md#health-pages
       - alert: QuorateNodeResynced
         expr: sum by (cluster) (increase(quorate_member_resyncs_total[1h])) > 0
         labels: {severity: warning}
         annotations:
           summary: "A node in cluster {{ $labels.cluster }} lost its data and started a resync from its peers"
           description: "Check the node's disk for failures."
-          runbook: docs/operations.md#the-data-is-damaged
+          runbook: docs/operations/troubleshoot.md#the-data-is-damaged
       - alert: QuorateStalls
         expr: increase(quorate_leader_transfers_total{reason=~"disk|loop"}[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} stalled and transferred its leadership"
           description: "The node's disk or event loop stalled for too long (reason: {{ $labels.reason }})."
-          runbook: docs/operations.md#the-machine-stalls
+          runbook: docs/operations/troubleshoot.md#the-machine-stalls
       - alert: QuorateSlowDisk
         expr: quorate_wal_fsync_in_thread == 1
         for: 15m
@@ -100,14 +100,14 @@ groups:
         annotations:
           summary: "High WAL fsync latency on {{ $labels.instance }}"
           description: "Every write waits for an fsync on a quorum of nodes, so write latency may increase."
-          runbook: docs/operations.md#the-machine-stalls
+          runbook: docs/operations/troubleshoot.md#the-machine-stalls
       - alert: QuorateFrequentLeaderChanges
         expr: max by (cluster, service) (increase(quorate_leader_changes_total[10m])) > 3
         labels: {severity: warning}
         annotations:
           summary: "Frequent leader changes for service {{ $labels.service }} in cluster {{ $labels.cluster }}"
           description: "Writes pause during each election."
-          runbook: docs/operations.md#the-machine-stalls
+          runbook: docs/operations/troubleshoot.md#the-machine-stalls
       - alert: QuorateMembershipChangeStuck
         expr: max by (cluster) (quorate_membership_pending_groups) > 0
         for: 15m
@@ -115,11 +115,11 @@ groups:
         annotations:
           summary: "A membership change in cluster {{ $labels.cluster }} is stuck"
           description: "Run `quorate member list` to see which node it is waiting for."
-          runbook: docs/operations.md#adding-removing-and-replacing-members
+          runbook: docs/operations/troubleshoot.md#adding-removing-and-replacing-members
       - alert: QuorateCertificateExpiring
         expr: min by (cluster, instance) (quorate_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "Issue a new certificate and copy it to the node. No restart is needed."
-          runbook: docs/deployment.md#2-make-certificates
+          runbook: docs/operations/deploy.md#2-make-certificates

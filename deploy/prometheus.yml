@@ -1,4 +1,4 @@
-# Prometheus configuration for the three nodes in docs/deployment.md. Adjust the addresses and the cluster name.
+# Prometheus configuration for the three nodes in docs/operations/deploy.md. Adjust the addresses and the cluster name.
 # For an existing Prometheus server, copy only the scrape config and the rule file.
 
 global:

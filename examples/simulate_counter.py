@@ -5,7 +5,7 @@
     pytest examples/simulate_counter.py --simulate-seeds 200
 
 Each seed simulates a cluster of three complete nodes and determines its crashes, partitions, power failures, disk
-faults and clock faults. docs/simulation_own.md explains how to read and debug a failure.
+faults and clock faults. docs/guides/simulate-your-code.md explains how to read and debug a failure.
 """
 
 from __future__ import annotations

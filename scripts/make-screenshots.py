@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Generates the console screenshots in docs/pictures from a live cluster with sample data.
+"""Generates the console screenshots in docs/images from a live cluster with sample data.
 
     python scripts/make-screenshots.py              # all screenshots
     python scripts/make-screenshots.py --only data
@@ -33,7 +33,7 @@ from playwright.async_api import Page, async_playwright
 
 import quorate
 
-OUTPUT_DIR = Path(__file__).parents[1] / "docs" / "pictures"
+OUTPUT_DIR = Path(__file__).parents[1] / "docs" / "images"
 CHROMIUM = "/usr/bin/chromium"
 PORTS = {"zookeeper": 12181, "etcd": 12379}
 VIEWPORT_SIZE = (1180, 1160)

@@ -1,7 +1,7 @@
 """A pytest plugin that provides the `simulate`, `quorate_server` and `quorate_cluster` fixtures.
 
-See docs/simulation_own.md for `simulate`, and docs/testing.md for the other two. pytest imports this module at startup
-wherever Quorate is installed, so the rest of Quorate is imported only when a test requests a fixture.
+See docs/guides/simulate-your-code.md for `simulate`, and docs/guides/testing.md for the other two. pytest imports this
+module at startup wherever Quorate is installed, so the rest of Quorate is imported only when a test requests a fixture.
 """
 
 from __future__ import annotations

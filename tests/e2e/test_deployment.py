@@ -1,4 +1,4 @@
-"""Tests that follow docs/deployment.md as a new operator would, up to three local nodes with certificates."""
+"""Tests that follow docs/operations/deploy.md as a new operator would, up to three local nodes with certificates."""
 
 from __future__ import annotations
 

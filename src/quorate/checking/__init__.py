@@ -2,5 +2,5 @@
 
 Read `linearizability` first. It checks a history (`history`, `jepsen`) against a sequential specification (`models`).
 The `etcd` and `zookeeper` packages check the guarantees of those APIs, and `serializability` checks transactions. See
-docs/checking.md and docs/simulation.md.
+docs/guides/check-histories.md and docs/guides/simulate.md.
 """

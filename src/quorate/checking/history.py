@@ -2,8 +2,8 @@
 
 A history is recorded as events. A client invokes an operation, which later completes as `ok`, `fail` (it definitely had
 no effect) or `info` (the outcome is unknown). `HistoryBuilder` pairs these events into operations. The readers of all
-file formats use it, so they report the same mistake with the same message. docs/checking.md describes the JSON Lines
-format.
+file formats use it, so they report the same mistake with the same message. docs/guides/check-histories.md describes the
+JSON Lines format.
 """
 
 from __future__ import annotations

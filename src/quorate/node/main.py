@@ -51,8 +51,8 @@ def run_node(config: NodeConfig) -> int:
     configure_logging(config.log, config.node)
     config = fit_connections_to_fd_limit(config)
     tune_collector()
-    # The default switch interval of 5 ms would starve the thread that syncs a slow disk (docs/performance.md, "How to
-    # sync").
+    # The default switch interval of 5 ms would starve the thread that syncs a slow disk (docs/reference/benchmarks.md,
+    # "How to sync").
     sys.setswitchinterval(0.0005)
     try:
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
@@ -269,7 +269,7 @@ def _report_failure(context: str, error: BaseException) -> int:
 def _report_corruption(error: BaseException) -> int:
     _log.critical(
         "corrupt data: %s; this node will not vote or serve clients, so that the corruption cannot spread (see "
-        "docs/operations.md)",
+        "docs/operations/troubleshoot.md)",
         error,
     )
     return EXIT_CORRUPT_DATA

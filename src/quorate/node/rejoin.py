@@ -2,7 +2,7 @@
 
 The corrupt data may include votes or entries that this node acknowledged, so nothing in the directory is reused. It is
 quarantined, not deleted. The other members see a new incarnation, admit it as a learner, resync it, and then promote it
-to a voter again (docs/membership.md).
+to a voter again (docs/internals/membership.md).
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ async def start_node(config: NodeConfig, disk: Disk, create_node: Callable[[Node
                 config = replace(config, protocol=identity.protocol)
             _log.error(
                 "corrupt data: %s; it was quarantined in %s, and this node restarts empty: it will rejoin as a "
-                "learner, resync from its peers and become a voter again (see docs/operations.md)",
+                "learner, resync from its peers and become a voter again (see docs/operations/troubleshoot.md)",
                 error,
                 quarantine_dir,
             )

@@ -3,7 +3,7 @@
 A *format* is a single version number that covers everything nodes write to their data directories, append to the
 replicated logs, and send to each other. A release that changes any of these introduces a new newest format, and still
 reads and writes the previous one. Two consecutive releases can therefore run in the same cluster. They use the older
-format until every member can read the newer one (see docs/upgrades.md).
+format until every member can read the newer one (see docs/operations/upgrade.md).
 
 In addition, each file in a data directory has its own version number, which says how to read that file.
 """
@@ -18,7 +18,7 @@ from quorate._version import __version__
 
 OLDEST: Final = 3
 NEWEST: Final = 4
-"""The newest supported format. docs/upgrades.md lists what each format adds."""
+"""The newest supported format. docs/operations/upgrade.md lists what each format adds."""
 
 UNVERSIONED: Final = 3
 """The format that is assumed for entries, snapshots and peers that do not state one."""
@@ -51,7 +51,7 @@ def check(subject: str, version: int, *supported: int) -> None:
         raise UnknownFormatError(
             f"{subject} has format {version}, but Quorate {__version__} reads {supported_text}. Nothing was changed: "
             f"use {'the newer release again' if version > max(supported) else 'an older release first'} "
-            "(docs/upgrades.md)"
+            "(docs/operations/upgrade.md)"
         )
 
 
@@ -60,7 +60,7 @@ def undecodable_error(subject: str, reason: object) -> UnknownFormatError:
     return UnknownFormatError(
         f"{subject} has valid checksums, but Quorate {__version__} cannot decode it ({reason}). It was probably "
         "written by "
-        "another release. Nothing was changed: use the release that wrote it (docs/upgrades.md)"
+        "another release. Nothing was changed: use the release that wrote it (docs/operations/upgrade.md)"
     )
 
 

@@ -216,7 +216,7 @@ class RejectReason(enum.Enum):
 
 
 class ConsistencyLevel(enum.Enum):
-    """The consistency guarantee of a read (see docs/consistency.md)."""
+    """The consistency guarantee of a read (see docs/guides/read-consistency.md)."""
 
     STRONG = "strong"
     """The read is linearizable: it reflects everything that any node had returned to a client before the read began."""

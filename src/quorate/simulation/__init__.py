@@ -11,5 +11,5 @@ A run is determined by its seed, so every failure can be replayed exactly. The s
 - `tracing`: event traces and sequence diagrams.
 - `user`: simulation of a user's own state machine.
 
-Read `runtime/scheduler.py` first, then `runner/run.py`. The user guide is docs/simulation.md.
+Read `runtime/scheduler.py` first, then `runner/run.py`. The user guide is docs/guides/simulate.md.
 """

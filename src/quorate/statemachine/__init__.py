@@ -1,4 +1,4 @@
-"""Replicates a user-defined Python class with Raft, Paxos or ZAB (see docs/own_state_machine.md).
+"""Replicates a user-defined Python class with Raft, Paxos or ZAB (see docs/guides/state-machines.md).
 
 Users import the public names from `quorate` itself. Start with `base`, then read `replicated`.
 

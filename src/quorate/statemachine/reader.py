@@ -1,6 +1,6 @@
 """A reader that queries one node at a fixed consistency level, and tracks its session token and each result's age.
 
-See docs/consistency.md for the levels.
+See docs/guides/read-consistency.md for the levels.
 """
 
 from __future__ import annotations

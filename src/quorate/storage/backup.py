@@ -17,7 +17,7 @@ await unpack(path, disk)         # Stages the snapshots for `rebuild_data_dir`.
 A backup is accepted only if all of it is intact. The file is a sequence of frames with chained checksums, so the last
 frame's checksum covers the whole file and detects truncation, reordering or a flipped bit anywhere. The snapshots' own
 checksums are verified too, so that a snapshot that was already corrupt on the node's disk is noticed now and not on the
-day it is needed. docs/storage.md describes the layout.
+day it is needed. docs/internals/storage.md describes the layout.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Each file holds the state of one group at one log index. It consists of a header, one frame for each *slice* (a byte
 string produced by the store, whose order and boundaries are preserved), and an end frame that counts the slices.
-docs/storage.md describes the byte layout.
+docs/internals/storage.md describes the byte layout.
 
 A snapshot gets its final name only when all of it is durable. A crash therefore leaves at most a `.partial` file, which
 is removed at the next startup.

@@ -1,4 +1,4 @@
-"""Disposable Quorate servers and clusters for application tests (docs/testing.md).
+"""Disposable Quorate servers and clusters for application tests (docs/guides/testing.md).
 
 `quorate.Server` (in `server`, the module to read first) runs one node in the current process.
 `quorate.testing.cluster.Cluster` runs three processes that a test can kill and partition. They are available as the

@@ -1,4 +1,4 @@
-"""Tests a rolling upgrade under load, and a rollback for as long as docs/upgrades.md allows one.
+"""Tests a rolling upgrade under load, and a rollback for as long as docs/operations/upgrade.md allows one.
 
 The next release is generated from the current source. `CHANGES` contains everything that is needed to change the
 behavior of `apply` and the snapshot format without letting nodes of different releases diverge.

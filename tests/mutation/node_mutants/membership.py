@@ -1,4 +1,4 @@
-"""Mutants of membership changes (Raft thesis, chapter 4) and of the cluster group (docs/membership.md)."""
+"""Mutants of membership changes (Raft thesis, chapter 4) and of the cluster group (docs/internals/membership.md)."""
 
 from __future__ import annotations
 

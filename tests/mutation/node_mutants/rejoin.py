@@ -1,4 +1,4 @@
-"""Mutants of how a node rejoins after its data directory is lost or corrupted (docs/membership.md)."""
+"""Mutants of how a node rejoins after its data directory is lost or corrupted (docs/internals/membership.md)."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ tests:
             exp_annotations:
               summary: "Node db1 in cluster shop is down"
               description: "The cluster stays available while the remaining nodes form a quorum."
-              runbook: docs/operations.md#a-node-is-down
+              runbook: docs/operations/troubleshoot.md#a-node-is-down
     promql_expr_test:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 90s, exp_samples: []}
       - expr: count by (alertname) (ALERTS{alertstate="firing"})

@@ -1,4 +1,4 @@
-"""Tests that run the console examples in `docs/cli.md` in a terminal and compare their output."""
+"""Tests that run the console examples in `docs/guides/shell.md` in a terminal and compare their output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that the diagrams in `docs/consistency.md` match simulated runs."""
+"""Tests that the diagrams in `docs/guides/read-consistency.md` match simulated runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that run the code and HTTP requests in `docs/objects.md`, in order, against an in-process server."""
+"""Tests that run the code and HTTP requests in `docs/guides/objects.md`, in order, against an in-process server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that run the examples in `docs/own_state_machine.md`."""
+"""Tests that run the examples in `docs/guides/state-machines.md`."""
 
 from __future__ import annotations
 

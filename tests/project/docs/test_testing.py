@@ -1,4 +1,4 @@
-"""Tests that run the examples in `docs/testing.md` in a separate pytest process."""
+"""Tests that run the examples in `docs/guides/testing.md` in a separate pytest process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests for traces: timestamps, causality queries, windows, files, and the example in docs/clocks.md."""
+"""Tests for traces: timestamps, causality queries, windows and files."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Runs python-etcd3's unmodified test suite against three-node clusters of etcd and of Quorate.
 
-    python -m tests.support.etcd.python_etcd3            run both (takes minutes) and update docs/compatibility.md
+    python -m tests.support.etcd.python_etcd3            run both (takes minutes) and update docs/reference/etcd.md
     python -m tests.support.etcd.python_etcd3 --print    only print the table
 
 The suite comes from the source distribution on PyPI, which `pip` downloads into a cache directory, so none of it is

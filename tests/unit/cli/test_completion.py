@@ -1,4 +1,4 @@
-"""Tests that the shell completion snippets in docs/cli.md work in each shell."""
+"""Tests that the shell completion snippets in docs/guides/shell.md work in each shell."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Helpers for rendering matplotlib figures as SVG, PNG or HTML.
 
-matplotlib is optional and is imported only when a plot is requested (see docs/dependencies.md).
+matplotlib is optional and is imported only when a plot is requested (see docs/internals/dependencies.md).
 """
 
 from __future__ import annotations

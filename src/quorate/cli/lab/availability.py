@@ -216,7 +216,7 @@ Exit codes:
   1    the plot could not be created or written
   2    invalid options or graph file, or an impossible or unsafe quorum
 
-See docs/availability.md for the method and the limits of the model.
+See docs/concepts/quorums.md for the method and the limits of the model.
 """
 
 

@@ -57,7 +57,7 @@ Exit codes:
   3    undecided: the search reached --max-steps
   130  interrupted by Ctrl-C
 
-See docs/checking.md for details of the formats and models.
+See docs/guides/check-histories.md for details of the formats and models.
 """
 
 

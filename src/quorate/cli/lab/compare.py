@@ -51,7 +51,7 @@ Exit codes:
   2    invalid options
   130  interrupted by Ctrl-C
 
-See docs/choosing.md for how to interpret the results.
+See docs/concepts/choosing.md for how to interpret the results.
 """
 
 

@@ -57,7 +57,7 @@ Exit codes:
       (any other node quarantines corrupt data and resyncs from its peers)
   78  invalid configuration; a restart will not help
 
-See docs/deployment.md for a complete three-machine setup.
+See docs/operations/deploy.md for a complete three-machine setup.
 """
 
 

@@ -43,7 +43,7 @@ Examples:
 After editing FILE, press Ctrl-C and run the command again. The data is kept. If a class has changed so that it
 cannot read its stored objects, the command does not start and explains what to add.
 
-See docs/objects.md for how to write FILE.
+See docs/guides/objects.md for how to write FILE.
 """
 
 

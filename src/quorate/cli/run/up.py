@@ -60,7 +60,7 @@ Examples:
 Nodes are numbered from 0 and listen only on 127.0.0.1. Node I uses each base port + I. With five nodes, ZooKeeper
 uses ports 2181-2185, etcd 2379-2383, peers 3181-3185, and status and metrics 4181-4185.
 
-To run a cluster on several machines, use `quorate node` on each (see docs/deployment.md). To grow a running
+To run a cluster on several machines, use `quorate node` on each (see docs/operations/deploy.md). To grow a running
 cluster, use `quorate member add` and start the new node manually.
 """
 

@@ -1,4 +1,4 @@
-"""Size and rate limits that protect an HTTP/2 connection from its peer. docs/http2.md justifies each value."""
+"""Size and rate limits that protect an HTTP/2 connection from its peer (see docs/internals/http2.md)."""
 
 from __future__ import annotations
 

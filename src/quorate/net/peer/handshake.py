@@ -213,7 +213,7 @@ class Handshake:
             expected_uri = f"quorate://{cluster}/node/{'ID' if node == ANY_NODE else node}"
             raise HandshakeError(
                 f"its certificate is for {actual_name}, but must include the URI {expected_uri} among its names: "
-                "create one with `quorate certs node` (docs/deployment.md)"
+                "create one with `quorate certs node` (docs/operations/deploy.md)"
             )
 
     def hello(self, to_node: int, purpose: ConnectionPurpose) -> Hello:
@@ -288,7 +288,7 @@ class Handshake:
             raise HandshakeError(
                 f"node {remote.node} runs Quorate {remote.release[:40]}, which reads {readable_formats}; node "
                 f"{local.node} writes format {local.format}: give node {remote.node} "
-                f"{'a newer' if newest < local.format else 'an older'} release (docs/upgrades.md)",
+                f"{'a newer' if newest < local.format else 'an older'} release (docs/operations/upgrade.md)",
                 RejectionCode.INCOMPATIBLE,
             )
         peer = PeerIdentity(

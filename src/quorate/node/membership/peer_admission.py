@@ -1,7 +1,7 @@
 """Decides which peers this node admits, tracks their addresses, and bootstraps or joins a cluster.
 
 A node is *forming* until it has met every founding member of a new cluster, or *joining* until a member of an existing
-cluster admits it. After that it is a *member* (see docs/membership.md).
+cluster admits it. After that it is a *member* (see docs/internals/membership.md).
 
 A member admits nodes that are being added, and other members whose data directory has the recorded incarnation.
 However, a node that has been down for long may know none of the current members, including the leader that could update

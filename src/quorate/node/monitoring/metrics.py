@@ -5,7 +5,7 @@
 prometheus-client is imported only when an exporter is created, because the import takes as long as an entire
 `quorate status` command.
 
-Names and units follow the Prometheus conventions. A test checks that every metric is documented in docs/operations.md.
+Names and units follow the Prometheus conventions. docs/reference/metrics.md is generated from these definitions.
 """
 
 from __future__ import annotations

@@ -151,7 +151,7 @@ class CorruptionChecker:
         message = f"{self._group_name}: voters hold different data at index {self._request.index}: {summary}"
         if partitions != self._partitions:
             self._partitions = [*partitions]
-            _log.error("%s (see docs/operations.md)", message)
+            _log.error("%s (see docs/operations/troubleshoot.md)", message)
         if self._node not in partitions[0] and self._replica.configuration().quorum().is_quorum(partitions[0]):
             self._on_diverged(message)
 

@@ -1,4 +1,4 @@
-"""Decides when a local read can be served: at strong, bounded, session or eventual consistency (docs/consistency.md).
+"""Decides when a local read can be served: at strong, bounded, session or eventual consistency.
 
     strong      waits for a read index that was requested after the read began
     bounded     requires that the last completed read index was requested recently enough, by this node's clock

@@ -1,6 +1,6 @@
 """The etcd v3 service: a replicated multi-version key-value store, and the server that etcd clients connect to.
 
-Start with `frontend`, which connects the components. docs/services/etcd.md describes the design and the differences
+Start with `frontend`, which connects the components. docs/reference/etcd.md describes the design and the differences
 from etcd.
 
 The replicated state machine is deterministic and runs identically on every node:

@@ -1,7 +1,8 @@
 """The replicated state machine that validates membership changes and tracks each until all groups have adopted it.
 
-The store records the *target* membership. Each group moves to it one version at a time (see docs/membership.md) and
-reports its progress with `VersionReached`. A change is *pending* until every group has reached its version.
+The store records the *target* membership. Each group moves to it one version at a time (see
+docs/internals/membership.md) and reports its progress with `VersionReached`. A change is *pending* until every group
+has reached its version.
 
 No other change is accepted while one is pending, because two concurrent changes would each be validated against members
 that the other is about to change. There are two exceptions. A change that waits for a node that may never join or catch

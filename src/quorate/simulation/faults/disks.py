@@ -158,7 +158,8 @@ def corruptible_bits(disk: SimulatedDisk) -> dict[str, int]:
     """Return, for each file, the length in bits of the prefix in which corruption is detectable.
 
     `WriteAheadLog.open` or a snapshot restore detects it. In the last WAL segment, the prefix covers only the bytes
-    that later blocks confirm as durable, because corruption after them looks like a torn write (see docs/storage.md).
+    that later blocks confirm as durable, because corruption after them looks like a torn write (see
+    docs/internals/storage.md).
     """
     bits_by_path = {f"{SNAPSHOT_DIR}/{name}": 0 for name in disk.list(SNAPSHOT_DIR) if name.endswith(".snapshot")}
     if disk.exists(IDENTITY_FILE_NAME):

@@ -1,7 +1,7 @@
 """Public API for testing your own state machine or client code in the deterministic simulator.
 
 Start with `Simulate` in the `runner` module, which pytest provides as the `simulate` fixture. See
-docs/simulation_own.md for a guide.
+docs/guides/simulate-your-code.md for a guide.
 """
 
 from quorate.errors import OutcomeUnknown, Refused

@@ -5,8 +5,8 @@ A node that returns under its old ID with an empty directory has a different inc
 votes, so its vote must not count.
 
 A directory is bound to a cluster by the *cluster ID*. The founding members compute it from all of their incarnations
-once they have discovered each other. Members that join later receive it from an existing member. docs/membership.md has
-the details.
+once they have discovered each other. Members that join later receive it from an existing member.
+docs/internals/membership.md has the details.
 
 The file's format version applies to the whole directory (see `quorate.runtime.format_version`). It is read before any
 other data, and is updated before any data in a newer format is written. A release that does not support the format

@@ -1,6 +1,6 @@
 """Encodes and decodes the headers, blocks and records of a WAL segment.
 
-This module does no I/O. docs/storage.md describes the byte layouts.
+This module does no I/O. docs/internals/storage.md describes the byte layouts.
 
 A *block* is the data appended by one write. Its records share one checksum, so a write is recovered either completely
 or not at all. A block stores its own segment number and offset, so bytes copied from elsewhere are never mistaken for a

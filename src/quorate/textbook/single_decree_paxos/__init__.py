@@ -32,7 +32,7 @@ chosen (section 2.4), so a preempted proposer uses randomized exponential backof
 Like the replicas in `quorate.consensus`, the agents do no I/O and have no clock or randomness of their own. Unlike
 them, they make a single decision and have no log to apply. A driver routes each message to the right agent (see
 `messages`), calls `Proposer.tick` when the deadline has passed, executes the returned `Effects`, and calls
-`Proposer.stop` once the local learner has learned the value. `docs/protocols/single_decree_paxos.md` shows example
+`Proposer.stop` once the local learner has learned the value. `docs/concepts/paxos.md` shows example
 executions.
 
 ## Durability

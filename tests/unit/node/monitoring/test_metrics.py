@@ -1,4 +1,4 @@
-"""Tests that the official Prometheus parser reads the metrics, and that docs/operations.md lists exactly these."""
+"""Tests that the official Prometheus parser reads the metrics."""
 
 from __future__ import annotations
 
@@ -192,7 +192,7 @@ def test_exporter_does_not_use_the_global_registry() -> None:
 
 
 def documented_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
-    """Return the type and labels of each metric in the table in docs/operations.md, by name."""
+    """Return the type and labels of each metric in the table in docs/operations/troubleshoot.md, by name."""
     rows = re.findall(
         r"^\| `((?:quorate|process)_\w+)(?:\{([\w,]+)\})?` \| (gauge|counter|histogram) \| [^|]{10,}\|",
         OPERATIONS_DOC.read_text(encoding="utf-8"),

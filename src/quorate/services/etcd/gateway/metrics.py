@@ -1,8 +1,8 @@
 """Prometheus metrics under etcd's names, so that existing etcd dashboards and alerts keep working.
 
 The metrics are those used by etcd's own dashboard and alerting rules (etcd-io/etcd, `contrib/mixin`). Backend commits
-are omitted because Quorate has none, and so is peer traffic. The node's native metrics (docs/operations.md) are more
-detailed.
+are omitted because Quorate has none, and so is peer traffic. The node's native metrics (docs/reference/metrics.md) are
+more detailed.
 """
 
 from __future__ import annotations

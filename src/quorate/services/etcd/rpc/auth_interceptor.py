@@ -69,7 +69,7 @@ _OPERATOR_METHODS: Final = frozenset(
 )
 OPERATOR_REQUIRED_MESSAGE: Final = (
     "quorate: only operators may change members and leaders: use `quorate member` and `quorate leader`, an operator's "
-    "certificate, or the header `Authorization: Bearer OPERATOR_TOKEN` (docs/security.md)"
+    "certificate, or the header `Authorization: Bearer OPERATOR_TOKEN` (docs/operations/access-control.md)"
 )
 _INTERNAL_MESSAGES: Final[Mapping[EtcdError, str]] = MappingProxyType(
     {

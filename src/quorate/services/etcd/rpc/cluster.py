@@ -1,8 +1,8 @@
 """The handlers of etcd's Cluster service, which apply the same safety checks as `quorate member`.
 
 Unlike in etcd, a new member always starts as a learner. Unless it was added as a learner, it becomes a voter as soon as
-it has caught up. The new member is a Quorate node that is configured to join (docs/services/etcd.md), and it advertises
-its own address.
+it has caught up. The new member is a Quorate node that is configured to join (docs/reference/etcd.md), and it
+advertises its own address.
 """
 
 from __future__ import annotations

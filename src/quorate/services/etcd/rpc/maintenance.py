@@ -167,7 +167,7 @@ class MaintenanceServer:
         call.reply(b"")  # etcd sends no header in this response.
 
     def downgrade(self, call: Call, message: bytes) -> None:
-        """Reject every downgrade request. Each release is compatible with the previous one (docs/upgrades.md)."""
+        """Reject every downgrade request. A rollback needs none (see docs/operations/upgrade.md)."""
         request = decode(pb.DowngradeRequest, call, message)
         if request is None:
             return

@@ -119,7 +119,7 @@ def key_cache_full() -> RequestResult:
 def upgrade_incomplete() -> RequestResult:
     message = (
         "this attempt was not executed: opaque idempotency keys need format 4, which the cluster adopts once every "
-        "member is running the newer release; finish the upgrade (docs/upgrades.md), or use a timestamped key"
+        "member is running the newer release; finish the upgrade (docs/operations/upgrade.md), or use a timestamped key"
     )
     return _error_result("unavailable", "UpgradeIncomplete", message)
 

@@ -1,0 +1,180 @@
+# `make docs` builds the site into site/, and `make docs-serve` previews it. CONTRIBUTING.md explains how to write a page.
+site_name: Quorate
+site_description: Distributed locks, elections, queues and replicated Python objects, with etcd and ZooKeeper APIs.
+strict: true
+
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+theme:
+  name: material
+  font: false # Use system fonts, so that the site makes no request to a third party.
+  icon:
+    logo: material/vector-triangle
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+      primary: indigo
+      toggle: { icon: material/weather-night, name: Switch to dark mode }
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+      primary: indigo
+      toggle: { icon: material/weather-sunny, name: Switch to light mode }
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.indexes
+    - navigation.sections
+    - navigation.tabs
+    - search.highlight
+
+extra_css:
+  - style.css
+
+hooks:
+  - scripts/docs/source_pages.py
+
+plugins:
+  - search
+  - mkdocstrings
+
+markdown_extensions:
+  - admonition
+  - attr_list
+  - md_in_html
+  - tables
+  - pymdownx.details
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      toc_depth: 3
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } } # the same anchors as GitHub
+
+nav:
+  - Home: index.md
+  - Getting started:
+      - getting-started/index.md
+      - getting-started/locks-and-queues.md
+      - getting-started/objects.md
+      - getting-started/replace-etcd-or-zookeeper.md
+  - Guides:
+      - guides/index.md
+      - Python client:
+          - guides/connect.md
+          - guides/keys.md
+          - guides/locks.md
+          - guides/leader-election.md
+          - guides/queues.md
+          - guides/scheduled-jobs.md
+          - guides/live-configuration.md
+          - guides/rate-limits.md
+          - guides/service-discovery.md
+          - guides/barriers-and-counters.md
+          - guides/retries.md
+          - guides/tracing.md
+      - Replicated classes:
+          - guides/objects.md
+          - guides/object-transactions.md
+          - guides/object-tasks.md
+          - guides/object-http.md
+          - guides/object-upgrades.md
+          - guides/read-consistency.md
+          - guides/state-machines.md
+      - Tools:
+          - guides/shell.md
+          - guides/console.md
+      - Testing:
+          - guides/testing.md
+          - guides/simulate.md
+          - guides/simulate-your-code.md
+          - guides/check-histories.md
+      - Switch to Quorate:
+          - guides/from-redis.md
+          - guides/from-kazoo.md
+          - guides/from-python-etcd3.md
+  - Operations:
+      - operations/index.md
+      - operations/deploy.md
+      - operations/tls.md
+      - operations/access-control.md
+      - operations/monitor.md
+      - operations/backup.md
+      - operations/upgrade.md
+      - operations/members.md
+      - operations/tuning.md
+      - operations/migrate-from-etcd.md
+      - operations/troubleshoot.md
+      - operations/disaster-recovery.md
+  - Concepts:
+      - concepts/index.md
+      - concepts/consistency-models.md
+      - concepts/cap.md
+      - concepts/replication.md
+      - concepts/quorums.md
+      - concepts/logical-clocks.md
+      - concepts/paxos.md
+      - concepts/raft.md
+      - concepts/zab.md
+      - concepts/two-phase-commit.md
+      - concepts/state-machines.md
+      - concepts/failure-detection.md
+      - concepts/leases.md
+      - concepts/choosing.md
+  - Reference:
+      - reference/index.md
+      - Python API:
+          - reference/python/client.md
+          - reference/python/recipes.md
+          - reference/python/objects.md
+          - reference/python/state-machines.md
+          - reference/python/testing.md
+      - reference/errors.md
+      - reference/cli.md
+      - reference/configuration.md
+      - reference/metrics.md
+      - reference/admin-api.md
+      - reference/limits.md
+      - reference/etcd.md
+      - reference/zookeeper.md
+      - reference/benchmarks.md
+      - reference/glossary.md
+  - Internals:
+      - internals/index.md
+      - internals/design.md
+      - internals/storage.md
+      - internals/formats.md
+      - internals/raft.md
+      - internals/paxos.md
+      - internals/zab.md
+      - internals/membership.md
+      - internals/etcd.md
+      - internals/http2.md
+      - internals/simulator.md
+      - internals/bugs.md
+      - internals/add-a-service.md
+      - internals/dependencies.md
+  - 中文:
+      - 入门:
+          - zh/getting-started/index.md
+          - zh/getting-started/locks-and-queues.md
+          - zh/getting-started/objects.md
+          - zh/getting-started/replace-etcd-or-zookeeper.md
+      - 概念:
+          - zh/concepts/index.md
+          - zh/concepts/consistency-models.md
+          - zh/concepts/cap.md
+          - zh/concepts/replication.md
+          - zh/concepts/quorums.md
+          - zh/concepts/logical-clocks.md
+          - zh/concepts/paxos.md
+          - zh/concepts/raft.md
+          - zh/concepts/zab.md
+          - zh/concepts/two-phase-commit.md
+          - zh/concepts/state-machines.md
+          - zh/concepts/failure-detection.md
+          - zh/concepts/leases.md
+          - zh/concepts/choosing.md
