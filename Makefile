@@ -42,6 +42,7 @@ help:
 	@echo "make lint    run only ruff, import-linter and mypy"
 	@echo "make format  format the code and apply ruff's fixes"
 	@echo "make bench   compare speed and failover with ZooKeeper and etcd, and measure memory; needs scripts/install-peers.sh"
+	@echo "make docs-images regenerate the images in docs/images; needs scripts/install-peers.sh"
 	@echo "make dist    build an sdist and wheels in dist/, including a compiled wheel for each installed Python"
 	@echo "make clean   remove the virtual environment and caches; cluster data is kept"
 
@@ -133,6 +134,11 @@ bench: $(VENV)/.stamp-dev
 docs: $(VENV)/.stamp-dev
 	$(BIN)/mkdocs build
 	@echo "The site is in site/. To read it: make docs-serve"
+
+.PHONY: docs-images
+docs-images: $(VENV)/.stamp-dev
+	$(BIN)/python scripts/docs/make_diagrams.py
+	$(BIN)/python scripts/docs/make_screenshots.py
 
 .PHONY: docs-serve
 docs-serve: $(VENV)/.stamp-dev

@@ -35,7 +35,7 @@ SECTIONS = MappingProxyType(
             "certs",
             "compile",
         ),
-        "Simulate and analyze": ("simulate", "check", "compare", "availability"),
+        "Simulate and analyze": ("demo", "simulate", "check", "compare", "availability"),
     }
 )
 """Maps each help heading to its commands, in display order."""
@@ -49,7 +49,7 @@ _SUBPACKAGES = MappingProxyType(
             ("status", "console", "member", "leader", "snapshot", "recover", "outbound", "log", "certs", "compile"),
             "ops",
         ),
-        **dict.fromkeys(("simulate", "check", "compare", "availability"), "lab"),
+        **dict.fromkeys(("demo", "simulate", "check", "compare", "availability"), "lab"),
     }
 )
 """Maps each command to the subpackage of `quorate.cli` that contains its module."""

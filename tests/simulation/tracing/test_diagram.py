@@ -12,7 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.simulation.tracing.diagram import display_width, lay_out, printable, truncate
-from quorate.simulation.tracing.diagram_html import MARK_RADIUS_PX, RunSummary, render_html
+from quorate.simulation.tracing.diagram_html import RunSummary, render_html
+from quorate.simulation.tracing.diagram_svg import MARK_RADIUS_PX
 from quorate.simulation.tracing.diagram_text import ASCII, render_text
 from quorate.simulation.tracing.trace import Trace, TraceEvent, relevant
 from quorate.textbook.logical_clocks import CausalOrder

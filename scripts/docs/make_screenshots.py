@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Generates the console screenshots in docs/images from a live cluster with sample data.
 
-    python scripts/make-screenshots.py              # all screenshots
-    python scripts/make-screenshots.py --only data
+    python scripts/docs/make_screenshots.py              # all screenshots
+    python scripts/docs/make_screenshots.py --only data
 
 The script starts `quorate up` in a temporary directory and runs clients that use locks, elections, queues and keys. It
 then kills the leader and captures the console with Chromium. It requires `pip install '.[dev]'` and
@@ -33,7 +33,7 @@ from playwright.async_api import Page, async_playwright
 
 import quorate
 
-OUTPUT_DIR = Path(__file__).parents[1] / "docs" / "images"
+OUTPUT_DIR = Path(__file__).parents[2] / "docs" / "images"
 CHROMIUM = "/usr/bin/chromium"
 PORTS = {"zookeeper": 12181, "etcd": 12379}
 VIEWPORT_SIZE = (1180, 1160)

@@ -1,0 +1,67 @@
+"""`quorate demo`: runs a scenario of the Concepts course and prints its space-time diagram."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import textwrap
+from difflib import get_close_matches
+from pathlib import Path
+
+import click
+
+from quorate.cli.common.tables import render_table
+from quorate.demos.api import DEMO_NAMES, load_demo
+from quorate.simulation.tracing.diagram_text import render_text
+
+DEFAULT_WIDTH = 120
+MAX_PROSE_WIDTH = 100
+
+EPILOG = """\b
+Examples:
+  quorate demo                        list the demos
+  quorate demo quorums                see how a majority prevents split brain
+  quorate demo quorums --broken       see what happens without a majority
+  quorate demo raft --svg raft.svg    save the diagram as an image
+"""
+
+
+def _complete_name(ctx: click.Context, parameter: click.Parameter, prefix: str) -> list[str]:
+    return [name for name in DEMO_NAMES if name.startswith(prefix)]
+
+
+@click.command(epilog=EPILOG)
+@click.argument("name", required=False, shell_complete=_complete_name)
+@click.option("--broken", is_flag=True, help="Run the same scenario without the mechanism, to show the anomaly.")
+@click.option(
+    "--svg", type=click.Path(dir_okay=False, path_type=Path), help="Also save the diagram to FILE as an SVG image."
+)
+def demo(name: str | None, broken: bool, svg: Path | None) -> None:
+    """Show one idea of distributed systems in a simulated run.
+
+    Runs the demo NAME, then prints a space-time diagram and a conclusion. In the diagram, each column is a node or a
+    client, each arrow is a message, and time runs downward. Without NAME, lists the demos.
+
+    A demo needs no cluster and always gives the same result. The exit code is 0, also with --broken.
+    """
+    if name is None:
+        if broken or svg is not None:
+            raise click.UsageError("--broken and --svg need the NAME of a demo. Run 'quorate demo' to list the demos.")
+        click.echo(render_table(("DEMO", "DESCRIPTION"), [(name, load_demo(name).summary) for name in DEMO_NAMES]))
+        return
+    if name not in DEMO_NAMES:
+        raise click.UsageError(f"No such demo '{name}'. {_suggest(name)}")
+    outcome = load_demo(name).run(broken)
+    width = shutil.get_terminal_size((DEFAULT_WIDTH, 24)).columns
+    click.echo(render_text(outcome.events, width, ascii_only="utf" not in (sys.stdout.encoding or "").lower()))
+    click.echo()
+    for line in outcome.conclusion.splitlines():
+        click.echo(textwrap.fill(line, min(width, MAX_PROSE_WIDTH), break_on_hyphens=False))
+    if svg is not None:
+        svg.write_text(outcome.svg(), encoding="utf-8")
+        click.echo(f"Saved the diagram to {svg}.", err=True)
+
+
+def _suggest(name: str) -> str:
+    matches = [known for known in DEMO_NAMES if name.lower() in known] or get_close_matches(name.lower(), DEMO_NAMES, 1)
+    return f"Did you mean '{matches[0]}'?" if matches else "Run 'quorate demo' to list the demos."

@@ -1,0 +1,1 @@
+"""Tests for the scenarios of `quorate demo`."""

@@ -1,0 +1,28 @@
+"""Tests that every demo shows what it claims to show."""
+
+from __future__ import annotations
+
+from xml.etree import ElementTree
+
+import pytest
+
+from quorate.demos.api import DEMO_NAMES, load_demo
+
+MAX_EVENTS = 60
+MAX_SVG_BYTES = 50_000
+
+
+@pytest.mark.parametrize("broken", [False, True], ids=["correct", "broken"])
+@pytest.mark.parametrize("name", DEMO_NAMES)
+def test_demo_is_deterministic_and_has_anomaly_only_if_broken(name: str, broken: bool) -> None:
+    demo = load_demo(name)
+    outcome = demo.run(broken)
+    assert outcome.anomaly == broken, outcome.conclusion
+    assert demo.summary.endswith("."), "the first line of the docstring must be a complete sentence"
+    assert outcome.conclusion
+    assert 0 < len(outcome.events) <= MAX_EVENTS
+    assert demo.run(broken) == outcome
+
+    svg = outcome.svg().encode()
+    assert ElementTree.fromstring(svg).tag == "{http://www.w3.org/2000/svg}svg"
+    assert len(svg) <= MAX_SVG_BYTES
