@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from quorate.simulation.tracing.diagram import display_width, lay_out, printable, truncate
 from quorate.simulation.tracing.diagram_html import RunSummary, render_html
-from quorate.simulation.tracing.diagram_svg import MARK_RADIUS_PX
-from quorate.simulation.tracing.diagram_text import ASCII, render_text
+from quorate.simulation.tracing.diagram_svg import MARK_RADIUS_PX, render_svg
+from quorate.simulation.tracing.diagram_text import ASCII, render_demo_text, render_text
 from quorate.simulation.tracing.trace import Trace, TraceEvent, relevant
 from quorate.textbook.logical_clocks import CausalOrder
 from tests.support.simulation.random_traces import runs
@@ -342,3 +342,46 @@ def test_multiline_violation_is_joined_into_one_line() -> None:
     violation, note = render_text(trace.events, 120, ascii_only=True).splitlines()[-2:]
     assert violation.endswith("VIOLATION: invalid as a lock: client-3 acquire")
     assert note.endswith(r"two\nlines")
+
+
+# --- diagrams for demos --------------------------------------------------------------------------------
+
+
+def svg_labels(svg: str) -> list[str]:
+    texts = ElementTree.fromstring(svg).iter(f"{SVG}text")
+    return [text.text or "" for text in texts if "label" in text.get("class", "")]
+
+
+@given(runs(), st.booleans())
+def test_svg_labels_stay_inside_the_image_and_do_not_overlap(trace: Trace, show_clocks: bool) -> None:
+    image = ElementTree.fromstring(render_svg(trace.events, show_clocks=show_clocks))
+    bottom = 0.0
+    for box in image.iterfind(f".//{SVG}rect[@class='backing']"):
+        x, y, width, height = (float(box.get(name, "")) for name in ("x", "y", "width", "height"))
+        assert 0 <= x <= float(image.get("width", "")) - width
+        assert y >= bottom
+        bottom = y + height
+
+
+def test_long_labels_are_wrapped_instead_of_truncated() -> None:
+    trace = Trace()
+    words = [f"word{number}" for number in range(30)]
+    trace.note("node-0", 0.0, "note", " ".join(words))
+    assert " ".join(svg_labels(render_svg(trace.events))).split() == words
+    text = render_demo_text(trace.events, 60, show_clocks=False, ascii_only=True)
+    assert re.findall(r"word\d+", text) == words
+    assert max(map(len, text.splitlines())) <= 60
+
+
+def test_broadcast_has_one_label_unless_clocks_are_shown() -> None:
+    trace = Trace()
+    messages = {peer: trace.send("a", 0.001, peer, "hello") for peer in "bc"}
+    for peer, message in messages.items():
+        trace.receive(peer, 0.002, message)
+    assert svg_labels(render_svg(trace.events)) == ["hello"]
+    assert svg_labels(render_svg(trace.events, show_clocks=True)) == [
+        *("hello", "L=1 [1,0,0]", "hello", "L=2 [2,0,0]"),
+        *("L=2 [1,1,0]", "L=3 [2,0,1]"),
+    ]
+    last_row = render_demo_text(trace.events, 80, show_clocks=True, ascii_only=True).splitlines()[-1]
+    assert last_row.split()[:3] == ["2", "3", "[2,0,1]"]

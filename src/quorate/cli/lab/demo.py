@@ -11,8 +11,9 @@ from pathlib import Path
 import click
 
 from quorate.cli.common.tables import render_table
+from quorate.cli.common.terminal import supports_unicode
 from quorate.demos.api import DEMO_NAMES, load_demo
-from quorate.simulation.tracing.diagram_text import render_text
+from quorate.simulation.tracing.diagram_text import render_demo_text
 
 DEFAULT_WIDTH = 120
 MAX_PROSE_WIDTH = 100
@@ -53,7 +54,8 @@ def demo(name: str | None, broken: bool, svg: Path | None) -> None:
         raise click.UsageError(f"No such demo '{name}'. {_suggest(name)}")
     outcome = load_demo(name).run(broken)
     width = shutil.get_terminal_size((DEFAULT_WIDTH, 24)).columns
-    click.echo(render_text(outcome.events, width, ascii_only="utf" not in (sys.stdout.encoding or "").lower()))
+    ascii_only = not supports_unicode(sys.stdout)
+    click.echo(render_demo_text(outcome.events, width, show_clocks=outcome.show_clocks, ascii_only=ascii_only))
     click.echo()
     for line in outcome.conclusion.splitlines():
         click.echo(textwrap.fill(line, min(width, MAX_PROSE_WIDTH), break_on_hyphens=False))

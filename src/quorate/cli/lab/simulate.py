@@ -15,7 +15,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import combinations
 from pathlib import Path
-from typing import TextIO
 
 import click
 import msgspec
@@ -24,6 +23,7 @@ from click.core import ParameterSource
 from quorate.cli.common.errors import EXIT_FAILURE
 from quorate.cli.common.progress import REDRAW_INTERVAL_S, ProgressLine
 from quorate.cli.common.tables import render_table
+from quorate.cli.common.terminal import supports_unicode
 from quorate.node.config.config import MAX_MEMBERS
 from quorate.node.config.protocols import PROTOCOL_NAMES
 from quorate.simulation.runner import report
@@ -501,7 +501,7 @@ class SimulateCommand:
     def _record(self, plan: Plan, command: str, trace: Path | None, diagram: Path | None) -> RecordedRun:
         """Run `plan` in a worker process with tracing enabled, and write the trace and diagram if requested."""
         width = min(MAX_WIDTH, max(MIN_WIDTH, shutil.get_terminal_size((DEFAULT_WIDTH, 24)).columns))
-        recording = RecordingOptions(plan, command, width, trace, diagram, ascii_only=not _supports_unicode(sys.stdout))
+        recording = RecordingOptions(plan, command, width, trace, diagram, ascii_only=not supports_unicode(sys.stdout))
         with ProcessPool(1, partial(report.record_run, self.simulator.run)) as workers:
             workers.submit(0, recording, 3 * time_limit_s(plan))
             while not (finished := workers.wait(REDRAW_INTERVAL_S)):
@@ -658,8 +658,3 @@ def _files_for_seed(options: CampaignOptions, failed: Summary) -> FailureFiles:
 def _files_for_plan(plan: Path) -> FailureFiles:
     stem = plan.name.removesuffix(PLAN_SUFFIX)
     return FailureFiles(plan, plan.with_name(f"{stem}.trace.jsonl"), plan.with_name(f"{stem}.html"))
-
-
-def _supports_unicode(stream: TextIO) -> bool:
-    """Return whether the stream can print box-drawing characters and arrows."""
-    return (stream.encoding or "").lower().replace("-", "") == "utf8"

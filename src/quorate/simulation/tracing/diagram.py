@@ -111,6 +111,17 @@ def describe(event: TraceEvent, is_received: bool = True) -> str:
     return violation_line(event.text) if event.kind == "violation" else f"{event.kind}{text}"
 
 
+def format_times_ms(events: Sequence[TraceEvent]) -> list[str]:
+    """Return the time of each event in milliseconds, with one decimal unless all are whole numbers."""
+    times = [f"{event.time_s * 1000:.1f}" for event in events]
+    return [time.removesuffix(".0") for time in times] if all(time.endswith(".0") for time in times) else times
+
+
+def format_vector(event: TraceEvent, places: Iterable[str]) -> str:
+    """Return an event's vector clock as in a textbook, such as `[2,0,1]`, with one entry for each of `places`."""
+    return f"[{','.join(str(event.vector[place]) for place in places)}]"
+
+
 def violation_line(text: str) -> str:
     """Join the lines of a violation's text, because the first line alone says little."""
     return "VIOLATION" + (f": {' '.join(text.splitlines())}" if text else "")

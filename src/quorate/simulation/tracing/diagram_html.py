@@ -1,20 +1,17 @@
 """Renders a space-time diagram as a self-contained HTML page with inline SVG and no scripts.
 
-The page is also valid XML, so that any XML parser can read it, and all text from the trace is escaped. Each event has
-its own row (see `quorate.simulation.tracing.diagram`), so labels never overlap. A label also avoids its event's arrows:
-it is above the line for a send, because arrows point downward, and on the side away from the sender for a receive.
+The page is also valid XML, so that any XML parser can read it, and all text from the trace is escaped.
 """
 
 from __future__ import annotations
 
-import html
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from quorate.simulation.tracing.diagram import lay_out, printable
-from quorate.simulation.tracing.diagram_svg import SvgDiagram
-from quorate.simulation.tracing.trace import TraceEvent
+from quorate.simulation.tracing.diagram import DiagramLayout, lay_out
+from quorate.simulation.tracing.diagram_svg import COLORS, SvgDiagram, escape
+from quorate.simulation.tracing.trace import FAULTS_PLACE, TraceEvent
 from quorate.textbook.logical_clocks import CausalOrder
 
 PAGE_HEAD: Final = """<!DOCTYPE html>
@@ -24,17 +21,8 @@ PAGE_HEAD: Final = """<!DOCTYPE html>
 <meta name="viewport" content="width=device-width"/>
 <title>TITLE</title>
 <style>
-:root {
-  color-scheme: light dark;
-  --paper: #ffffff; --ink: #1c2024; --dim: #68707a; --rule: #c4cad1; --message: #1f5fbf; --band: #fdf0d0;
-  --bad: #c62828; --role: #7b3fb5; --good: #1f7a3d; --fault: #8a5a00; --client: #00707a;
-}
-@media (prefers-color-scheme: dark) {
-  :root {
-    --paper: #16191d; --ink: #e4e7eb; --dim: #98a1ac; --rule: #4a525c; --message: #79aef5; --band: #3a3014;
-    --bad: #ff7b72; --role: #c69cf4; --good: #67c587; --fault: #e9bd63; --client: #56c7d1;
-  }
-}
+:root { color-scheme: light dark; }
+COLORS
 body { background: var(--paper); color: var(--ink); font: 14px/1.45 system-ui, sans-serif; margin: 24px; }
 h1 { font-size: 20px; margin: 0 0 12px; color: var(--bad); }
 h2 { font-size: 16px; margin: 24px 0 8px; }
@@ -44,6 +32,7 @@ dd { margin: 0; overflow-wrap: anywhere; }
 code { font: 13px ui-monospace, monospace; }
 .legend { color: var(--dim); margin: 0 0 12px; max-width: 110ch; }
 .wide { overflow-x: auto; }
+svg { display: block; }
 table { border-collapse: collapse; font-size: 12px; font-variant-numeric: tabular-nums; }
 th, td { text-align: left; vertical-align: top; padding: 2px 12px 2px 0; border-bottom: 1px solid var(--rule); }
 td { overflow-wrap: anywhere; min-width: 3ch; max-width: 60ch; }
@@ -56,12 +45,10 @@ a { color: inherit; }
 <body>"""
 
 LEGEND: Final = (
-    '<p class="legend">Time runs downward, one event per row, not to scale. Circles are sends and receives, '
-    "and\nsquares are other events. An arrow leads from a send to its receive. A dashed arrow that ends in a cross "
-    "was never\nreceived, and a dotted arrow was sent before the first row. An X is a crash, and the line is dotted "
-    "while the machine\nis down. A band across all columns is an injected fault. The ring marks the violation. "
-    "Events in strong colors are in\nits causal past, and pale events cannot have influenced it. Hover over an event "
-    "or an arrow to see its clocks and its\nfull text.</p>"
+    '<p class="legend">An arrow leads from the send of a message to its receive, and squares are other events. A band '
+    "across all columns is an injected fault. The ring marks the violation. Events in strong colors are in its causal "
+    "past, and pale events cannot have influenced it. Hover over an event or an arrow to see its clocks and its full "
+    "text.</p>"
 )
 
 
@@ -82,12 +69,12 @@ def render_html(events: Iterable[TraceEvent], summary: RunSummary, violation: Tr
     page = _Page(lay_out(events), violation)
     title = f"Violation: {summary.check}" if summary.check else f"Run of seed {summary.seed}"
     facts = [("seed", str(summary.seed)), ("check", summary.check), ("details", summary.text)]
-    rows = "".join(f"<dt>{name}</dt><dd>{_escape(value)}</dd>" for name, value in facts if value)
+    rows = "".join(f"<dt>{name}</dt><dd>{escape(value)}</dd>" for name, value in facts if value)
     return "\n".join(
         [
-            PAGE_HEAD.replace("TITLE", _escape(title)),
-            f"<h1>{_escape(title)}</h1>",
-            f"<dl>{rows}<dt>reproduce with</dt><dd><code>{_escape(summary.command)}</code></dd></dl>",
+            PAGE_HEAD.replace("COLORS", COLORS).replace("TITLE", escape(title)),
+            f"<h1>{escape(title)}</h1>",
+            f"<dl>{rows}<dt>reproduce with</dt><dd><code>{escape(summary.command)}</code></dd></dl>",
             LEGEND,
             '<div class="wide">',
             *page.svg(),
@@ -102,14 +89,29 @@ def render_html(events: Iterable[TraceEvent], summary: RunSummary, violation: Tr
     )
 
 
-def _escape(text: str) -> str:
-    return html.escape(printable(text))
+class _Page:
+    """Renders the events of a simulated run as a diagram and as a table, and relates them to the violation."""
 
+    def __init__(self, layout: DiagramLayout, violation: TraceEvent | None) -> None:
+        self._layout = layout
+        self._highlighted = None if violation is None else violation.number
+        self._lost_rows = {arrow.sent_row for arrow in layout.arrows if arrow.arrival_row is None}
+        orders = {} if violation is None else {e.number: e.vector.compare(violation.vector) for e in layout.events}
+        # A violation that was found outside the run has no causal past, so no events are dimmed.
+        has_no_causal_past = CausalOrder.BEFORE not in orders.values() or (
+            violation is not None and violation.place == FAULTS_PLACE
+        )
+        self._orders = {} if has_no_causal_past else orders
 
-class _Page(SvgDiagram):
-    """Adds an HTML table of events to the diagram."""
+    def _relation(self, event: TraceEvent) -> str:
+        """Return the event's CSS class: "here" for the violation, "past" for a possible cause, or else "apart"."""
+        if event.number == self._highlighted:
+            return "here"
+        return "past" if self._orders.get(event.number, CausalOrder.BEFORE) is CausalOrder.BEFORE else "apart"
 
-    # --- the table ---------------------------------------------------------------------------
+    def svg(self) -> Iterator[str]:
+        dimmed = frozenset(event.number for event in self._layout.events if self._relation(event) == "apart")
+        return SvgDiagram(self._layout, highlighted=self._highlighted, dimmed=dimmed).lines()
 
     def table(self) -> Iterator[str]:
         headers = (
@@ -138,7 +140,7 @@ class _Page(SvgDiagram):
             yield (
                 f'<tr id="row-{event.number}" class="{self._relation(event)}">'
                 f'<td><a href="#event-{event.number}">{event.number}</a></td>'
-                f"{''.join(f'<td>{_escape(cell)}</td>' for cell in cells)}</tr>"
+                f"{''.join(f'<td>{escape(cell)}</td>' for cell in cells)}</tr>"
             )
         yield "</tbody>"
 

@@ -11,7 +11,7 @@ twice. A send and its receive have the same # number.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -20,6 +20,8 @@ from quorate.simulation.tracing.diagram import (
     DiagramLayout,
     describe,
     display_width,
+    format_times_ms,
+    format_vector,
     lay_out,
     printable,
     truncate,
@@ -33,7 +35,7 @@ MIN_TEXT_CELLS: Final = 12
 """If the terminal is too narrow for this, the lines exceed its width."""
 MIN_COLUMN_CELLS: Final = 3
 MAX_TEXT_LINES: Final = 8
-"""Limit for the text of a late violation, which is wrapped instead of truncated."""
+"""Limit for a text that is wrapped instead of truncated."""
 LEFT_MARGIN_CELLS: Final = 3
 """Space to the left of the first column, for arrows from or to places without a column."""
 
@@ -86,22 +88,39 @@ def render_text(
     per place and a few characters of text.
     """
     layout = lay_out(events)
-    return "\n".join(_TextRenderer(layout, width, ASCII if ascii_only else BOX, ascii_only).lines(late_violation))
+    stamps = {
+        "time s": [f"{event.time_s:.6f}" for event in layout.events],
+        "lamport": [str(event.lamport) for event in layout.events],
+    }
+    return "\n".join(_TextRenderer(layout, stamps, width, ascii_only, wrap=False).lines(late_violation))
+
+
+def render_demo_text(events: Iterable[TraceEvent], width: int, *, show_clocks: bool, ascii_only: bool) -> str:
+    """Like `render_text`, but for a short diagram: times are in milliseconds, and long texts are wrapped."""
+    layout = lay_out(events)
+    stamps = {"ms": format_times_ms(layout.events)}
+    if show_clocks:
+        stamps["lamport"] = [str(event.lamport) for event in layout.events]
+        stamps["vector"] = [format_vector(event, layout.places) for event in layout.events]
+    return "\n".join(_TextRenderer(layout, stamps, width, ascii_only, wrap=True).lines(None))
 
 
 class _TextRenderer:
     """Draws a simulated run's space-time diagram as terminal text. It escapes all text before measuring its width."""
 
-    def __init__(self, layout: DiagramLayout, width: int, glyphs: Glyphs, ascii_only: bool) -> None:
+    def __init__(
+        self, layout: DiagramLayout, stamps: Mapping[str, Sequence[str]], width: int, ascii_only: bool, *, wrap: bool
+    ) -> None:
+        """`stamps` maps the header of each column on the left to its value in each row."""
         self._layout = layout
-        self._glyphs = glyphs
+        self._glyphs = ASCII if ascii_only else BOX
         self._ascii_only = ascii_only
+        self._wraps_text = wrap
         self._names = [self._escape(place) for place in layout.places]
-        self._stamps = [(f"{event.time_s:.6f}", str(event.lamport)) for event in layout.events]
-        self._time_width = max(map(len, ["time s", *(time for time, _ in self._stamps)]))
-        self._lamport_width = max(map(len, ["lamport", *(lamport for _, lamport in self._stamps)]))
-        # There are two gaps of two cells.
-        available_cells = width - self._time_width - self._lamport_width - LEFT_MARGIN_CELLS - 4
+        self._stamps = stamps
+        self._stamp_widths = [max(map(len, [header, *values])) for header, values in stamps.items()]
+        # Each stamp column adds a gap of two cells.
+        available_cells = width - sum(self._stamp_widths) - 2 * len(stamps) - LEFT_MARGIN_CELLS
         widest = max(map(display_width, self._names), default=0) + 2
         cells_per_column = (available_cells - PREFERRED_TEXT_CELLS) // max(len(self._names), 1)
         self._pitch = max(MIN_COLUMN_CELLS, min(widest, cells_per_column))
@@ -118,7 +137,7 @@ class _TextRenderer:
     def lines(self, late_violation: LateViolation | None) -> list[str]:
         lines = self._header_lines()
         for row, event in enumerate(self._layout.events):
-            lines.append(self._render_row(row))
+            lines += self._row_lines(row)
             if late_violation is not None and event.number == late_violation.event.number:
                 lines += self._violation_lines(row, late_violation)
         return lines
@@ -129,8 +148,8 @@ class _TextRenderer:
         if late_violation.event.place in self._column:
             graph[self._column[late_violation.event.place]] = self._glyphs.violation
         first, *continuation = self._wrap(self._escape(violation_line(late_violation.text)))
-        yield self._format_line("", "", "".join(graph), first)
-        yield from (self._format_line("", "", below, text) for text in continuation)
+        yield self._format_line((), "".join(graph), first)
+        yield from (self._format_line((), below, text) for text in continuation)
 
     def _wrap(self, text: str) -> list[str]:
         lines = [""]
@@ -157,22 +176,24 @@ class _TextRenderer:
                     start = LEFT_MARGIN_CELLS + number * self._pitch
                     # A wide character occupies two cells.
                     graph[start : start + display_width(name)] = [*name, *[""] * (display_width(name) - len(name))]
-            stamps = ("time s", "lamport") if level == depth - 1 else ("", "")
-            lines.append(self._format_line(*stamps, "".join(graph), ""))
+            stamps = list(self._stamps) if level == depth - 1 else []
+            lines.append(self._format_line(stamps, "".join(graph), ""))
         return lines
 
-    def _format_line(self, time: str, lamport: str, graph: str, text: str) -> str:
-        line = f"{time:>{self._time_width}}  {lamport:>{self._lamport_width}}{graph}  {text}"
-        return line.rstrip()
+    def _format_line(self, stamps: Sequence[str], graph: str, text: str) -> str:
+        cells = map(str.rjust, stamps or [""] * len(self._stamps), self._stamp_widths)
+        return f"{'  '.join(cells)}{graph}  {text}".rstrip()
 
-    def _render_row(self, row: int) -> str:
+    def _row_lines(self, row: int) -> Iterator[str]:
         event, glyphs = self._layout.events[row], self._glyphs
         text = self._escape(describe(event, is_received=row not in self._losses))
         if event.place == FAULTS_PLACE:
             graph = [" " * LEFT_MARGIN_CELLS, *[glyphs.fault] * (self._graph_width - LEFT_MARGIN_CELLS)]
         else:
             graph = self._graph(row, event)
-        return self._format_line(*self._stamps[row], "".join(graph), truncate(text, self._text_width, glyphs.ellipsis))
+        first, *rest = self._wrap(text) if self._wraps_text else [truncate(text, self._text_width, glyphs.ellipsis)]
+        yield self._format_line([values[row] for values in self._stamps.values()], "".join(graph), first)
+        yield from (self._format_line((), "".join(self._lifelines(row)), line) for line in rest)
 
     def _graph(self, row: int, event: TraceEvent) -> list[str]:
         glyphs = self._glyphs
