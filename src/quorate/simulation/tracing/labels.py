@@ -65,7 +65,7 @@ class TrafficLabeler:
         return f"{len(data)} bytes"
 
     def _peer_labels(self, data: bytes) -> Iterator[str]:
-        for body in _split_frames(data):
+        for body in split_frames(data):
             if not body:
                 yield "heartbeat (connection)"
                 continue
@@ -75,7 +75,8 @@ class TrafficLabeler:
                 yield _tagged_label(body)
 
 
-def _split_frames(data: bytes) -> Iterator[bytes]:
+def split_frames(data: bytes) -> Iterator[bytes]:
+    """Yield the body of each length-prefixed frame in `data`."""
     start = 0
     while start + HEADER_BYTES <= len(data):
         (length,) = _LENGTH.unpack_from(data, start)
@@ -95,7 +96,7 @@ def _tagged_label(body: bytes) -> str:
 def describe_zookeeper(data: bytes, from_client: bool) -> str:
     """Label ZooKeeper requests with their operation and path, and replies with their zxid and error."""
     labels = []
-    for body in _split_frames(data):
+    for body in split_frames(data):
         if len(body) < REQUEST_HEADER.size:
             labels.append(f"{len(body)} bytes")
         elif from_client:
