@@ -31,6 +31,7 @@ def run(broken: bool) -> Outcome:
             cluster.events(),
             f"On the majority side, Ann's write {'succeeded' if ann_booked else 'failed'}. On the minority side, "
             f"Bob's read {'failed' if seat is None else f'returned {seat!r}'} and his write "
-            f"{'succeeded' if bob_booked else 'was not acknowledged'}. The history is {'not ' if anomaly else ''}linearizable.",
+            f"{'succeeded' if bob_booked else 'was not acknowledged'}. "
+            f"The history is {'not ' if anomaly else ''}linearizable.",
             anomaly,
         )

@@ -1,7 +1,7 @@
 """Two-phase commit keeps an order atomic, but blocks while its coordinator is down.
 
-An order takes an apple from the inventory and charges Ann for it. She cannot afford the first order, so it aborts. During the
-second order, the coordinator crashes after logging its decision and before sending it. The broken run has no
+An order takes an apple from the inventory and charges Ann for it. She cannot afford the first order, so it aborts.
+During the second order, the coordinator crashes after logging its decision and before sending it. The broken run has no
 prepare phase: each service commits its part of the first order as soon as it arrives.
 """
 
@@ -27,7 +27,8 @@ from quorate.textbook.two_phase_commit.resource import OperationRejectedError
 from quorate.textbook.two_phase_commit.table import Add, IntegerTable, encode_operation
 
 COORDINATOR: Final = "coordinator"
-APPLES, BALANCE = 10, 20
+APPLES: Final = 10
+BALANCE: Final = 20
 DELAY_S: Final = 0.01
 DOWNTIME_S: Final = 0.6
 
@@ -37,7 +38,7 @@ class Shop:
 
     def __init__(self) -> None:
         self.simulation, self.trace = Simulation(), Trace()
-        self.tables = {"payment": IntegerTable({"ann": BALANCE}), "inventory": IntegerTable({"apples": APPLES})}
+        self.tables = {"inventory": IntegerTable({"apples": APPLES}), "payment": IntegerTable({"ann": BALANCE})}
         self.participants = {
             name: Participant(ParticipantConfig(name), ParticipantState(table), 0)
             for name, table in self.tables.items()
@@ -79,7 +80,7 @@ class Shop:
 
     def _operations(self, price: int) -> dict[str, bytes]:
         self.note(COORDINATOR, "note", f"order: an apple for ${price}")
-        return {"payment": encode_operation(Add("ann", -price)), "inventory": encode_operation(Add("apples", -1))}
+        return {"inventory": encode_operation(Add("apples", -1)), "payment": encode_operation(Add("ann", -price))}
 
     def _commit_immediately(self, name: str, operation: bytes, message: int) -> None:
         self.trace.receive(name, self.simulation.now_s, message)

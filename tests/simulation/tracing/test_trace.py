@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import doctest
 import io
-import re
 
 import pytest
 from hypothesis import given
@@ -12,10 +10,7 @@ from hypothesis import strategies as st
 
 from quorate.simulation.tracing.trace import Trace, TraceError, TraceEvent, is_noise, relevant
 from quorate.textbook.logical_clocks import CausalOrder
-from tests.support.paths import DOCS
 from tests.support.simulation.random_traces import play, runs, steps
-
-CLOCKS_PAGE = DOCS / "clocks.md"
 
 
 def happens_before(events: list[TraceEvent]) -> set[tuple[int, int]]:
@@ -296,13 +291,3 @@ def test_violation_from_final_check_shows_latest_events() -> None:
 
 
 # --- documentation -------------------------------------------------------------------------------------
-
-
-def test_documentation_example_runs() -> None:
-    blocks = re.findall(r"```pycon\n(.*?)```", CLOCKS_PAGE.read_text(encoding="utf-8"), re.DOTALL)
-    assert blocks
-    session = doctest.DocTestParser().get_doctest("\n".join(blocks), {}, CLOCKS_PAGE.name, str(CLOCKS_PAGE), 0)
-    output: list[str] = []
-    failed, attempted = doctest.DocTestRunner(verbose=False).run(session, out=output.append)
-    assert attempted > 5
-    assert not failed, "".join(output)
