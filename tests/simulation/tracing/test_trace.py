@@ -288,6 +288,3 @@ def test_violation_from_final_check_shows_latest_events() -> None:
     window = relevant(trace, verdict, 8)
     assert window[-1] is verdict
     assert [event.text for event in window][-4:-1] == ["undelivered message", "power loss", "two leaders"]
-
-
-# --- documentation -------------------------------------------------------------------------------------
