@@ -43,7 +43,7 @@ from harness.cluster import (
     exit_on_error,
     wait_caught_up,
 )
-from quorate.cli.common.progress import ProgressLine
+from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import render_table
 
 SERVICES = ("zookeeper", "cluster")
@@ -220,16 +220,13 @@ class ClusterMonitor:
 
     def run(self, duration_s: float) -> bool:
         """Take a sample every second, and return False if interrupted by Ctrl-C. The caller must block SIGINT."""
-        progress = ProgressLine(sys.stderr)
-        try:
+        with ProgressDisplay(sys.stderr) as progress:
             while (now_s := time.monotonic() - self._started_s) < duration_s:
                 next_s = min(duration_s, (now_s // INTERVAL_S + 1) * INTERVAL_S)
                 if signal.sigtimedwait({signal.SIGINT}, next_s - now_s) is not None:
                     return False
                 self.take_sample()
-                progress.update(lambda: format_progress(self.rounds, duration_s))
-        finally:
-            progress.clear()
+                progress.update(lambda: format_progress(self.rounds, duration_s), int(next_s), round(duration_s))
         return True
 
 

@@ -7,6 +7,7 @@ import math
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from math import sqrt
 from pathlib import Path
 from types import MappingProxyType
@@ -16,7 +17,7 @@ import click
 
 from quorate.cli.common.errors import CommandError
 from quorate.cli.common.plots import html_page, inline_svg, render_figure, require_matplotlib
-from quorate.cli.common.progress import ProgressLine
+from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import render_table
 from quorate.cli.lab.availability_graph import GraphSpec, parse_graph_options
 from quorate.node.config.config import MAX_MEMBERS
@@ -57,18 +58,17 @@ def compare_with_simulation(
     from quorate.simulation.runner.availability import is_available, sample_states
     from quorate.simulation.runtime.gc_control import isolated_run
 
-    progress = ProgressLine(sys.stderr)
     decided_count = 0
     mismatches: list[FailureState] = []
-    for number, state in enumerate(sample_states(graph, state_count, seed)):
-        with isolated_run():
-            did_decide = is_available(state, protocol, ZOOKEEPER, seed + number)
-        decided_count += did_decide
-        if did_decide != state.any_node_reaches_majority():
-            mismatches.append(state)
-        done = number + 1
-        progress.update(lambda done=done: f"{done} of {state_count} states simulated")  # type: ignore[misc]
-    progress.clear()
+    with ProgressDisplay(sys.stderr) as progress:
+        for number, state in enumerate(sample_states(graph, state_count, seed)):
+            with isolated_run():
+                did_decide = is_available(state, protocol, ZOOKEEPER, seed + number)
+            decided_count += did_decide
+            if did_decide != state.any_node_reaches_majority():
+                mismatches.append(state)
+            done = number + 1
+            progress.update(partial("{} of {} states simulated".format, done, state_count), done, state_count)
     standard_error = sqrt(failure_probability * (1 - failure_probability) / state_count)
     text = (
         f"Simulated complete {protocol} nodes in {state_count} random states with these probabilities. A majority "
@@ -384,22 +384,21 @@ def compute_columns(graph: Graph, decisions: Sequence[QuorumRow], coordinator: i
     requirements = dict.fromkeys(
         requirement for decision in decisions for requirement in (decision.fixed_coordinator, decision.any_coordinator)
     )
-    progress = ProgressLine(sys.stderr)
     direct, relayed = DirectLinkModel(graph), RelayModel(graph)
     results: dict[str, dict[QuorumSizes, list[float]]] = {"direct": {}, "relayed": {}}
-    for number, requirement in enumerate(requirements, 1):
+    with ProgressDisplay(sys.stderr) as progress:
+        for number, requirement in enumerate(requirements, 1):
 
-        def on_progress(done: int, number: int = number) -> None:
-            progress.update(
-                lambda: (
-                    f"computing sum {number} of {len(requirements)} for direct links: {done:,} of {1 << graph.size:,} "
-                    "node sets"
+            def on_progress(done: int, number: int = number) -> None:
+                sums, sets = len(requirements), 1 << graph.size
+                progress.update(
+                    lambda: f"computing sum {number} of {sums} for direct links: {done:,} of {sets:,} node sets",
+                    (number - 1) * sets + done,
+                    sums * sets,
                 )
-            )
 
-        results["direct"][requirement] = direct.conditional_unavailability(requirement, on_progress)
-        results["relayed"][requirement] = relayed.conditional_unavailability(requirement)
-    progress.clear()
+            results["direct"][requirement] = direct.conditional_unavailability(requirement, on_progress)
+            results["relayed"][requirement] = relayed.conditional_unavailability(requirement)
     columns = []
     for routing, by_requirement in results.items():
         columns.append(

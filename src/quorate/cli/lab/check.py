@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 
@@ -15,6 +16,7 @@ from quorate.checking.jepsen import read_jepsen
 from quorate.checking.linearizability import DEFAULT_MAX_STEPS, CheckResult
 from quorate.checking.linearizability import check as check_history
 from quorate.checking.models import MODELS, Model
+from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import render_table
 
 EXIT_INVALID = 1
@@ -99,12 +101,9 @@ def check(file: Path, model_name: str, file_format: str, independent: bool, max_
     started_s = time.monotonic()
     try:
         operations = _read_history(file, file_format, independent, model)
-        progress = _Progress(len(operations)) if sys.stderr.isatty() else None
-        try:
-            result = check_history(operations, model, max_steps, progress)
-        finally:
-            if progress is not None:
-                progress.clear()
+        with ProgressDisplay(sys.stderr) as progress:
+            on_progress = partial(_show_progress, progress, len(operations)) if sys.stderr.isatty() else None
+            result = check_history(operations, model, max_steps, on_progress)
     except HistoryError as error:
         raise _UnreadableHistoryError(f"{_display_name(file)}: {error}") from error
     except OSError as error:
@@ -130,21 +129,8 @@ class _UnreadableHistoryError(click.ClickException):
     exit_code = EXIT_UNREADABLE
 
 
-class _Progress:
-    """Shows the progress of the linearizability check in `quorate check` by redrawing one line on the terminal."""
-
-    def __init__(self, operations: int) -> None:
-        self._operations = operations
-        self._width = 0
-
-    def __call__(self, done: int, steps: int) -> None:
-        text = f"{done:,} of {self._operations:,} operations checked, {steps:,} steps"
-        click.echo("\r" + text.ljust(self._width), nl=False, err=True)
-        self._width = len(text)
-
-    def clear(self) -> None:
-        if self._width:
-            click.echo("\r" + " " * self._width + "\r", nl=False, err=True)
+def _show_progress(progress: ProgressDisplay, total: int, done: int, steps: int) -> None:
+    progress.update(lambda: f"{done:,} of {total:,} operations checked, {steps:,} steps", done, total)
 
 
 def _display_name(file: Path) -> str:

@@ -10,7 +10,7 @@ import click
 
 from quorate.cli.common.errors import CommandError, CommandInterruptedError
 from quorate.cli.common.plots import require_matplotlib
-from quorate.cli.common.progress import ProgressLine
+from quorate.cli.common.progress import ProgressDisplay
 from quorate.node.config.config import MAX_MEMBERS
 from quorate.node.config.protocols import quorum_sizes
 
@@ -158,22 +158,24 @@ def compare(
         commits=CommitWorkload(QUICK_REQUESTS, QUICK_LOADED_REQUESTS) if quick else CommitWorkload(),
         **({"crashes": QUICK_CRASHES} if quick else {}),
     )
-    progress = ProgressLine(sys.stderr)
+    progress = ProgressDisplay(sys.stderr)
     try:
         simulated = compare_simulated(
-            options, lambda done, tasks: progress.update(lambda: f"simulated: {done} of {tasks} trials")
+            options, lambda done, tasks: progress.update(lambda: f"simulated: {done} of {tasks} trials", done, tasks)
         )
         real_results = []
         real_names = real_protocols(options)
         if real and real_names:
             size = RealBenchmarkSize(QUICK_ROUNDS, QUICK_KILLS) if quick else RealBenchmarkSize()
-            real_results = measure_real(real_names, size, directory, lambda text: progress.update(lambda: text))
+            real_results = measure_real(
+                real_names, size, directory, lambda text, done, total: progress.update(lambda: text, done, total)
+            )
     except (TaskFailedError, RealClusterError) as error:
         raise CommandError(str(error)) from error
     except KeyboardInterrupt:
-        progress.clear()
         raise CommandInterruptedError("interrupted; all child processes have been stopped.") from None
-    progress.clear()
+    finally:
+        progress.clear()
     if real and len(real_names) < len(options.variants):
         click.echo(
             f"{', '.join(custom_quorums)}: not measured with real nodes, because the real clusters have "

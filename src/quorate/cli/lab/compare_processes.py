@@ -109,7 +109,7 @@ def real_protocols(options: ComparisonOptions) -> list[str]:
 
 
 def measure_real(
-    protocols: Sequence[str], size: RealBenchmarkSize, directory: Path, progress: Callable[[str], None]
+    protocols: Sequence[str], size: RealBenchmarkSize, directory: Path, progress: Callable[[str, int, int], None]
 ) -> list[RealBenchmarkResults]:
     """Run the benchmark, blocking until it finishes. The nodes use a temporary directory under `directory`.
 
@@ -121,7 +121,7 @@ def measure_real(
 
 
 async def _measure(
-    protocols: Sequence[str], size: RealBenchmarkSize, data_dir: Path, progress: Callable[[str], None]
+    protocols: Sequence[str], size: RealBenchmarkSize, data_dir: Path, progress: Callable[[str, int, int], None]
 ) -> list[RealBenchmarkResults]:
     async with contextlib.AsyncExitStack() as stack:
         clusters = [
@@ -131,11 +131,11 @@ async def _measure(
         rounds: dict[str, list[_RoundResult]] = {protocol: [] for protocol in protocols}
         failovers_s: dict[str, list[float]] = {protocol: [] for protocol in protocols}
         for number in range(size.rounds):
-            progress(f"real nodes: round {number + 1} of {size.rounds} under load")
+            progress(f"real nodes: round {number + 1} of {size.rounds} under load", number, size.rounds)
             for cluster in _rotate(clusters, number):
                 rounds[cluster.protocol].append(await _measure_round(cluster))
         for number in range(size.kills):
-            progress(f"real nodes: kill {number + 1} of {size.kills}")
+            progress(f"real nodes: kill {number + 1} of {size.kills}", number, size.kills)
             for cluster in _rotate(clusters, number):
                 failovers_s[cluster.protocol].append(await _measure_failover(cluster))
     reference_rounds = rounds[protocols[0]]

@@ -48,7 +48,7 @@ def demo(name: str | None, broken: bool, svg: Path | None) -> None:
     if name is None:
         if broken or svg is not None:
             raise click.UsageError("--broken and --svg need the NAME of a demo. Run 'quorate demo' to list the demos.")
-        click.echo(render_table(("DEMO", "DESCRIPTION"), [(name, load_demo(name).summary) for name in DEMO_NAMES]))
+        click.echo(render_table(("demo", "description"), [(name, load_demo(name).summary) for name in DEMO_NAMES]))
         return
     if name not in DEMO_NAMES:
         raise click.UsageError(f"No such demo '{name}'. {_suggest(name)}")

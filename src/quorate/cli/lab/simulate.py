@@ -21,7 +21,7 @@ import msgspec
 from click.core import ParameterSource
 
 from quorate.cli.common.errors import EXIT_FAILURE
-from quorate.cli.common.progress import REDRAW_INTERVAL_S, ProgressLine
+from quorate.cli.common.progress import REDRAW_INTERVAL_S, ProgressDisplay
 from quorate.cli.common.tables import render_table
 from quorate.cli.common.terminal import supports_unicode
 from quorate.node.config.config import MAX_MEMBERS
@@ -422,7 +422,7 @@ class SimulateCommand:
 
     simulator: SimulatorApi
     options: CampaignOptions
-    progress: ProgressLine = field(default_factory=lambda: ProgressLine(sys.stderr))
+    progress: ProgressDisplay = field(default_factory=lambda: ProgressDisplay(sys.stderr))
     totals: CampaignTotals = field(default_factory=CampaignTotals)
     started_s: float = field(default_factory=time.monotonic)
     failures: list[dict[str, object]] = field(default_factory=list)
@@ -434,11 +434,11 @@ class SimulateCommand:
         """Run the campaign, report the results and return the exit code."""
         interrupted = False
         try:
-            self._run_all()
+            with self.progress:
+                self._run_all()
         except KeyboardInterrupt:
             interrupted = True
         elapsed_s = time.monotonic() - self.started_s
-        self.progress.clear()
         missing = self._missing_coverage() if not interrupted else []
         self._print_totals(elapsed_s, missing, interrupted)
         if not interrupted:
@@ -446,7 +446,6 @@ class SimulateCommand:
                 self._report_failures()
             except KeyboardInterrupt:
                 interrupted = True
-                self.progress.clear()
                 self._print("Interrupted.")
         for problem in self.write_errors:
             click.echo(f"Error: {problem}", err=True)
@@ -479,7 +478,7 @@ class SimulateCommand:
             options.jobs,
             keep_going=options.keep_going,
             twice=options.check_determinism,
-            on_tick=lambda: self.progress.update(self._progress_text),
+            on_tick=lambda: self.progress.update(self._progress_text, self.totals.runs, len(options.seeds)),
         )
         with closing(summaries):
             for summary in summaries:
@@ -502,11 +501,10 @@ class SimulateCommand:
         """Run `plan` in a worker process with tracing enabled, and write the trace and diagram if requested."""
         width = min(MAX_WIDTH, max(MIN_WIDTH, shutil.get_terminal_size((DEFAULT_WIDTH, 24)).columns))
         recording = RecordingOptions(plan, command, width, trace, diagram, ascii_only=not supports_unicode(sys.stdout))
-        with ProcessPool(1, partial(report.record_run, self.simulator.run)) as workers:
+        with self.progress, ProcessPool(1, partial(report.record_run, self.simulator.run)) as workers:
             workers.submit(0, recording, 3 * time_limit_s(plan))
             while not (finished := workers.wait(REDRAW_INTERVAL_S)):
                 self.progress.update(lambda: f"recording seed {plan.seed} ...")
-        self.progress.clear()
         _, _, result = finished[0]
         if isinstance(result, TaskFailure):
             return RecordedRun(Summary(plan, result.reason, result.text), "")
@@ -596,7 +594,12 @@ class SimulateCommand:
 
         self._print(f"Shrinking with at most {progress.max_tries} runs ...")
         try:
-            shrink(progress, self.simulator.run, self.options.jobs, on_tick=lambda: self.progress.update(text))
+            shrink(
+                progress,
+                self.simulator.run,
+                self.options.jobs,
+                on_tick=lambda: self.progress.update(text, progress.tries, progress.max_tries),
+            )
         finally:
             self.progress.clear()
 

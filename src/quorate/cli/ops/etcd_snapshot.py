@@ -6,6 +6,7 @@ A file can be the output of `etcdctl snapshot save` or the `db` file from an etc
 from __future__ import annotations
 
 import mmap
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from hashlib import sha256
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from quorate.cli.common.errors import CommandError
+from quorate.cli.common.progress import spinner
 from quorate.cli.common.tables import format_bytes
 
 if TYPE_CHECKING:
@@ -43,7 +45,7 @@ def load_etcd_file(file: Path, *, skip_hash_check: bool) -> Store:
 
     store = Store()
     try:
-        with _map_file(file) as data:
+        with spinner(sys.stderr, f"loading {file} ..."), _map_file(file) as data:
             if not skip_hash_check:
                 _check_hash(file, data)
             store.install(load_state(open_database(data)))

@@ -24,7 +24,7 @@ from quorate.cli.common.cluster_status import admin_address
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.endpoints import find_node, format_command
 from quorate.cli.common.errors import CommandError, CommandInterruptedError, OutcomeUnknownError
-from quorate.cli.common.progress import ProgressLine
+from quorate.cli.common.progress import ProgressDisplay
 from quorate.node.config.address import Address
 
 CHANGE_TIMEOUT_S = 30.0
@@ -136,21 +136,19 @@ class MembershipWaiter:
         """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
-        progress = ProgressLine(sys.stderr)
-        try:
+        with ProgressDisplay(sys.stderr) as progress:
             while True:
                 members = await self._poll_members()
                 if members is not None and members.version >= self.version:
-                    progress.clear()
-                    self._report_applied_groups(members)
+                    self._report_applied_groups(members, progress)
                     if not members.pending_groups and is_complete(members):
                         return members
                 if loop.time() >= deadline_s:
                     return None
-                progress.update(self.describe_pending)
+                # Only the groups can be counted. The wait for a node to join has no total.
+                pending, groups = len(members.pending_groups) if members else 0, len(self._group_names)
+                progress.update(self.describe_pending, max(groups - pending, 0), groups if pending else None)
                 await asyncio.sleep(POLL_INTERVAL_S)
-        finally:
-            progress.clear()
 
     def describe_pending(self) -> str:
         """Describe what the change is still waiting for."""
@@ -168,11 +166,12 @@ class MembershipWaiter:
     def _group_name(self, group: str) -> str:
         return self._group_names.get(group, group)
 
-    def _report_applied_groups(self, members: MemberList) -> None:
+    def _report_applied_groups(self, members: MemberList, progress: ProgressDisplay) -> None:
         """Print the groups that have reached the current version since the last call."""
         for group in self._group_names:
             if group not in members.pending_groups and self._reported_versions.get(group) != members.version:
                 self._reported_versions[group] = members.version
+                progress.clear()
                 click.echo(f"group {self._group_name(group)}: applied version {members.version}")
 
     async def _poll_members(self) -> MemberList | None:

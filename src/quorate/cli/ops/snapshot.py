@@ -16,7 +16,7 @@ import click
 from quorate.cli.common.admin_client import AccessDeniedError, AdminRequestError, Endpoints, fetch_backup
 from quorate.cli.common.endpoints import endpoint_option, find_node
 from quorate.cli.common.errors import CommandError
-from quorate.cli.common.progress import ProgressLine
+from quorate.cli.common.progress import ProgressDisplay, spinner
 from quorate.cli.common.tables import format_bytes, render_table
 from quorate.cli.ops import etcd_snapshot
 from quorate.cli.ops.config_template import NodeSpec, default_template, read_template, render_node_config, start_command
@@ -101,7 +101,7 @@ def save(file: Path, force: bool, endpoints: Endpoints) -> None:
 async def _download_backup(endpoints: Endpoints, receiver: BackupReceiver) -> None:
     admin, status = await find_node(endpoints)
     size_bytes = 0
-    progress = ProgressLine(sys.stderr)
+    progress = ProgressDisplay(sys.stderr)
 
     def on_data(data: bytes) -> None:
         nonlocal size_bytes
@@ -164,7 +164,8 @@ def load_backup(file: Path) -> tuple[BackupInfo, RecoverySource]:
     from quorate.storage.backup import CorruptBackupError, inspect
 
     try:
-        return inspect(file), inspect_backup(file, create_store)
+        with spinner(sys.stderr, f"verifying {file} ..."):
+            return inspect(file), inspect_backup(file, create_store)
     except RecoveryError as error:
         raise CommandError(f"{file}: {error}. It cannot be restored; use another backup.") from error
     except CorruptBackupError as error:
@@ -314,7 +315,11 @@ def run_restore(
     from quorate.storage.disk.posix import DataDirInUseError, PosixDisk
 
     try:
-        with restore_ownership(data_dir), closing(PosixDisk(data_dir)) as disk:
+        with (
+            spinner(sys.stderr, f"restoring to {data_dir} ..."),
+            restore_ownership(data_dir),
+            closing(PosixDisk(data_dir)) as disk,
+        ):
             if (recovery := resume_recovery(disk)) is not None:
                 return describe_resumed_recovery(recovery, data_dir, template)
             if isinstance(source, RecoverySource):

@@ -213,7 +213,8 @@ main.main(["compare", "--profile", "continents", "--no-real"], prog_name="quorat
 @pytest.mark.processes
 def test_real_nodes_are_benchmarked_and_cleaned_up(tmp_path: Path) -> None:
     progress: list[str] = []
-    first, second = measure_real(("raft", "paxos"), RealBenchmarkSize(rounds=1, kills=1), tmp_path, progress.append)
+    size = RealBenchmarkSize(rounds=1, kills=1)
+    first, second = measure_real(("raft", "paxos"), size, tmp_path, lambda text, done, total: progress.append(text))
     assert (first.protocol, second.protocol, second.reference) == ("raft", "paxos", "raft")
     assert first.writes_ratios == (1.0,)
     for result in (first, second):

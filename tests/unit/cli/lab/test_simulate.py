@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import re
@@ -12,14 +11,12 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import cast
 
 import pytest
 from click.testing import CliRunner, Result
 
-from quorate.cli.common.progress import ProgressLine
 from quorate.cli.lab import simulate as command
 from quorate.cli.lab.simulate import SimulatorApi
 from quorate.cli.main import main
@@ -331,33 +328,6 @@ def test_exception_in_simulator_is_reported_as_violation(simulate: SimulateComma
 
 
 # --- progress and Ctrl-C -------------------------------------------------------------------------
-
-
-class FakeTerminal(io.StringIO):
-    """An in-memory stream that claims to be a terminal."""
-
-    def isatty(self) -> bool:
-        return True
-
-
-class FakeClock:
-    """A clock whose time the test sets."""
-
-    now = 0.0
-
-    def __call__(self) -> float:
-        return self.now
-
-
-def test_progress_is_redrawn_on_terminal_and_logged_periodically_otherwise() -> None:
-    for stream, expected in ((FakeTerminal(), "\rone\x1b[K\rthree\x1b[K\r\x1b[K"), (io.StringIO(), "three\n")):
-        clock = FakeClock()
-        line = ProgressLine(stream, clock)
-        for now, text in ((0.0, "one"), (0.05, "two"), (10.5, "three")):
-            clock.now = now
-            line.update(partial(str, text))
-        line.clear()
-        assert stream.getvalue() == expected
 
 
 def test_ctrl_c_while_shrinking_leaves_the_smallest_plan_so_far(
