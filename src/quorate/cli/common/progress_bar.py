@@ -6,12 +6,16 @@ from collections.abc import Callable
 from typing import TextIO
 
 from rich.console import Group
+from rich.constrain import Constrain
 from rich.live import Live
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeElapsedColumn, TimeRemainingColumn
 from rich.spinner import Spinner
 from rich.text import Text
 
 from quorate.cli.common.terminal import create_console, supports_unicode
+
+RIGHT_MARGIN = 3
+"""Room for the `^C` that the terminal echoes. If it wrapped, the first line of the display would not be erased."""
 
 
 class ProgressBar:
@@ -44,7 +48,6 @@ class ProgressBar:
         self._spinner.update(text=Text(text))
         if self._live is None:
             self._live = Live(
-                Group(self._spinner, self._progress),
                 console=self._console,
                 auto_refresh=self._animate,
                 refresh_per_second=10,
@@ -55,7 +58,8 @@ class ProgressBar:
             self._live.start()
             # rich hides the cursor, which would stay hidden after Ctrl-Z or a fatal signal.
             self._console.show_cursor(True)
-        self._live.refresh()
+        width = max(self._console.width - RIGHT_MARGIN, 1)
+        self._live.update(Constrain(Group(self._spinner, self._progress), width), refresh=True)
 
     def erase(self) -> None:
         if self._live is not None:
