@@ -7,6 +7,7 @@ single-node server listens on ports 2379 and 2181, unless the page starts its ow
 `node`. The first line of a code block determines what happens to it:
 
     # NAME.EXT      The block is written to that file. Files named `test_*.py` are run with pytest at the end.
+                    JSON has no comments, so name such a file with `title="NAME.json"` in the opening fence.
     $ COMMAND       (`console` blocks) Each command runs in the page's shell and must succeed, unless `echo $?` follows.
                     The lines after it are its expected output, if there are any. `...` matches any text.
     anything else   (`python` blocks) The block runs in the page's namespace. A comment after `print(...)` is its
@@ -48,10 +49,11 @@ from tests.support.paths import ROOT
 
 DIRECTIVE_OR_BLOCK: Final = re.compile(
     r"^ *<!-- test: (?P<directive>[^\n]*) -->$"
-    r"|^(?P<indent> *)```(?P<language>\w*)[^\n]*\n(?P<code>.*?)^(?P=indent)```$",
+    r"|^(?P<indent> *)```(?P<language>\w*)(?P<options>[^\n]*)\n(?P<code>.*?)^(?P=indent)```$",
     re.MULTILINE | re.DOTALL,
 )
 FILE_NAME: Final = re.compile(r"# ([\w/-]+\.\w+)\n")
+JSON_TITLE: Final = re.compile(r'title="([\w-]+\.json)"')
 COMMAND: Final = re.compile(r"^\$ ((?:.*\\\n)*.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 PRINT_WITH_OUTPUT: Final = re.compile(r"^\s*print\(.*\) +# (.*)$")
 STARTS_CLUSTER: Final = re.compile(r"quorate (up|serve|node)\b")
@@ -71,11 +73,13 @@ class Block:
     line: int
     """The zero-based number of the first line of code."""
     directives: frozenset[str] = frozenset()
+    options: str = ""
+    """The text that follows the language in the opening fence."""
 
     @property
     def file(self) -> str | None:
         """The name of the file that the block defines, if any."""
-        match = FILE_NAME.match(self.code)
+        match = FILE_NAME.match(self.code) or JSON_TITLE.search(self.options)
         return match[1] if match else None
 
     @property
@@ -103,7 +107,8 @@ class Page:
             if directive is not None and directive.startswith(PAGE_DIRECTIVES):
                 continue
             if directive is None:
-                block = Block(match["language"], textwrap.dedent(match["code"]), line + 1, frozenset(pending))
+                code = textwrap.dedent(match["code"])
+                block = Block(match["language"], code, line + 1, frozenset(pending), match["options"])
             elif directive.startswith("run "):
                 block = Block("console", f"$ {directive.removeprefix('run ')}\n", line, frozenset(pending))
             else:

@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
-
-from quorate.simulation.runner.shrink import ShrinkProgress
-from quorate.simulation.user import runner
-from tests.support.paths import DOCS
 
 pytest_plugins = ["pytester"]
 
@@ -88,19 +82,6 @@ def test_command_line_seed_overrides_test_seeds(pytester: pytest.Pytester) -> No
     pytester.makepyfile(test_mine=EXAMPLE_TESTS)
     result = pytester.runpytest_inprocess("-p", "no:cacheprovider", "test_mine.py::test_fails", "--simulate-seed", "8")
     result.stdout.fnmatch_lines(["VIOLATION in seed 8 *"])
-
-
-@pytest.mark.thorough
-def test_documentation_examples_run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        runner, "ShrinkProgress", lambda failed, tries: ShrinkProgress(failed, min(tries, 2))
-    )  # full shrinking is slow
-    page = (DOCS / "simulation_own.md").read_text(encoding="utf-8")
-    for block in re.findall(r"```python\n(# test_\w+\.py\n.*?)```", page, re.DOTALL):
-        Path(pytester.path, block.split()[1]).write_text(block, encoding="utf-8")
-    result = pytester.runpytest_inprocess("-p", "no:cacheprovider", "--simulate-seed", "0")
-    result.assert_outcomes(passed=2, failed=1)
-    result.stdout.fnmatch_lines(["VIOLATION in seed 0 *", "*invalid as a lock: *", "  rerun    pytest test_lock.py::*"])
 
 
 def test_plugin_does_not_import_simulator() -> None:

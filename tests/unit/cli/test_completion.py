@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.paths import DOCS
 
-CLI_DOCS = DOCS / "cli.md"
+CLI_DOCS = DOCS / "guides" / "shell.md"
 ENABLE_COMPLETION = {
     shell: line for line, shell in re.findall(r"^(.*_COMPLETE=(\w+)_source.*?) +# ", CLI_DOCS.read_text(), re.MULTILINE)
 }

@@ -92,7 +92,7 @@ A campaign must reach full coverage (elections, snapshots, torn writes and so on
 nodes, at least 20 runs and at least 1200 simulated seconds in total. With 100 or more such runs, every fault must
 also take effect.
 
-See docs/guides/simulate.md for what is simulated and how to read a failure.
+See docs/guides/simulate.md for how to read a failure and write a plan.
 """
 
 

@@ -1,5 +1,0 @@
-"""Fixtures for the documentation tests."""
-
-from tests.support.fixtures.peer_addresses import peers
-
-__all__ = ["peers"]
