@@ -64,7 +64,7 @@ text { fill: var(--ink); }
 .label { text-anchor: middle; }
 .kind-send .label { fill: var(--ink); }
 .kind-crash .mark { stroke: var(--bad); stroke-width: 3; }
-.backing { fill: var(--paper); opacity: 0.88; }
+.backing { fill: var(--paper); opacity: 0.92; }
 .tint { fill: var(--color); fill-opacity: 0.1; stroke: var(--color); stroke-opacity: 0.35; }
 .event .clock { fill: var(--role); font-weight: bold; }
 .ring { fill: none; stroke: var(--bad); stroke-width: 2; }
@@ -78,7 +78,8 @@ MIN_PITCH_PX: Final = 84
 HEADER_PX: Final = 24
 LINE_PX: Final = 16
 """Height of one line of a label."""
-RECEIVE_ROW_PX: Final = 9
+RECEIVE_ROW_PX: Final = 12
+"""Height of a row without a label. It leaves room for the time."""
 LOST_DROP_PX: Final = 11
 """How far the arrow of a lost message descends."""
 MARK_RADIUS_PX: Final = 4
@@ -220,7 +221,7 @@ class SvgDiagram:
                 row = _Row(bottom + RECEIVE_ROW_PX)
                 bottom = row.y + 2
             elif event.kind == "send":
-                row = _Row(bottom + height + 4, bottom + 2, lines)
+                row = _Row(bottom + height + 6, bottom + 4, lines)
                 bottom = row.y + 2
             else:
                 top = bottom + (8 if event.place == FAULTS_PLACE or index in self._early_rows else 4)
@@ -330,7 +331,7 @@ class SvgDiagram:
         """Explain the symbols that this diagram uses."""
         sentences = ["Time runs downward, not to scale."]
         if self._lost_rows:
-            sentences.append("A dashed arrow is a message that was not received.")
+            sentences.append("A dashed arrow was not received.")
         if self._early_rows:
             sentences.append("A dotted arrow was sent before the first row.")
         if self._layout.downtimes:
@@ -340,13 +341,11 @@ class SvgDiagram:
         return " ".join(sentences)
 
     def _time_axis(self) -> Iterator[str]:
-        """Print the time wherever it changes, unless the previous time is too close."""
+        """Print the time wherever it changes."""
         x = self._left - 10
         yield _element("text", "stamp", "ms", x=x, y=MARGIN_PX + 16)
-        last_time, last_y = "", 0.0
-        for time, row in zip(self._times, self._rows, strict=True):
-            if time != last_time and row.y - last_y >= 13:
-                last_time, last_y = time, row.y
+        for time, previous, row in zip(self._times, ["", *self._times], self._rows, strict=False):
+            if time != previous:
                 yield _element("text", "stamp", time, x=x, y=row.y + 4)
 
     def _column(self, place: str) -> Iterator[str]:
@@ -419,8 +418,8 @@ class SvgDiagram:
         left = self._left if is_band else self._label_left(event, row)
         width = self._right - self._left if is_band else row.width
         box = {"x": left, "y": row.top, "width": width, "height": row.height, "rx": 4}
-        if not is_band:  # Arrows and columns stay visible where they pass through a band.
-            yield _element("rect", "backing", "", **box)
+        # Only the text hides arrows and columns. They stay visible in the rest of a band.
+        yield _element("rect", "backing", "", **box | {"x": left + (width - row.width) / 2, "width": row.width})
         if event.kind not in ("send", "receive"):
             yield _element("rect", "tint", "", **box)
         for number, line in enumerate(row.lines, 1):
