@@ -15,7 +15,6 @@ from typing import Final, NamedTuple, Protocol
 from quorate.consensus.api.quorums import Majority
 from quorate.consensus.api.replica import Message, NodeId
 from quorate.runtime.random_source import RandomSource
-from quorate.simulation.tracing.trace import Trace
 from quorate.textbook.single_decree_paxos import Acceptor, Learner, Proposer
 from quorate.textbook.single_decree_paxos.hard_state import decode_acceptor
 from quorate.textbook.single_decree_paxos.messages import (
@@ -118,7 +117,6 @@ class Environment:
         faults: FaultModel,
         random: RandomSource,
         roles: Roles = CORRECT_ROLES,
-        trace: Trace | None = None,
     ) -> None:
         """Create the hosts. `proposers` maps each proposer to the time of its first start, in milliseconds."""
         self.now_ms = 0
@@ -133,7 +131,6 @@ class Environment:
         self._proposers = proposers
         self._random = random
         self._roles = roles
-        self._trace = trace
         self._events: list[tuple[int, int, Callable[[], None]]] = []
         self._sequence = 0
         self.hosts = {node: Host(node) for node in sorted({*acceptors, *proposers})}
@@ -180,8 +177,6 @@ class Environment:
             for role, effects in list(host.process.pending_writes)[:finished_writes]:
                 self._persist(host, role, effects)
             host.process = None
-            if self._trace is not None:
-                self._trace.note(f"node-{node}", self.now_ms / 1000, "crash", "")
 
     def have_all_learned(self) -> bool:
         return all(host.has_learned for host in self.hosts.values() if host.node in self._proposers)
@@ -223,22 +218,16 @@ class Environment:
 
     def _send(self, host: Host, effects: Effects) -> None:
         for send in effects.messages:
-            message_id = 0
-            if self._trace is not None:
-                text = describe(send.message)
-                message_id = self._trace.send(f"node-{host.node}", self.now_ms / 1000, f"node-{send.to}", text)
             for delay_ms in self.faults.delivery_delays_ms(host.node, send.to, send.message):
-                self.after(delay_ms, self._make_delivery(host.node, send.to, send.message, message_id))
+                self.after(delay_ms, self._make_delivery(host.node, send.to, send.message))
 
     # --- events ------------------------------------------------------------------------------
 
-    def _make_delivery(self, sender: NodeId, to: NodeId, message: Message, message_id: int) -> Callable[[], None]:
+    def _make_delivery(self, sender: NodeId, to: NodeId, message: Message) -> Callable[[], None]:
         def deliver() -> None:
             host = self.hosts[to]
             if host.process is not None:
                 self.delivered += 1
-                if self._trace is not None:
-                    self._trace.receive(f"node-{to}", self.now_ms / 1000, message_id)
                 self._receive(host, host.process, sender, message)
 
         return deliver
@@ -251,9 +240,6 @@ class Environment:
                 self.checker.on_learned(host.node, process.learner.chosen)
                 if process.proposer is not None:
                     process.proposer.stop()
-                if self._trace is not None:
-                    text = f"learns {process.learner.chosen.decode()}"
-                    self._trace.note(f"node-{host.node}", self.now_ms / 1000, "note", text)
         elif isinstance(message, Prepare | Accept):
             if process.acceptor is not None:
                 self._execute_effects(host, "acceptor", process.acceptor.receive(sender, message))
@@ -265,22 +251,6 @@ class Environment:
             deadline_ms = process.proposer.deadline_ms
             if deadline_ms is not None and deadline_ms <= self.now_ms:
                 self._execute_effects(host, "proposer", process.proposer.tick(self.now_ms))
-
-
-def describe(message: Message) -> str:
-    """Return a short label for a message, for use in diagrams."""
-    assert isinstance(message, Prepare | Promise | Accept | Accepted | Rejected)
-    ballot = f"{message.ballot.round}.{message.ballot.node}"
-    if isinstance(message, Prepare):
-        return f"prepare {ballot}"
-    if isinstance(message, Rejected):
-        return f"rejected {ballot}, promised {message.promised.round}.{message.promised.node}"
-    if isinstance(message, Promise):
-        accepted = message.accepted
-        if accepted is None:
-            return f"promise {ballot}, no accepted value"
-        return f"promise {ballot}, accepted {accepted.value.decode()} in {accepted.ballot.round}.{accepted.ballot.node}"
-    return f"{'accept' if isinstance(message, Accept) else 'accepted'} {ballot}, {message.value.decode()}"
 
 
 @dataclass(slots=True)

@@ -8,7 +8,6 @@ import pytest
 
 from quorate.consensus.api.replica import Message, NodeId
 from quorate.runtime.random_source import RandomSource
-from quorate.simulation.tracing.trace import Trace
 from quorate.textbook.single_decree_paxos.hard_state import decode_proposer
 from quorate.textbook.single_decree_paxos.messages import Accept
 from tests.support.single_decree_paxos.environment import Environment
@@ -31,9 +30,9 @@ class SlowAccepts:
         return 0
 
 
-def duel(random: RandomSource, acceptors: int, trace: Trace | None = None) -> Environment:
+def duel(random: RandomSource, acceptors: int) -> Environment:
     """Start proposer 2 after proposer 1 has received its promises, but before its `Accept` messages arrive."""
-    return Environment(tuple(range(3, 3 + acceptors)), {1: 0, 2: 25}, SlowAccepts(), random, trace=trace)
+    return Environment(tuple(range(3, 3 + acceptors)), {1: 0, 2: 25}, SlowAccepts(), random)
 
 
 @pytest.mark.parametrize("acceptors", [1, 3])
