@@ -65,7 +65,7 @@ def run(broken: bool) -> Outcome:
         send_requests(proposer.propose(value.encode(), network.now_ms))
         network.run()
         chosen = (learner.chosen or b"nothing").decode()
-        network.note(place, chosen, "commit")
+        network.note(place, f"learns that {chosen} is chosen")
         return chosen
 
     first, second = propose(1, "red"), propose(2, "blue")
