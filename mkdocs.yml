@@ -35,11 +35,35 @@ extra_css:
   - style.css
 
 hooks:
+  - scripts/docs/reference.py
   - scripts/docs/source_pages.py
 
 plugins:
-  - search
-  - mkdocstrings
+  - search:
+      # Split at punctuation, and at the zero-width spaces that jieba inserts between Chinese words.
+      separator: '[\s\u200b\-,:;!?=\[\]()"/、。，：；！？（）“”]+|\.(?!\d)'
+      jieba_dict_user: scripts/docs/jieba_terms.txt
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [src]
+          options:
+            extensions: [scripts/docs/python_api.py]
+            docstring_section_style: list
+            docstring_options: { returns_named_value: false, returns_multiple_items: false }
+            filters: ["!^_"]
+            heading_level: 3
+            inherited_members: true
+            line_length: 100
+            members_order: source
+            separate_signature: true
+            show_attribute_values: false
+            show_bases: false
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            signature_crossrefs: true
 
 markdown_extensions:
   - admonition
@@ -51,7 +75,7 @@ markdown_extensions:
   - pymdownx.superfences
   - toc:
       permalink: true
-      toc_depth: 3
+      toc_depth: 4
       slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } } # the same anchors as GitHub
 
 nav:

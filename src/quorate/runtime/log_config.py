@@ -10,12 +10,12 @@ from datetime import UTC, datetime
 
 @dataclass(frozen=True, slots=True)
 class LogConfig:
-    """The `[log]` section of a node's configuration file."""
+    """The `[log]` section: the messages that a node writes to standard error."""
 
     level: str = "info"
-    """The minimum severity of the messages to log."""
+    """The minimum severity of the messages to log: `info`, `warning` or `error`."""
     format: str = "text"
-    """Either "text", or "json" for one JSON object per line."""
+    """Either `text`, or `json` for one JSON object per line."""
 
 
 def configure_logging(config: LogConfig, node_id: int) -> None:

@@ -18,6 +18,7 @@ class _IsolatedTestCase(TestCase):
     """A test case that keeps `quorate.Client()` away from real clusters, even before the test starts its own server."""
 
     def run(self, result: TestResult | None = None) -> TestResult | None:
+        """Run the test. Until it starts a server, `quorate.Client()` without an address raises an error."""
         address = invalid_address("use self.server or self.cluster before creating a Client() without an address")
         with mock.patch.dict(os.environ, client_environment(address)):
             return super().run(result)

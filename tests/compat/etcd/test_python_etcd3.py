@@ -2,7 +2,7 @@
 
     PYTHON_ETCD3=1 pytest tests/compat/etcd/test_python_etcd3.py      run the suite against Quorate (takes minutes)
 
-`python -m tests.support.etcd.python_etcd3` also runs the suite against etcd and generates the compatibility document.
+`python -m tests.support.etcd.python_etcd3` also runs the suite against etcd and prints the differences.
 """
 
 from __future__ import annotations
@@ -13,9 +13,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcd.python_etcd3 import (
-    DOCUMENT,
     SUITE_TIMEOUT_S,
-    listed_as_passing,
+    documented_test_count,
     make_quorate_cluster,
     parse_outcomes,
     render,
@@ -39,17 +38,16 @@ def test_fixture_failure_counts_as_test_failure() -> None:
     }
 
 
-def test_document_lists_passing_tests_and_marks_differences() -> None:
+def test_report_lists_tests_that_pass_only_against_etcd() -> None:
     etcd = {"TestEtcd3.test_a": "passed", "TestEtcd3.test_b": "passed"}
     quorate = {"TestEtcd3.test_a": "passed", "TestEtcd3.test_b": "failed"}
-    document = render(etcd, quorate)
-    assert listed_as_passing(document) == {"TestEtcd3.test_a"}
-    assert "| `TestEtcd3.test_b` | passed | failed | **differs** |" in document
+    summary, *differences = render(etcd, quorate).splitlines()
+    assert "2 pass against etcd 3.4, and 1 of these" in summary
+    assert differences == ["TestEtcd3.test_b: failed"]
 
 
-def test_document_has_no_unexplained_differences() -> None:
-    assert listed_as_passing(DOCUMENT.read_text()), "the document lists no passing tests; regenerate it"
-    assert "**differs**" not in DOCUMENT.read_text()
+def test_document_states_the_result_for_the_tested_release() -> None:
+    assert documented_test_count() > 0
 
 
 @pytest.mark.skipif(not os.environ.get("PYTHON_ETCD3"), reason="takes minutes; set PYTHON_ETCD3=1 to run it")
@@ -59,5 +57,5 @@ def test_all_tests_documented_as_passing_still_pass(tmp_path: Path) -> None:
     require_etcd("etcdctl")
     with make_quorate_cluster(tmp_path) as quorate:
         outcomes = run_suite(quorate)
-    failed = {name for name in listed_as_passing(DOCUMENT.read_text()) if outcomes.get(name) != "passed"}
-    assert not failed, "\n".join(sorted(failed))
+    assert [name for name, outcome in outcomes.items() if outcome != "passed"] == []
+    assert len(outcomes) == documented_test_count()

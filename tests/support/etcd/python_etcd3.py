@@ -1,7 +1,8 @@
 """Runs python-etcd3's unmodified test suite against three-node clusters of etcd and of Quorate.
 
-    python -m tests.support.etcd.python_etcd3            run both (takes minutes) and update docs/reference/etcd.md
-    python -m tests.support.etcd.python_etcd3 --print    only print the table
+    python -m tests.support.etcd.python_etcd3      run both (takes minutes) and print the differences
+
+docs/reference/etcd.md states the result.
 
 The suite comes from the source distribution on PyPI, which `pip` downloads into a cache directory, so none of it is
 committed. It runs in its own virtual environment because it needs old versions of its dependencies (`PINS`).
@@ -12,9 +13,9 @@ The suite has three requirements that pifpaf normally meets: a node at 127.0.0.1
 
 from __future__ import annotations
 
-import argparse
 import dataclasses
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -27,8 +28,7 @@ from quorate.node.config.config import render_config
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, environment
 from tests.support.paths import DOCS
 
-DOCUMENT = DOCS / "compatibility.md"
-BEGIN, END = "<!-- python-etcd3: generated -->\n", "<!-- /python-etcd3 -->\n"
+DOCUMENT = DOCS / "reference" / "etcd.md"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "quorate-python-etcd3"
 RELEASE = "0.12.0"
 PINS = ("protobuf<3.21", "hypothesis<5", "pytest<8", "pytest-timeout", "tenacity<7", "grpcio", "mock", "six")
@@ -114,57 +114,30 @@ def make_quorate_cluster(directory: Path) -> Quorate:
 
 
 def render(etcd: Mapping[str, str], quorate: Mapping[str, str]) -> str:
-    """Render the generated section of the compatibility document."""
-    rows = []
-    for name, etcd_result in etcd.items():
-        quorate_result = quorate.get(name, "missing")
-        rows.append(
-            f"| `{name}` | {etcd_result} | {quorate_result} | "
-            f"{'' if quorate_result in (etcd_result, 'passed') else '**differs**'} |"
-        )
-    passed_on_both = sum(etcd[name] == quorate.get(name) == "passed" for name in etcd)
-    passed = sum(outcome == "passed" for outcome in etcd.values())
-    return "\n".join(
-        [
-            f"Of {len(etcd)} tests of python-etcd3 {RELEASE}, {passed} pass against etcd 3.4, and {passed_on_both} of "
-            "these "
-            "against Quorate.",
-            "",
-            "| test | etcd 3.4 | Quorate | why |",
-            "| --- | --- | --- | --- |",
-            *rows,
-            "",
-        ]
+    """Return a summary of both runs, followed by the tests that pass only against etcd."""
+    passing = [name for name, outcome in etcd.items() if outcome == "passed"]
+    differences = [f"{name}: {quorate.get(name, 'missing')}" for name in passing if quorate.get(name) != "passed"]
+    summary = (
+        f"Of {len(etcd)} tests of python-etcd3 {RELEASE}, {len(passing)} pass against etcd 3.4, and "
+        f"{len(passing) - len(differences)} of these against Quorate."
     )
+    return "\n".join([summary, *differences])
 
 
-def listed_as_passing(document: str) -> set[str]:
-    """Return the tests that the document lists as passing against Quorate."""
-    cells = [line.split("|") for line in document.splitlines() if line.startswith("| `Test")]
-    return {row[1].strip().strip("`") for row in cells if row[3].strip() == "passed"}
-
-
-def write(section: str) -> None:
-    text = DOCUMENT.read_text()
-    before, _, rest = text.partition(BEGIN)
-    _, _, after = rest.partition(END)
-    DOCUMENT.write_text(f"{before}{BEGIN}\n{section}\n{END}{after}")
+def documented_test_count() -> int:
+    """Return the number of tests that the documentation says pass with this release."""
+    match = re.search(rf"python-etcd3 \| {re.escape(RELEASE)} \| All (\d+) tests", DOCUMENT.read_text(encoding="utf-8"))
+    assert match is not None, f"{DOCUMENT} states no result for python-etcd3 {RELEASE}"
+    return int(match[1])
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--print", action="store_true", help="only print the table")
-    arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="python-etcd3-") as directory:
         with make_etcd_cluster(Path(directory) / "etcd") as etcd:
             etcd_result = run_suite(etcd)
         with make_quorate_cluster(Path(directory) / "quorate") as quorate:
             quorate_result = run_suite(quorate)
-    section = render(etcd_result, quorate_result)
-    if arguments.print:
-        print(section)
-    else:
-        write(section)
+    print(render(etcd_result, quorate_result))
 
 
 if __name__ == "__main__":

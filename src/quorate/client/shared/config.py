@@ -40,12 +40,7 @@ class ClientSettings:
 
 
 class ClientOptions(TypedDict, total=False):
-    """Keyword options of `Client` and `AsyncClient`.
-
-    Attributes:
-        user: The name of an etcd user. Credentials in the URL take precedence.
-        password: The user's password.
-    """
+    """Keyword options of `Client` and `AsyncClient`."""
 
     ca: str | os.PathLike[str]
     """Path to a PEM file of the CAs that sign the servers' certificates. Defaults to the system's trust store."""
@@ -56,7 +51,9 @@ class ClientOptions(TypedDict, total=False):
     tls: ssl.SSLContext
     """A TLS context to use instead of `ca`, `cert` and `key`."""
     user: str
+    """The name of an etcd user. Credentials in the URL take precedence."""
     password: str
+    """The user's password."""
     timeout: float
     """Seconds that a request may take. Defaults to 10. Waiting for a lock or a job has a separate timeout."""
     name: str

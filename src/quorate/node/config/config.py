@@ -95,7 +95,7 @@ class ListenConfig:
     An address that other machines can reach requires TLS, unless its listener is named in `insecure`.
     """
 
-    peer: Address
+    peer: Address = field(metadata={"default": "see description"})
     """The address for replication traffic from other nodes. Defaults to this node's address in `[members]`."""
     admin: Address = DEFAULT_ADMIN
     """The address of the admin HTTP API, which serves `quorate status`, health checks, metrics and the web console."""
@@ -283,14 +283,16 @@ class NodeConfig:
     storage: StorageConfig = StorageConfig()
     services: tuple[str, ...] = DEFAULT_SERVICES
     """The services that the cluster provides: any of `zookeeper`, `etcd` and `objects`. The list must be the same on
-    every node and cannot be changed after the cluster is bootstrapped. It is stored in the order of `SERVICE_GROUPS`.
+    every node and cannot be changed after the cluster is bootstrapped.
     """
     etcd: EtcdConfig = EtcdConfig()
     tls: TlsConfig | None = None
     """The `[tls]` section, which applies to every listener that has no section of its own. If unset, those listeners
     use plaintext.
     """
-    tls_overrides: Mapping[str, TlsConfig] = field(default_factory=lambda: MappingProxyType({}))
+    tls_overrides: Mapping[str, TlsConfig] = field(
+        default_factory=lambda: MappingProxyType({}), metadata={"is_key": False}
+    )
     """The `[tls.LISTENER]` sections, by listener name. Each inherits the keys that it omits from `[tls]`."""
     secret_file: Path | None = None
     """The path of a file with a secret, at least 32 characters long, that all nodes share. If set, peers must prove
@@ -306,7 +308,7 @@ class NodeConfig:
     objects: ObjectsConfig = field(default_factory=ObjectsConfig)
     name: str = ""
     """The member name that etcd clients see for this node. Defaults to `node-N`, where N is the node's ID."""
-    requested_limits: LimitsConfig | None = field(default=None, kw_only=True, compare=False)
+    requested_limits: LimitsConfig | None = field(default=None, kw_only=True, compare=False, metadata={"is_key": False})
     """The configured limits, if `limits` had to be lowered to fit this machine. This is not a setting."""
     zookeeper: ZooKeeperConfig = ZooKeeperConfig()
 

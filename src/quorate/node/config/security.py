@@ -33,14 +33,14 @@ AUDIT_REQUEST_TYPES: Final = ("reads", "writes")
 class TlsConfig:
     """A `[tls]` or `[tls.LISTENER]` section: the paths of a listener's PEM files.
 
-    The files are reloaded automatically when they change.
+    `[tls]` is optional, and applies to every listener. A section such as `[tls.etcd]` overrides its keys for one
+    listener. The files are reloaded automatically when they change.
     """
 
     cert: Path
-    """The path of the node's certificate, followed by any intermediate certificates. It must match the private key in
-    `key`, a file that must be unencrypted and not world-readable.
-    """
+    """The path of the node's certificate, followed by any intermediate certificates."""
     key: Path
+    """The path of the certificate's private key. The file must be unencrypted and not world-readable."""
     client_ca: Path | None = None
     """The path of the CA certificates for service clients. If set, clients must present a certificate signed by one of
     these CAs. If unset, clients need no certificate.

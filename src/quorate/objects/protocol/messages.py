@@ -40,8 +40,25 @@ class Problem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The error code, name and message of a failed method call or transaction on replicated objects."""
 
     code: str
-    """A machine-readable category, such as "object_error" (user code raised an `ObjectError`), "not_found", "invalid",
-    "failed" or "too_long".
+    """A machine-readable category. docs/reference/errors.md is generated from this list.
+
+    - "object_error": The method or transaction raised an `ObjectError`.
+    - "exists": The object to create already exists.
+    - "not_found": The object, class, method or transaction does not exist.
+    - "invalid": The key, the arguments or a header is invalid.
+    - "too_large": A state, or the total that a transaction reads or writes, exceeds its limit.
+    - "too_old": The timestamp in the request id is too far in the past or the future. The field `now_ms` has the
+      cluster's time.
+    - "failed": The code raised an unexpected exception or ran out of memory. The node's log has the details.
+    - "too_long": The call ran for longer than `objects.call_timeout_ms` and was stopped.
+    - "conflict": Other requests kept changing the same objects until the deadline. The field `object` names one.
+    - "unavailable": There is no leader, or the disk or a quota is full.
+    - "unknown": The deadline passed, and the request may have taken effect. A retry with the same request id is safe.
+    - "unauthorized": The bearer token is missing or invalid, or the certificate is an observer's.
+    - "forbidden": The class does not allow callers to read, list or delete its objects.
+    - "unsupported": The content type of a POST is not `application/json`.
+    - "misdirected": The node listens only on a loopback address, and the `Host` header names another host.
+    - "method_not_allowed": The path does not accept this HTTP method.
     """
     name: str
     """The name of the exception class."""

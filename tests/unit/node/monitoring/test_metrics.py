@@ -18,10 +18,8 @@ from quorate.node.monitoring.metrics import TRANSFER_REASONS, Histogram, NodeMet
 from quorate.node.monitoring.stall_detector import StallCause
 from quorate.services.membership.store import ClusterStore
 from quorate.services.zookeeper.store.store import Store
+from scripts.docs.reference import node_metrics
 from tests.support.node.status_documents import FORMING, group, member, status
-from tests.support.paths import DOCS
-
-OPERATIONS_DOC = DOCS / "operations.md"
 
 
 def make_metrics() -> NodeMetrics:
@@ -192,13 +190,9 @@ def test_exporter_does_not_use_the_global_registry() -> None:
 
 
 def documented_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
-    """Return the type and labels of each metric in the table in docs/operations/troubleshoot.md, by name."""
-    rows = re.findall(
-        r"^\| `((?:quorate|process)_\w+)(?:\{([\w,]+)\})?` \| (gauge|counter|histogram) \| [^|]{10,}\|",
-        OPERATIONS_DOC.read_text(encoding="utf-8"),
-        re.MULTILINE,
-    )
-    table = {name: (kind, tuple(sorted(filter(None, labels.split(","))))) for name, labels, kind in rows}
+    """Return the type and labels of each metric in the generated table of docs/reference/metrics.md, by name."""
+    rows = re.findall(r"^\| `(\w+)` \| (\w+) \| (.*) \| [^|]{10,} \|$", "".join(node_metrics()), re.MULTILINE)
+    table = {name: (kind, tuple(re.findall(r"\w+", labels))) for name, kind, labels in rows}
     assert len(table) == len(rows), "a metric is documented twice"
     return table
 

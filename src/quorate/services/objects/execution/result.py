@@ -21,18 +21,7 @@ OVER_QUOTA: Final = "OverQuota"
 
 
 class RequestResult(msgspec.Struct, frozen=True, gc=False):
-    """The return value or the error of a client's request to the objects service, with consistency metadata.
-
-    In addition to the worker's problem codes, the service uses these:
-
-    - "too_old": The request was not executed, because the timestamp in its id is too far in the past or the future.
-      `details` contains `now_ms`.
-    - "too_large": A state, or the total that a transaction reads or writes, exceeds its limit.
-    - "conflict": Other requests kept changing the same objects until the deadline. Nothing was changed. `details`
-      contains `object`.
-    - "unavailable": There is no leader, or the disk or the quota is full. Nothing was changed.
-    - "unknown": The deadline passed, and the request may have taken effect. A retry with the same id is safe.
-    """
+    """The return value or the error of a client's request to the objects service, with consistency metadata."""
 
     value: bytes = b""
     """The return value, as JSON."""

@@ -2,7 +2,7 @@
 
 Each node records which sessions were active and reports these keep-alives to the leader. The leader tracks the
 deadlines in an `ExpiryQueue` and proposes expiries. It confirms keep-alives only if a quorum has acknowledged its
-leadership within the margin, which is one election timeout. A ping is answered once its keep-alive is confirmed.
+leadership within the margin, which is two election timeouts. A ping is answered once its keep-alive is confirmed.
 
 A new leader adds the margin to every session's timeout, so a confirmation by its predecessor is never cut short. It
 starts its queue only after its store has applied everything that was committed earlier. It therefore neither confirms a

@@ -1,0 +1,169 @@
+"""Griffe extension that prepares Quorate's classes for the Python API reference, which mkdocstrings renders.
+
+Griffe reads the source without running it. This extension adds the information that exists only at run time, and
+removes the members that users should not call. The pages in `docs/reference/python/` choose the documented names with
+lines of the form `::: quorate.Client`.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import textwrap
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from griffe import (
+    Attribute,
+    Class,
+    Docstring,
+    ExprCall,
+    ExprName,
+    ExprSubscript,
+    Extension,
+    Function,
+    Module,
+    Object,
+)
+
+REFERENCE: Final = Path(__file__).resolve().parents[2] / "docs" / "reference"
+API_PACKAGES: Final = (
+    *("quorate.client", "quorate.errors", "quorate.objects.model", "quorate.statemachine"),
+    *("quorate.pytest_plugin", "quorate.simulation.harness", "quorate.simulation.user", "quorate.testing"),
+    *("quorate.consensus.api", "quorate.wire.zookeeper"),
+)
+"""The packages that define the documented names. Skipping the others saves seconds in every build."""
+ITERATOR_WRAPPERS: Final = frozenset({"blocking_iterator", "blocking_page_iterator"})
+WRAPPERS: Final = frozenset({"blocking", "passthrough", "wrapping", *ITERATOR_WRAPPERS})
+"""The functions of `quorate.client.concurrency.sync_wrapper` that turn an asynchronous method into a blocking one."""
+INTERNAL_MEMBERS: Final = frozenset(
+    {
+        *("portal", "survives_fork", "with_settings", "from_key_value"),
+        *("make_releaser", "lock_key", "lost_error", "enter_block"),
+        *("collect_writes", "collect_tasks", "has_read"),
+    }
+)
+"""Members that have no leading underscore only because Quorate's other modules use them."""
+GUARANTEES_LINK: Final = re.compile(r"\s+See\s+`quorate\.client\.recipes\.\w+`\s+for\s+the\s+guarantees\.")
+EXAMPLE: Final = re.compile(r"^Example:\n((?: {4}.*\n?|\n)+)", re.MULTILINE)
+CODE_BLOCK_OR_NAME: Final = re.compile(r"```.*?```|(?<!\[)`(?:quorate\.)?([A-Z]\w+)(\.\w+)?`", re.DOTALL)
+
+
+def documented_paths() -> list[str]:
+    """Return the import path of every name that the reference pages document."""
+    pages = (page.read_text(encoding="utf-8") for page in sorted(REFERENCE.rglob("*.md")))
+    return [path for text in pages for path in re.findall(r"^::: (\S+)$", text, re.MULTILINE)]
+
+
+class PublicApi(Extension):
+    """Completes the documented classes and functions once Griffe has loaded the package."""
+
+    def on_module_instance(self, *, node: object, mod: Module, **_: Any) -> None:
+        if isinstance(node, ast.Module) and mod.path != "quorate" and not mod.path.startswith(API_PACKAGES):
+            node.body.clear()
+
+    def on_package(self, *, pkg: Module, **_: Any) -> None:
+        documented = {path: resolve(pkg.modules_collection[path]) for path in documented_paths()}
+        for path, item in documented.items():
+            if isinstance(item, Class):
+                complete_class(item, path)
+            if item.docstring is not None and "fixture" not in item.labels:
+                module, _dot, name = path.rpartition(".")
+                item.docstring.value = item.docstring.value.replace(
+                    summary(item), f"{summary(item)}\n\n**Import:** `from {module} import {name}`", 1
+                )
+        by_name = {item.name: item for item in documented.values()}
+        for item in documented.values():
+            for member in (item, *public_members(item).values()):
+                if member.docstring is not None:
+                    member.docstring.value = link_names(member.docstring.value, item, by_name)
+
+
+def resolve(item: Any) -> Object:
+    """Return the definition of an imported or inherited name."""
+    target: Object = item.final_target if item.is_alias else item
+    return target
+
+
+def public_members(item: Object) -> dict[str, Object]:
+    return {name: resolve(member) for name, member in item.all_members.items() if not name.startswith("_")}
+
+
+def summary(item: Object) -> str:
+    return item.docstring.value.partition("\n\n")[0] if item.docstring else ""
+
+
+def complete_class(cls: Class, path: str) -> None:
+    for owner in (cls, *cls.mro()):
+        for name, member in list(owner.members.items()):
+            if name in INTERNAL_MEMBERS:
+                owner.del_member(name)
+            elif isinstance(member, Attribute) and (method := unwrap(member)) is not None:
+                owner.set_member(name, method)
+    if cls.docstring is None:
+        return
+    cls.docstring.value = GUARANTEES_LINK.sub("", original := cls.docstring.value)
+    if cls.docstring.value != original and cls.module.docstring is not None:
+        cls.docstring.value += "\n\n" + cls.module.docstring.value.partition("\n\n")[2]
+    twin = cls.module.members.get(f"Async{cls.name}")
+    if twin is not None and f"quorate.{twin.name}" not in documented_paths():
+        cls.docstring.value += "\n\n" + asyncio_note(cls, resolve(twin), path.rpartition(".")[0])
+
+
+def unwrap(attribute: Attribute) -> Function | None:
+    """Return the method that an assignment such as `get = blocking(AsyncClient.get)` creates, or None for others."""
+    call = attribute.value
+    if not isinstance(call, ExprCall) or (wrapper := str(call.function)) not in WRAPPERS:
+        return None
+    assert isinstance(attribute.parent, Class)
+    class_name, _, method_name = str(call.arguments[-1]).partition(".")
+    methods = public_members(attribute.module[class_name])
+    # `Client.scan` is built on `scan_pages`, but it behaves like `AsyncClient.scan`.
+    source = methods[attribute.name if wrapper == "blocking_page_iterator" else method_name]
+    assert isinstance(source, Function) and source.docstring is not None
+    returns = source.returns
+    if wrapper == "wrapping":
+        returns = call.arguments[0]
+    elif wrapper in ITERATOR_WRAPPERS:
+        assert isinstance(returns, ExprSubscript)
+        returns = ExprSubscript(ExprName("Iterator"), returns.slice)
+    docstring = Docstring(source.docstring.value, parser=source.docstring.parser)
+    return Function(
+        attribute.name,
+        parameters=source.parameters,
+        returns=returns,
+        docstring=docstring,
+        lineno=attribute.lineno,
+        endlineno=attribute.endlineno,
+    )
+
+
+def asyncio_note(cls: Class, twin: Object, module: str) -> str:
+    """Return a collapsed note that describes the asyncio counterpart of a blocking class."""
+    assert twin.docstring is not None
+    description = GUARANTEES_LINK.sub("", twin.docstring.value).partition("\n\n")[2]
+    coroutines = [
+        f"`{name}`"
+        for name, member in public_members(twin).items()
+        if name in cls.all_members and "async" in member.labels and "AsyncIterator" not in str(vars(member)["returns"])
+    ]
+    paragraphs = [
+        f"**Import:** `from {module} import {twin.name}`",
+        f"Await these methods: {', '.join(coroutines)}." if coroutines else "",
+        EXAMPLE.sub(lambda match: textwrap.dedent(match[1]), description),
+    ]
+    return f'??? note "With asyncio: `{twin.name}`"\n\n' + textwrap.indent("\n\n".join(paragraphs), "    ")
+
+
+def link_names(text: str, current: Object, documented: Mapping[str, Object]) -> str:
+    """Turn mentions of other documented names, such as `Refused` or `Client.lock`, into links."""
+
+    def link(match: re.Match[str]) -> str:
+        item, member = documented.get(match[1]), match[2] or ""
+        if item is None or item is current:
+            return match[0]
+        # The link is optional, because the pages omit the asyncio methods that have a blocking counterpart.
+        return f'<autoref identifier="{item.path}{member}" optional>{match[0]}</autoref>'
+
+    return CODE_BLOCK_OR_NAME.sub(link, text)

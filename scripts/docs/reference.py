@@ -1,0 +1,250 @@
+"""MkDocs hook that generates the tables of the reference pages from the code.
+
+A page requests a part with a line of the form `<!-- generate: NAME -->`, where NAME is a key of `GENERATORS`. To change
+the text, edit the docstring or help text in the source.
+"""
+
+from __future__ import annotations
+
+import ast
+import dataclasses
+import gc
+import inspect
+import itertools
+import json
+import re
+import textwrap
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from http.client import HTTPConnection
+from pathlib import Path
+from types import NoneType, UnionType
+from typing import Any, Final, get_args, get_origin, get_type_hints
+
+import click
+from prometheus_client.parser import text_string_to_metric_families
+
+import quorate
+from quorate.cli.main import SECTIONS, main
+from quorate.client.objects import ERROR_TYPES_BY_CODE
+from quorate.node.config.address import Address
+from quorate.node.config.config import NodeConfig
+from quorate.node.monitoring.metrics import NodeMetrics, PrometheusExporter
+from quorate.objects.protocol.messages import Problem
+from quorate.services.objects.http import STATUS_BY_CODE
+
+MARKER: Final = re.compile(r"^<!-- generate: (\S+) -->$", re.MULTILINE)
+
+
+def on_startup(**_: object) -> None:
+    # A build allocates millions of long-lived objects, and scanning them at the default rate would take seconds.
+    gc.set_threshold(200_000)
+
+
+def on_page_markdown(markdown: str, **_: object) -> str:
+    return MARKER.sub(lambda match: "\n\n".join(GENERATORS[match[1]]()), markdown)
+
+
+def table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    lines = [headers, ["---"] * len(headers), *rows]
+    return "\n".join(f"| {' | '.join(' '.join(cell.split()) for cell in line)} |" for line in lines)
+
+
+# --- Commands --------------------------------------------------------------------------------------------
+
+
+def commands() -> Iterator[str]:
+    root = click.Context(main, info_name="quorate")
+    for heading, names in SECTIONS.items():
+        yield f"## {heading}"
+        for name in names:
+            yield from describe_command(root, name)
+
+
+def describe_command(parent: click.Context, name: str) -> Iterator[str]:
+    """Yield the paragraphs that describe a command and its subcommands."""
+    assert isinstance(parent.command, click.Group)
+    command = parent.command.get_command(parent, name)
+    assert command is not None
+    context = click.Context(command, parent, info_name=name)
+    yield f"### {context.command_path}"
+    yield from help_paragraphs(command.help)
+    yield f"```text\n{context.command_path} {' '.join(command.collect_usage_pieces(context))}\n```"
+    records = [option.get_help_record(context) for option in command.params if isinstance(option, click.Option)]
+    if rows := [(f"`{record[0]}`", option_help(record[1])) for record in records if record is not None]:
+        yield table(("Option", "Description"), rows)
+    yield from help_paragraphs(command.epilog)
+    if isinstance(command, click.Group):
+        for subcommand in command.list_commands(context):
+            yield from describe_command(context, subcommand)
+
+
+def help_paragraphs(text: str | None) -> Iterator[str]:
+    """Convert help text to Markdown. In click, a paragraph that starts with a backspace character is preformatted."""
+    for paragraph in inspect.cleandoc(text or "").split("\n\n"):
+        if not paragraph.startswith("\b"):
+            yield to_markdown(paragraph)
+            continue
+        body = paragraph.removeprefix("\b\n")
+        title, _, rest = body.partition("\n")
+        if title.endswith(":"):
+            yield to_markdown(title)
+            body = textwrap.dedent(rest)
+        yield f"```text\n{body}\n```"
+
+
+def option_help(text: str) -> str:
+    """Convert an option's help to Markdown, with click's bracketed default and range on a line of their own."""
+    description, *notes = re.split(r"  \[", text)
+    details = to_markdown("; ".join(note.removesuffix("]") for note in notes))
+    return to_markdown(description) + (f"<br>*{details}*" if notes else "")
+
+
+def to_markdown(text: str) -> str:
+    """Escape plain text, format its option names as code, and link the documentation pages that it mentions."""
+
+    def convert(match: re.Match[str]) -> str:
+        if match["page"]:
+            return f"[{match['page']}](../{match['page']})"
+        return match["code"] or (f"`{match['option']}`" if match["option"] else f"&#{ord(match[0])};")
+
+    return re.sub(r"(?P<code>`[^`]*`)|(?P<option>--\w[\w-]*)|docs/(?P<page>[\w/-]+\.md)|[<>*|\[\]]", convert, text)
+
+
+# --- Configuration ---------------------------------------------------------------------------------------
+
+TYPE_NAMES: Final[Mapping[object, str]] = {
+    Address: "address",
+    Mapping: "table",
+    Path: "path",
+    bool: "boolean",
+    int: "integer",
+    str: "string",
+    tuple: "list of strings",
+}
+
+
+def settings(section: Any = NodeConfig, name: str = "") -> Iterator[str]:
+    """Yield the paragraphs that describe the dataclass of a TOML section, followed by those of its subsections."""
+    hints, docstrings = get_type_hints(section), field_docstrings(section)
+    rows, subsections = [], {}
+    for field in dataclasses.fields(section):
+        if not field.metadata.get("is_key", True):
+            continue
+        kind, key = without_none(hints[field.name]), f"{name}.{field.name}".removeprefix(".")
+        if dataclasses.is_dataclass(kind):
+            subsections[key] = kind
+            continue
+        description = docstrings.get(field.name, "").replace("\n\n", "<br><br>")
+        if "low" in field.metadata:
+            description += f"<br>*range: {field.metadata['low']:,} to {field.metadata['high']:,}*"
+        rows.append((f"`{key}`<br>*{TYPE_NAMES[get_origin(kind) or kind]}*", format_default(field), description))
+    yield f"## `[{name}]`" if name else "## Top-level keys"
+    if name:
+        yield inspect.cleandoc(section.__doc__)
+    yield table(("Key", "Default", "Description"), rows)
+    for key, subsection in subsections.items():
+        yield from settings(subsection, key)
+
+
+def without_none(annotation: Any) -> Any:
+    is_union = isinstance(annotation, UnionType)
+    return next(kind for kind in get_args(annotation) if kind is not NoneType) if is_union else annotation
+
+
+def field_docstrings(cls: type) -> dict[str, str]:
+    """Return the string literal that follows each field of a class. Python discards these at run time."""
+    definition = ast.parse(inspect.getsource(cls)).body[0]
+    assert isinstance(definition, ast.ClassDef)
+    docstrings = {}
+    for statements in itertools.pairwise(definition.body):
+        match statements:
+            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+                docstrings[name] = inspect.cleandoc(text)
+    return docstrings
+
+
+def format_default(field: dataclasses.Field[Any]) -> str:
+    value = field.default
+    if value is dataclasses.MISSING:
+        return str(field.metadata.get("default", "required"))
+    if value is None or value == "":
+        return "unset"
+    literal = f"`{json.dumps(str(value) if isinstance(value, Address) else value)}`"
+    if field.name.endswith("_bytes"):
+        shift, unit = next(pair for pair in ((30, "GiB"), (20, "MiB"), (10, "KiB"), (0, "B")) if value >> pair[0])
+        return f"{literal}<br>{value / (1 << shift):g} {unit}"
+    return literal
+
+
+# --- Metrics ---------------------------------------------------------------------------------------------
+
+
+def node_metrics() -> Iterator[str]:
+    """Describe the metrics of an imaginary leader whose status produces a sample, and so the labels, of each one."""
+    group: dict[str, Any] = defaultdict(int, match_indexes={1: 0})
+    group |= {"service": "etcd", "role": "leader", "store": {"keys": 0}}
+    group |= dict.fromkeys(("voters", "learners", "old_voters", "divergent_voters"), ())
+    group["frontend"] = dict.fromkeys(("connections", "in_flight", "sessions", "watches", "requests", "events"), 0)
+    status: dict[str, Any] = defaultdict(int)
+    status |= {"version": "", "protocol": "", "members": [], "groups": [group], "certificate_expiry_s": {"etcd": 0}}
+    status["membership"] = {"version": 0, "pending_groups": {}}
+    exporter = PrometheusExporter(lambda: status, NodeMetrics(["etcd"]), include_process_metrics=True)
+    yield metrics_table(exporter.render().decode())
+
+
+def etcd_metrics() -> Iterator[str]:
+    with quorate.Server() as server:
+        connection = HTTPConnection(server.address)
+        connection.request("GET", "/metrics")
+        text = connection.getresponse().read().decode()
+        connection.close()
+    yield metrics_table(re.sub(r"^(# \w+ )?process_.*\n", "", text, flags=re.MULTILINE))
+
+
+def metrics_table(exposition: str) -> str:
+    rows = []
+    for family in text_string_to_metric_families(exposition):
+        name = f"{family.name}_total" if family.type == "counter" else family.name
+        labels = sorted({label for sample in family.samples for label in sample.labels} - {"le"})
+        rows.append((f"`{name}`", family.type, ", ".join(f"`{label}`" for label in labels), family.documentation))
+    return table(("Name", "Type", "Labels", "Description"), sorted(rows))
+
+
+# --- Errors ----------------------------------------------------------------------------------------------
+
+
+def exception_tree() -> Iterator[str]:
+    exported = [getattr(quorate, name) for name in quorate.__all__]
+
+    def lines(error: type, indent: str) -> Iterator[str]:
+        builtins = [f"`{base.__module__}.{base.__name__}`" for base in error.__bases__[1:]]
+        also = f" (also {' and '.join(builtins).replace('builtins.', '').replace('_queue', 'queue')})"
+        yield f"{indent}- [`{error.__name__}`][quorate.{error.__name__}]{also if builtins else ''}"
+        for subclass in error.__subclasses__():
+            if subclass in exported:
+                yield from lines(subclass, indent + "    ")
+
+    yield "\n".join(lines(quorate.QuorateError, ""))
+
+
+def object_errors() -> Iterator[str]:
+    meanings = dict(re.findall(r'^- "(\w+)": (.*(?:\n  .*)*)', field_docstrings(Problem)["code"], re.MULTILINE))
+    # The client picks these exceptions by the `error` field of the response, not only by its code.
+    exceptions = {code: f"`{error.__name__}`" for code, error in ERROR_TYPES_BY_CODE.items()}
+    exceptions |= {"object_error": "`ObjectError`", "not_found": "`ObjectNotFound` or `InvalidCommand`"}
+    rows = [
+        (str(status.value), f"`{code}`", meanings[code], exceptions.get(code, "`InvalidCommand`"))
+        for code, status in STATUS_BY_CODE.items()
+    ]
+    yield table(("Status", "Code", "Meaning", "Python exception"), sorted(rows))
+
+
+GENERATORS: Final[Mapping[str, Callable[[], Iterator[str]]]] = {
+    "commands": commands,
+    "settings": settings,
+    "node-metrics": node_metrics,
+    "etcd-metrics": etcd_metrics,
+    "exception-tree": exception_tree,
+    "object-errors": object_errors,
+}
