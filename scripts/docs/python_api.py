@@ -41,7 +41,7 @@ INTERNAL_MEMBERS: Final = frozenset(
     {
         *("portal", "survives_fork", "with_settings", "from_key_value"),
         *("make_releaser", "lock_key", "lost_error", "enter_block"),
-        *("collect_writes", "collect_tasks", "has_read"),
+        *("collect_writes", "collect_tasks", "has_read", "encode", "decode"),
     }
 )
 """Members that have no leading underscore only because Quorate's other modules use them."""
@@ -108,7 +108,7 @@ def complete_class(cls: Class, path: str) -> None:
         cls.docstring.value += "\n\n" + cls.module.docstring.value.partition("\n\n")[2]
     twin = cls.module.members.get(f"Async{cls.name}")
     if twin is not None and f"quorate.{twin.name}" not in documented_paths():
-        cls.docstring.value += "\n\n" + asyncio_note(cls, resolve(twin), path.rpartition(".")[0])
+        cls.docstring.value += "\n\n" + asyncio_note(resolve(twin), path.rpartition(".")[0])
 
 
 def unwrap(attribute: Attribute) -> Function | None:
@@ -139,18 +139,13 @@ def unwrap(attribute: Attribute) -> Function | None:
     )
 
 
-def asyncio_note(cls: Class, twin: Object, module: str) -> str:
+def asyncio_note(twin: Object, module: str) -> str:
     """Return a collapsed note that describes the asyncio counterpart of a blocking class."""
     assert twin.docstring is not None
     description = GUARANTEES_LINK.sub("", twin.docstring.value).partition("\n\n")[2]
-    coroutines = [
-        f"`{name}`"
-        for name, member in public_members(twin).items()
-        if name in cls.all_members and "async" in member.labels and "AsyncIterator" not in str(vars(member)["returns"])
-    ]
     paragraphs = [
         f"**Import:** `from {module} import {twin.name}`",
-        f"Await these methods: {', '.join(coroutines)}." if coroutines else "",
+        "It has the methods below. Await those that contact the cluster, and use `async with` and `async for`.",
         EXAMPLE.sub(lambda match: textwrap.dedent(match[1]), description),
     ]
     return f'??? note "With asyncio: `{twin.name}`"\n\n' + textwrap.indent("\n\n".join(paragraphs), "    ")
@@ -161,7 +156,7 @@ def link_names(text: str, current: Object, documented: Mapping[str, Object]) -> 
 
     def link(match: re.Match[str]) -> str:
         item, member = documented.get(match[1]), match[2] or ""
-        if item is None or item is current:
+        if item is None or item is current or current.module.imports.get(item.name, item.path) != item.path:
             return match[0]
         # The link is optional, because the pages omit the asyncio methods that have a blocking counterpart.
         return f'<autoref identifier="{item.path}{member}" optional>{match[0]}</autoref>'
