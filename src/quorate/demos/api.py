@@ -8,7 +8,6 @@ teaches. Demos are deterministic.
 from __future__ import annotations
 
 import importlib
-import importlib.util
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -16,7 +15,7 @@ from typing import Final
 from quorate.simulation.tracing.diagram_svg import render_svg
 from quorate.simulation.tracing.trace import TraceEvent
 
-_COURSE: Final = (
+DEMO_NAMES: Final = (
     "consistency-models",
     "cap",
     "replication",
@@ -31,7 +30,6 @@ _COURSE: Final = (
     "leases",
     "choosing",
 )
-DEMO_NAMES: Final = tuple(n for n in _COURSE if importlib.util.find_spec(f"quorate.demos.{n.replace('-', '_')}"))
 """The demos in course order. Each is named after its page in `docs/concepts/`."""
 
 

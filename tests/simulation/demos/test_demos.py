@@ -7,8 +7,10 @@ from xml.etree import ElementTree
 import pytest
 
 from quorate.demos.api import DEMO_NAMES, load_demo
+from tests.support.paths import DOCS
 
 MAX_EVENTS = 60
+MAX_WIDTH_PX = 800
 MAX_SVG_BYTES = 50_000
 
 
@@ -24,5 +26,13 @@ def test_demo_is_deterministic_and_has_anomaly_only_if_broken(name: str, broken:
     assert demo.run(broken) == outcome
 
     svg = outcome.svg().encode()
-    assert ElementTree.fromstring(svg).tag == "{http://www.w3.org/2000/svg}svg"
+    image = ElementTree.fromstring(svg)
+    assert image.tag == "{http://www.w3.org/2000/svg}svg"
+    assert int(image.attrib["width"]) <= MAX_WIDTH_PX
     assert len(svg) <= MAX_SVG_BYTES
+
+
+def test_every_demo_has_a_page_and_two_images() -> None:
+    assert set(DEMO_NAMES) <= {page.stem for page in (DOCS / "concepts").glob("*.md")}
+    images = {image.stem for image in (DOCS / "images" / "concepts").glob("*.svg")}
+    assert images == {*DEMO_NAMES, *(f"{name}-broken" for name in DEMO_NAMES)}
