@@ -41,7 +41,8 @@ help:
 	@echo "             then check that full load on 3 nodes causes no election        (SOAK_MINUTES=5 instead of 30)"
 	@echo "make lint    run only ruff, import-linter and mypy"
 	@echo "make format  format the code and apply ruff's fixes"
-	@echo "make bench   compare speed and failover with ZooKeeper and etcd, and measure memory; needs scripts/install-peers.sh"
+	@echo "make bench   compare with etcd, ZooKeeper, Redis and PostgreSQL, and redraw the charts; needs scripts/install-peers.sh"
+	@echo "make docs    build the documentation site into site/; make docs-serve previews it"
 	@echo "make docs-images regenerate the images in docs/images; needs scripts/install-peers.sh"
 	@echo "make dist    build an sdist and wheels in dist/, including a compiled wheel for each installed Python"
 	@echo "make clean   remove the virtual environment and caches; cluster data is kept"
@@ -124,11 +125,14 @@ format: $(VENV)/.stamp-dev
 .PHONY: bench
 bench: $(VENV)/.stamp-dev
 	$(BIN)/quorate compile || true
-	$(BIN)/python bench/zookeeper.py $(ARGS)
-	$(BIN)/python bench/etcd.py
-	$(BIN)/python bench/failover.py
-	$(BIN)/python bench/client.py
-	$(BIN)/python bench/memory.py
+	$(BIN)/python bench/etcd.py --only put-100-1x1,put-100-8x32,range-100-1x1,range-100-8x32 \
+		--seconds 3 --warmup 1 --rounds 3 --json bench/results/etcd.json
+	$(BIN)/python bench/zookeeper.py --only setData-1x1,setData-64x8,getData-1x1,getData-64x8 --json bench/results/zookeeper.json
+	$(BIN)/python bench/client.py --only put,lock --rounds 1 --json bench/results/client.json
+	$(BIN)/python bench/failover.py --kills 10 --zookeeper-stops 2 --rolling 1 --loads moderate --json bench/results/failover.json
+	@# The results are written even if a case misses its target, which makes the benchmark exit with an error.
+	-$(BIN)/python bench/objects.py --clients libraries --only one all transfer 'read strong' --json bench/results/objects.json
+	$(BIN)/python scripts/docs/make_charts.py
 
 .PHONY: docs
 docs: $(VENV)/.stamp-dev
@@ -139,6 +143,7 @@ docs: $(VENV)/.stamp-dev
 docs-images: $(VENV)/.stamp-dev
 	$(BIN)/python scripts/docs/make_diagrams.py
 	$(BIN)/python scripts/docs/make_screenshots.py
+	$(BIN)/python scripts/docs/make_charts.py
 
 .PHONY: docs-serve
 docs-serve: $(VENV)/.stamp-dev
@@ -150,7 +155,7 @@ dist:
 
 .PHONY: clean
 clean:
-	rm -rf $(VENV) src/quorate/compilation/built .import_linter_cache .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist
+	rm -rf $(VENV) src/quorate/compilation/built .import_linter_cache .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist site
 	find src tests bench examples -name __pycache__ -prune -exec rm -rf {} +
 
 $(VENV)/.stamp-venv:

@@ -58,9 +58,12 @@ def rate_panels(name: str, cases: Mapping[str, str]) -> list[Panel]:
 
 
 def failover_panels() -> list[Panel]:
-    faults = load("failover")["faults"]
+    faults, systems = load("failover")["faults"], ("Quorate", "ZooKeeper")
     return [
-        Panel(title, {system: median(run["last_ms"] for run in faults[system]["moderate"][fault]) for system in faults})
+        Panel(
+            title,
+            {system: median(run["last_ms"] for run in faults[f"{system} moderate {fault}"]) for system in systems},
+        )
         for title, fault in {"Leader killed (SIGKILL)": "SIGKILL", "Leader frozen (SIGSTOP)": "SIGSTOP"}.items()
     ]
 

@@ -1,4 +1,4 @@
-"""Tests that relative links in the Markdown files point to existing files and headings."""
+"""Tests that links in the Markdown files and citations in the code point to existing files and headings."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from pathlib import Path
 from tests.support.paths import ROOT
 
 PAGE_PATTERNS = ("*.md", "docs/**/*.md", "deploy/*.md", "examples/**/*.md")
+CITING_PATTERNS = ("src/**/*.py", "tests/**/*.py", "bench/**/*.py", "examples/**/*.py", "deploy/*")
+CITATION = re.compile(r"(?<![\w/])docs/[\w/-]+\.md(?:#[\w-]+)?")
 
 
 def read_prose(page: Path) -> str:
@@ -38,3 +40,10 @@ def test_relative_links_resolve() -> None:
     links = [(page, link) for pattern in PAGE_PATTERNS for page in ROOT.glob(pattern) for link in relative_links(page)]
     assert links
     assert [f"{page.relative_to(ROOT)}: {link}" for page, link in links if not is_valid_link(page, link)] == []
+
+
+def test_pages_cited_in_code_exist() -> None:
+    files = [path for pattern in CITING_PATTERNS for path in ROOT.glob(pattern)]
+    citations = [(path, page) for path in files for page in CITATION.findall(path.read_text(encoding="utf-8"))]
+    assert citations
+    assert [f"{path}: {page}" for path, page in citations if not is_valid_link(ROOT / "README.md", page)] == []

@@ -1,0 +1,74 @@
+"""Tests that the documentation site builds without warnings, and that its search finds the right pages."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Browser, sync_playwright
+
+from tests.support.paths import ROOT
+
+CHROMIUM = shutil.which("chromium")
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The site, built in strict mode. A broken link or anchor, or a page without a navigation entry, is an error."""
+    directory = tmp_path_factory.mktemp("site")
+    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(directory)]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    return directory
+
+
+@pytest.fixture(scope="module")
+def site_url(site: Path) -> Iterator[str]:
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=site)) as server:
+        threading.Thread(target=server.serve_forever).start()
+        yield f"http://127.0.0.1:{server.server_port}/"
+        server.shutdown()
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    if CHROMIUM is None:
+        pytest.skip("SEARCH NOT TESTED: install chromium")
+    with sync_playwright() as driver:
+        yield driver.chromium.launch(executable_path=CHROMIUM)
+
+
+def test_links_to_code_lead_to_published_copies(site: Path) -> None:
+    assert "source/src/quorate/" in (site / "concepts" / "raft" / "index.html").read_text(encoding="utf-8")
+    assert (site / "source" / "src" / "quorate" / "consensus" / "raft").is_dir()
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("query", "expected"),
+    [
+        ("retry", "guides/retries/"),
+        ("idempotency", "guides/retries/"),
+        ("timeout", "guides/retries/"),
+        ("backup", "operations/backup/"),
+        ("TLS", "operations/tls/"),
+        ("rolling upgrade", "operations/upgrade/"),
+        ("fencing token", "concepts/leases/"),
+        ("split brain", "concepts/quorums/"),
+        ("脑裂", "zh/concepts/quorums/"),
+    ],
+)
+def test_search_ranks_the_page_in_the_top_three(browser: Browser, site_url: str, query: str, expected: str) -> None:
+    with browser.new_page() as page:
+        page.goto(f"{site_url}?q={query}")
+        links = page.locator(".md-search-result__item > a:first-child")
+        links.first.wait_for()
+        top_three = [url.partition("?")[0] for url in links.evaluate_all("links => links.map(a => a.href)")[:3]]
+    assert site_url + expected in top_three
