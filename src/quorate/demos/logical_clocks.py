@@ -8,6 +8,7 @@ vector clocks then reveal whether the surviving write happened before a write th
 from __future__ import annotations
 
 from dataclasses import dataclass
+from types import MappingProxyType
 from typing import Final
 
 from quorate.demos.api import Outcome
@@ -15,7 +16,7 @@ from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.tracing.trace import FAULTS_PLACE, Trace, TraceEvent
 from quorate.textbook.logical_clocks import CausalOrder, LamportClock, LamportStamp
 
-CLOCK_OFFSETS_MS: Final = {"node-0": 0, "node-1": -300, "node-2": 0}
+CLOCK_OFFSETS_MS: Final = MappingProxyType({"node-0": 0, "node-1": -300, "node-2": 0})
 DELAY_S: Final = 0.01
 
 

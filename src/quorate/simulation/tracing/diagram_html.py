@@ -36,6 +36,7 @@ svg { display: block; }
 table { border-collapse: collapse; font-size: 12px; font-variant-numeric: tabular-nums; }
 th, td { text-align: left; vertical-align: top; padding: 2px 12px 2px 0; border-bottom: 1px solid var(--rule); }
 td { overflow-wrap: anywhere; min-width: 3ch; max-width: 60ch; }
+td:nth-child(-n+4) { white-space: nowrap; }
 tr.apart td { color: var(--dim); }
 tr.here td { color: var(--bad); font-weight: bold; }
 tr:target td, svg .event:target .label { text-decoration: underline; }

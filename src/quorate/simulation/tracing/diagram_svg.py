@@ -215,10 +215,13 @@ class SvgDiagram:
         for index, event in enumerate(self._layout.events):
             lines = self._label_lines(index, event)
             height = len(lines) * LINE_PX + 2
+            previous = self._layout.events[index - 1] if index else None
             if self._continues_broadcast(index):
                 row = _Row(rows[-1].y)
             elif not lines:
-                row = _Row(bottom + RECEIVE_ROW_PX)
+                # With equal rows, the arrows of a broadcast would lie on one line and look like a forwarded message.
+                fans_out = previous is not None and (previous.kind, previous.peer) == (event.kind, event.peer)
+                row = _Row(bottom + RECEIVE_ROW_PX * (2 if fans_out else 1))
                 bottom = row.y + 2
             elif event.kind == "send":
                 row = _Row(bottom + height + 6, bottom + 4, lines)
