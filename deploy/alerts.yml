@@ -22,7 +22,7 @@ groups:
         annotations:
           summary: "Service {{ $labels.service }} in cluster {{ $labels.cluster }} has no leader"
           description: "All writes fail. A majority of the nodes is down or partitioned."
-          runbook: docs/operations/troubleshoot.md#the-quorum-is-lost
+          runbook: docs/operations/troubleshoot.md#the-cluster-has-no-leader
       - alert: QuorateDiskFull
         expr: quorate_disk_full == 1
         labels: {severity: critical}
@@ -36,14 +36,14 @@ groups:
         annotations:
           summary: "The etcd keyspace of cluster {{ $labels.cluster }} has reached etcd.quota_bytes"
           description: "Writes are rejected until keys are deleted or their history is compacted."
-          runbook: docs/operations/troubleshoot.md#the-keys-reach-the-quota
+          runbook: docs/operations/troubleshoot.md#a-quota-is-reached
       - alert: QuorateQuotaReached
         expr: max by (cluster, service) (quorate_service_value{service!="etcd", part="frontend", name="alarm"}) == 1
         labels: {severity: critical}
         annotations:
           summary: "Service {{ $labels.service }} in cluster {{ $labels.cluster }} has reached limits.quota_bytes"
           description: "Writes that add data are rejected until data is deleted."
-          runbook: docs/operations/troubleshoot.md#znodes-or-objects-reach-the-quota
+          runbook: docs/operations/troubleshoot.md#a-quota-is-reached
       - alert: QuorateDataDiverged
         expr: max by (cluster, service) (quorate_divergent_voters) > 0
         labels: {severity: critical}
@@ -70,7 +70,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is connected to only {{ $value }} members of cluster {{ $labels.cluster }}"
           description: "Prometheus can scrape every node, so check the network between the nodes."
-          runbook: docs/operations/troubleshoot.md#log-lines
+          runbook: docs/operations/troubleshoot.md#nodes-cannot-connect-to-each-other
       - alert: QuorateHighApplyLag
         expr: quorate_apply_lag_entries > 10000
         for: 1m
@@ -78,21 +78,21 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} unapplied entries for service {{ $labels.service }}"
           description: "The node cannot keep up with the load and fails its readiness check."
-          runbook: docs/operations/troubleshoot.md#health-pages
+          runbook: docs/operations/troubleshoot.md#a-node-is-not-ready
       - alert: QuorateNodeResynced
         expr: sum by (cluster) (increase(quorate_member_resyncs_total[1h])) > 0
         labels: {severity: warning}
         annotations:
           summary: "A node in cluster {{ $labels.cluster }} lost its data and started a resync from its peers"
           description: "Check the node's disk for failures."
-          runbook: docs/operations/troubleshoot.md#the-data-is-damaged
+          runbook: docs/operations/troubleshoot.md#data-is-corrupt-or-lost
       - alert: QuorateStalls
         expr: increase(quorate_leader_transfers_total{reason=~"disk|loop"}[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} stalled and transferred its leadership"
           description: "The node's disk or event loop stalled for too long (reason: {{ $labels.reason }})."
-          runbook: docs/operations/troubleshoot.md#the-machine-stalls
+          runbook: docs/operations/troubleshoot.md#leaders-change-often-or-writes-are-slow
       - alert: QuorateSlowDisk
         expr: quorate_wal_fsync_in_thread == 1
         for: 15m
@@ -100,14 +100,14 @@ groups:
         annotations:
           summary: "High WAL fsync latency on {{ $labels.instance }}"
           description: "Every write waits for an fsync on a quorum of nodes, so write latency may increase."
-          runbook: docs/operations/troubleshoot.md#the-machine-stalls
+          runbook: docs/operations/troubleshoot.md#leaders-change-often-or-writes-are-slow
       - alert: QuorateFrequentLeaderChanges
         expr: max by (cluster, service) (increase(quorate_leader_changes_total[10m])) > 3
         labels: {severity: warning}
         annotations:
           summary: "Frequent leader changes for service {{ $labels.service }} in cluster {{ $labels.cluster }}"
           description: "Writes pause during each election."
-          runbook: docs/operations/troubleshoot.md#the-machine-stalls
+          runbook: docs/operations/troubleshoot.md#leaders-change-often-or-writes-are-slow
       - alert: QuorateMembershipChangeStuck
         expr: max by (cluster) (quorate_membership_pending_groups) > 0
         for: 15m
@@ -115,11 +115,11 @@ groups:
         annotations:
           summary: "A membership change in cluster {{ $labels.cluster }} is stuck"
           description: "Run `quorate member list` to see which node it is waiting for."
-          runbook: docs/operations/troubleshoot.md#adding-removing-and-replacing-members
+          runbook: docs/operations/members.md#a-membership-change-is-stuck
       - alert: QuorateCertificateExpiring
         expr: min by (cluster, instance) (quorate_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "Issue a new certificate and copy it to the node. No restart is needed."
-          runbook: docs/operations/deploy.md#2-make-certificates
+          runbook: docs/operations/tls.md#renew-a-certificate

@@ -1,11 +1,9 @@
-"""Tests that follow docs/operations/deploy.md as a new operator would, up to three local nodes with certificates."""
+"""Tests that the configurations from docs/operations/deploy.md and `quorate member add` produce working clusters."""
 
 from __future__ import annotations
 
-import json
-import os
 import re
-import signal
+import shutil
 import subprocess
 import sys
 import textwrap
@@ -14,81 +12,63 @@ from pathlib import Path
 import pytest
 
 from tests.support.deploy_metrics import missing_metrics
+from tests.support.doc_pages import can_isolate, run_isolated
 from tests.support.e2e.cluster import READY_TIMEOUT_S, PortReservation, eventually, quorate, succeed
-from tests.support.e2e.up_command import UpCommand, find_port_block
-from tests.support.paths import DOCS
+from tests.support.e2e.up_command import UpCommand
 
-PAGE = DOCS / "deployment.md"
-EXIT_WITH_PARENT = "exec 3<&0\n(read -u 3; kill -9 0) > /dev/null 2>&1 &\n"
-"""Script prefix that kills all nodes if the test process is killed."""
-ACCESS_CHECKS = """\
-as operator-ann
-for port in 2380 2182; do quorate status --endpoint 127.0.0.1:$port | sed "s/^cluster/by port $port: &/"; done
-as client-shop
-quorate status --endpoint 127.0.0.1:4181 || true
-QUORATE_CERT= QUORATE_KEY= quorate get greeting --url 127.0.0.1:2379 || true
-(echo hello > /dev/tcp/127.0.0.1/3181) || true
-for listener in etcd peer; do
-    until grep -m 1 "\"$listener\".*\"connect\"" data-0/audit.log; do sleep 0.1; done
-done
-"""
-"""Script that connects as an operator to the client ports, with a client certificate to the admin listener, and without
-a certificate to the etcd and peer listeners.
-"""
+ACCESS_CHECKS = r"""
+<!-- test: run . deploy/../tests/support/doc_cluster.sh && start_cluster -->
 
-PROMETHEUS = """\
-quorate certs operator prometheus --observer
-python - > metrics.txt <<END
-import ssl, urllib.request
-observer = ssl.create_default_context(cafile="quorate-certs/ca.pem")
-observer.load_cert_chain("quorate-certs/observer-prometheus.pem", "quorate-certs/observer-prometheus.key")
-print(urllib.request.urlopen("https://127.0.0.1:4181/metrics", context=observer).read().decode())
-END
+An operator can also reach the cluster through its client ports.
+
+```console
+$ quorate status --endpoint 10.0.0.2:2379
+cluster production (3 nodes, ...
+$ quorate status --endpoint 10.0.0.2:2181
+cluster production (3 nodes, ...
+```
+
+An observer can read the metrics.
+
+```console
+$ quorate certs operator prometheus --observer
+$ curl -fsS --cacert $QUORATE_CA --cert quorate-certs/observer-prometheus.pem \
+    --key quorate-certs/observer-prometheus.key -o $METRICS_FILE https://10.0.0.1:4181/metrics
+```
+
+A client's write is audited, and its certificate does not open the admin listener.
+
+```console
+$ printf '[audit]\nrequests = ["writes"]\n' >> /etc/quorate/node.toml
+$ systemctl restart quorate && wait_until_ready 0
+$ export QUORATE_CERT=quorate-certs/client-shop.pem QUORATE_KEY=quorate-certs/client-shop.key
+$ quorate put greeting hello --url 10.0.0.1:2379
+$ retry grep '"shop","auth_method":"certificate".*"KV/Put","details":{"key":"greeting"}' /var/lib/quorate/audit.log
+$ ! quorate status --endpoint 10.0.0.1:4181
+...authentication failed. Pass the credentials...
+```
+
+Connections without a certificate are rejected and audited.
+
+```console
+$ ! QUORATE_CERT= QUORATE_KEY= quorate get greeting --url 10.0.0.1:2379
+$ retry grep '"etcd","user":"".*"connect"' /var/lib/quorate/audit.log
+$ echo hello > /dev/tcp/10.0.0.1/3181
+$ retry grep '"peer","user":"".*"connect"' /var/lib/quorate/audit.log
+```
 """
+"""A page in the format of `tests.support.doc_pages`, which runs against the documented configuration."""
 
 
 @pytest.mark.thorough
 @pytest.mark.processes
-def test_documented_rehearsal_starts_a_secured_cluster(tmp_path: Path) -> None:
-    section = PAGE.read_text(encoding="utf-8").partition("## Rehearse it on one machine\n")[2].partition("\n## ")[0]
-    script = "".join(re.findall(r"```sh\n(.*?)```", section, re.DOTALL))
-    script = script.replace("kill $(jobs -p)\n", f"{ACCESS_CHECKS}{PROMETHEUS}kill $(jobs -p)\nwait\n")
-    first_port = find_port_block(12)
-    for number, first in enumerate((2181, 2379, 3181, 4181)):
-        for node in range(3):
-            script = script.replace(str(first + node), str(first_port + 3 * number + node))
-    clean_environment = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
-    environment = {**clean_environment, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    read_fd, write_fd = os.pipe()
-    process = subprocess.Popen(
-        ["bash", "-ec", EXIT_WITH_PARENT + script],
-        cwd=tmp_path,
-        env=environment,
-        stdin=read_fd,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        start_new_session=True,
-    )
-    try:
-        output, _ = process.communicate(timeout=2 * READY_TIMEOUT_S)
-    finally:
-        os.close(write_fd)
-        os.close(read_fd)
-        if process.poll() is None:
-            os.killpg(process.pid, signal.SIGKILL)
-    logs = "".join(file.read_text() for file in tmp_path.glob("node-*.log"))
-    assert process.returncode == 0, output + logs
-    assert len(re.findall(r"^by port \d+: cluster rehearsal \(3 nodes, ", output, re.MULTILINE)) == 2, output + logs
-    assert "hello\n" in output, output + logs
-    assert "authentication failed. Pass the credentials" in output
-    assert not missing_metrics((tmp_path / "metrics.txt").read_text()), (
-        "metrics used by the alerts or the dashboard are missing"
-    )
-    put_entry, *rejected = map(json.loads, re.findall(r"^\{.*\}$", output, re.MULTILINE))
-    assert (put_entry["user"], put_entry["auth_method"], put_entry["operation"]) == ("shop", "certificate", "KV/Put")
-    assert put_entry["details"] == {"key": "greeting"}
-    assert {(line["listener"], line["user"]) for line in rejected} == {("etcd", ""), ("peer", "")}
+@pytest.mark.skipif(not can_isolate() or shutil.which("ip") is None, reason="needs `ip` and user namespaces")
+def test_documented_cluster_is_secured_and_exports_the_monitored_metrics(tmp_path: Path) -> None:
+    page, metrics = tmp_path / "page.md", tmp_path / "metrics.txt"
+    page.write_text(ACCESS_CHECKS.replace("$METRICS_FILE", str(metrics)), encoding="utf-8")
+    result = run_isolated(page)
+    assert result.returncode == 0, result.stdout
+    assert not missing_metrics(metrics.read_text()), "metrics used by the alerts or the dashboard are missing"
 
 
 @pytest.mark.processes

@@ -60,7 +60,7 @@ def accepts_plaintext_probe(node: Node) -> bool:
 def test_cluster_migrates_to_tls_with_rolling_restarts(
     make_cluster: MakeCluster, tmp_path: Path, steps: Sequence[str]
 ) -> None:
-    """Follow the procedure in docs/operations/deploy.md."""
+    """Follow the procedure in docs/operations/tls.md."""
     cluster = make_cluster().start()
     issue_certificates(cluster, tmp_path)
     counter = CounterClient(cluster, "/counter")

@@ -740,7 +740,7 @@ class Node:
         return {"settings": config_to_dict(self.config), "protections": listener_protections(self.config)}
 
     def status(self) -> dict[str, Any]:
-        """Return the status document that `GET /status` serves (see docs/operations/troubleshoot.md)."""
+        """Return the status document that `GET /status` serves (see docs/reference/admin-api.md)."""
         config = self.config
         groups = [group.describe() for group in self._groups.values()]
         # The top-level role, leader and term are those of the first service's group.

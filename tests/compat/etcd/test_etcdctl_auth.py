@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
 
-import quorate
 from tests.support.etcd.etcdctl_sessions import Session, compare
-from tests.support.etcd.servers import Etcd, Quorate, etcdctl, require_etcd
+from tests.support.etcd.servers import Etcd, Quorate, require_etcd
 from tests.support.fixtures.client_servers import etcd_35
 from tests.support.marks import thorough
-from tests.support.paths import DOCS
 
 pytestmark = pytest.mark.processes
 
@@ -104,19 +101,6 @@ get a
 user list
 """
 ONLY_3_5 = ("auth status",)
-
-
-def test_documented_auth_session_matches_real_output() -> None:
-    require_etcd("etcdctl")
-    page = (DOCS / "services" / "etcd.md").read_text(encoding="utf-8")
-    session = re.findall(r"## Users and roles\n.*?```console\n(.*?)```", page, re.DOTALL)[0]
-    with quorate.Server() as server:
-        for command, output in re.findall(r"^\$ (.*)\n((?:[^$].*\n)*)", session, re.MULTILINE):
-            result = etcdctl([server.address], *command.split()[1:])
-            assert set(output.splitlines()) <= {*result.stdout.splitlines(), *result.stderr.splitlines()}, (
-                command,
-                result,
-            )
 
 
 @pytest.mark.thorough

@@ -36,7 +36,10 @@ def test_every_alert_fires_in_its_rule_test() -> None:
 
 
 def test_alert_runbook_links_point_to_existing_headings() -> None:
-    for page, anchor in re.findall(r"runbook: (\S+)#(\S+)", (DEPLOY / "alerts.yml").read_text()):
+    rules = (DEPLOY / "alerts.yml").read_text()
+    runbooks = re.findall(r"runbook: (\S+)#(\S+)", rules)
+    assert len(runbooks) == rules.count("- alert: "), "every alert needs a runbook"
+    for page, anchor in runbooks:
         headings = re.findall(r"^#+ (.*)", (DEPLOY.parent / page).read_text(encoding="utf-8"), re.MULTILINE)
         assert anchor in {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}, page
 

@@ -35,7 +35,7 @@ Exit codes:
   3   outcome unknown: check `quorate member list` before you retry
   130 interrupted by Ctrl-C; a change that was already committed continues
 
-See docs/operations/deploy.md for how to grow a cluster, and docs/internals/membership.md for how changes work.
+See docs/operations/members.md for how to grow a cluster, and docs/internals/membership.md for how changes work.
 """
 
 Command = Callable[..., None]

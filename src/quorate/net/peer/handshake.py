@@ -213,7 +213,7 @@ class Handshake:
             expected_uri = f"quorate://{cluster}/node/{'ID' if node == ANY_NODE else node}"
             raise HandshakeError(
                 f"its certificate is for {actual_name}, but must include the URI {expected_uri} among its names: "
-                "create one with `quorate certs node` (docs/operations/deploy.md)"
+                "create one with `quorate certs node` (docs/operations/tls.md)"
             )
 
     def hello(self, to_node: int, purpose: ConnectionPurpose) -> Hello:

@@ -132,7 +132,7 @@ def test_every_documented_configuration_is_reachable_and_authenticated() -> None
     blocks = [block for page in pages for block in re.findall(r"```toml\n(.*?)```", page, re.DOTALL)]
     blocks += re.findall(r"  cluster = .*?\n\n", EPILOG, re.DOTALL)
     files = [tomllib.loads(block) for block in blocks if "[members]" in block]
-    assert len(files) >= 4
+    assert len(files) >= 2
     for settings in files:
         serve = {"services": "objects", "objects.code": "shop.py"} if "objects" in settings.get("listen", {}) else {}
         assert_complete(make_config(settings, serve))
