@@ -423,6 +423,7 @@ class Node:
         self._stopping = True
         if self._serving and not self.failed.done():
             for link in self._links.links.values():
+                link.is_local_node_stopping = True
                 link.enqueue((CLUSTER_GROUP, Stopping()))
             # Flush immediately, because a node that leads no group closes its links right away.
             self._links.flush()

@@ -80,6 +80,16 @@ def test_any_node_accepts_commands_and_queries(protocol: str) -> None:
     run(scenario())
 
 
+def test_forming_and_stopping_a_cluster_does_not_warn_of_lost_links(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario() -> None:
+        async with quorate.embedded_cluster(Stock):
+            pass
+
+    with caplog.at_level(logging.WARNING):
+        run(scenario())
+    assert "lost the link" not in caplog.text
+
+
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_leader_can_be_stopped_and_restarted(protocol: str) -> None:
     async def scenario() -> None:

@@ -49,6 +49,8 @@ class _OutgoingConnection(FramedConnection):
         """Whether this connection replaces an established one."""
         self.handshake_done = asyncio.get_running_loop().create_future()
         self.peer_incarnation: str | None = None
+        self.is_peer_joining = False
+        """Whether the peer had no cluster at the handshake. It closes this connection when it becomes a member."""
         self.error_message: str | None = None
         self.was_rejected = False
         """Whether the handshake was rejected, in which case retrying with another TLS mode would not help."""
@@ -82,6 +84,7 @@ class _OutgoingConnection(FramedConnection):
         self.link.peer_release = ack.release
         self.link.peer_formats = ack.formats
         self.peer_incarnation = ack.incarnation
+        self.is_peer_joining = not ack.cluster_id
         self.handshake_done.set_result(None)
 
     def on_error(self, error: Exception) -> None:
@@ -118,6 +121,8 @@ class PeerLink:
         self.is_connected = False
         self.is_stopping = False
         """Whether the peer has announced its shutdown since the last connection was established."""
+        self.is_local_node_stopping = False
+        """Whether this node is shutting down. Its peers often stop at the same time, so errors are not warnings."""
         self.task: asyncio.Task[None] | None = None
         """The task that executes `run`."""
         self._events = events
@@ -235,7 +240,9 @@ class PeerLink:
             return True
         if not self._is_removed:
             self._events.on_peer_error(self.peer)
-            self._log_state(f"lost the link to node {self.peer}: {connection.error_message or 'closed by the peer'}")
+            reason = "it is shutting down" if self.is_stopping else connection.error_message or "closed by the peer"
+            is_expected = self.is_stopping or connection.is_peer_joining
+            self._log_state(f"lost the link to node {self.peer}: {reason}", is_expected=is_expected)
         self._events.on_disconnected(self.peer, Direction.OUTGOING)
         return True
 
@@ -307,7 +314,7 @@ class PeerLink:
                 return
             connection.transport.write(KEEP_ALIVE)
 
-    def _log_state(self, error_message: str | None) -> None:
+    def _log_state(self, error_message: str | None, *, is_expected: bool = False) -> None:
         """Log the link's state if it has changed, so that repeated attempts do not repeat the message."""
         if error_message == self._last_logged_error:
             return
@@ -315,7 +322,9 @@ class PeerLink:
         if error_message is None:
             _log.info("linked to node %d at %s:%d", self.peer, *self.address)
         else:
-            _log.warning("%s", error_message)
+            _log.log(
+                logging.INFO if is_expected or self.is_local_node_stopping else logging.WARNING, "%s", error_message
+            )
 
 
 def _is_trusted(connection: _OutgoingConnection, tls: NodeTls | None) -> bool:
