@@ -530,7 +530,9 @@ class SimulateCommand:
         totals = self.totals
         if totals.coverage:
             others = [name for name in totals.coverage if name not in totals.faults]
-            for header, names in (("exercised", others), ("fault", list(totals.faults))):
+            for header, counters in (("exercised", others), ("fault", list(totals.faults))):
+                # In a campaign, a zero reveals a gap in coverage. In a single run, most counters are expected to be 0.
+                names = [name for name in counters if totals.coverage[name] or len(self.options.seeds) > 1]
                 if names:
                     rows = report.coverage_rows(totals, names)
                     self._print(

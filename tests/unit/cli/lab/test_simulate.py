@@ -149,8 +149,14 @@ def test_invalid_options_print_one_error(simulate: SimulateCommand, arguments: s
 def test_run_prints_coverage(simulate: SimulateCommand) -> None:
     result = simulate("--faults", "none")
     assert result.exit_code == 0, result.output
-    assert "operations       100        1" in result.output
+    assert re.search(r"^operations +100 +1$", result.output, re.MULTILINE)
     assert re.search(r"^1 run, 60 simulated s in .*: no violation$", result.output, re.MULTILINE)
+
+
+def test_only_a_campaign_lists_zero_counters(simulate: SimulateCommand) -> None:
+    assert "watches fired" not in simulate("--faults", "none").output
+    assert "watches fired" in simulate("--faults", "none", "--seeds", "2", "--jobs", "1").output
+    assert json.loads(simulate("--faults", "none", "--json").stdout)["coverage"]["watches fired"] == 0
 
 
 def test_campaign_result_is_independent_of_job_count(simulate: SimulateCommand) -> None:
