@@ -10,10 +10,12 @@ import asyncio
 from dataclasses import dataclass
 from random import Random
 from typing import Final
+from unittest.mock import patch
 
 from quorate.client.async_client import AsyncClient
 from quorate.demos.api import Outcome
 from quorate.demos.support.cluster import ScriptedCluster, scripted_cluster
+from quorate.services.etcd.store import commands
 
 TTL_S: Final = 2.0
 PAUSE_S: Final = 3.0
@@ -36,8 +38,14 @@ class Storage:
 
 def run(broken: bool) -> Outcome:
     storage = Storage(checks_tokens=not broken)
-    with scripted_cluster() as cluster:
-        # The diagram shows the three nodes as one column, so their own trace is never started.
+    expire = commands.expire
+
+    def note_expiry(lease_id: int, epoch: int) -> bytes:
+        cluster.note("quorate", "note", "lease expires")
+        return expire(lease_id, epoch)
+
+    with scripted_cluster() as cluster, patch.object(commands, "expire", note_expiry):
+        # The diagram shows the three nodes as one column, and its arrows are calls and their results.
         simulation, tokens = cluster.simulation, dict[str, int]()
         ann, bob = (cluster.client(name, node=0).machine for name in ("ann", "bob"))
 
@@ -77,8 +85,6 @@ async def _update_report(cluster: ScriptedCluster, name: str, storage: Storage, 
         lock = client.lock("report", ttl=TTL_S)
         message(name, "quorate", f"acquire, TTL {TTL_S:g} s")
         token = await lock.acquire()
-        if tokens and not storage.value:  # The previous holder has not finished, so it cannot have released the lock.
-            cluster.note("quorate", "note", "Ann's lease expires")
         message("quorate", name, f"granted, token {token}")
         assert lock.held
         tokens[name] = token

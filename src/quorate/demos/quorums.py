@@ -78,5 +78,5 @@ def run(broken: bool) -> Outcome:
         cluster.note("node-4", "the seat is sold twice", "violation")
         conclusion += "The two quorums shared no node, so two leaders sold the same seat."
     else:
-        conclusion += "Only one side of the partition could decide."
+        conclusion += "At most one side of the partition could decide."
     return Outcome(cluster.trace.events, conclusion, is_split)

@@ -50,7 +50,7 @@ def run(broken: bool) -> Outcome:
     def apply(node: NodeId, entry: Entry) -> None:
         timestamp_ms, call = msgspec.msgpack.decode(entry.payload)
         [time_ms] = stores[node].apply([call], timestamp_ms)
-        cluster.note(f"node-{node}", f"{time_ms} ms, {stores[node].machine.winner} wins", "commit")
+        cluster.note(f"node-{node}", f"uses {time_ms} ms, {stores[node].machine.winner} wins", "commit")
 
     cluster.on_apply = apply
     cluster.note(FAULTS_PLACE, f"Alice has the highest bid, and the auction closes at {CLOSES_AT_MS} ms", "note")
@@ -58,6 +58,7 @@ def run(broken: bool) -> Outcome:
     cluster.step(1, Propose(msgspec.msgpack.encode((clock_ms(), call))))
     cluster.run()
 
+    assert cluster.applied[1] == cluster.applied[2] == cluster.applied[3]
     winners = [store.machine.winner for store in stores.values()]
     has_diverged = len(set(winners)) > 1
     conclusion = f"All three nodes applied the same log. Their winners are {', '.join(winners)}.\n"
