@@ -233,6 +233,8 @@ async def _monitor_cluster(
         await asyncio.sleep(POLL_INTERVAL_S)
         view = await query_members(admins, credentials, metadata.cluster)
         formation.update(view)
+        if supervisor.is_stopping:
+            continue  # Leaders disappear during a shutdown, which is not a failure to report.
         track_membership(view, admins, supervisor)
         leaders = {service: view.leaders().get(service) for service in previous_leaders}
         for line in describe_leader_changes(previous_leaders, leaders):

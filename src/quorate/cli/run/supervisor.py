@@ -172,6 +172,11 @@ class Supervisor:
                 with contextlib.suppress(OSError):  # the file may not exist yet
                     trim_log(node.command.log)
 
+    @property
+    def is_stopping(self) -> bool:
+        """Whether `stop` has been called."""
+        return self._stopping.is_set()
+
     def stop(self) -> None:
         """Ask all nodes to stop. A second call kills them."""
         if self._stopping.is_set():

@@ -15,6 +15,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -33,12 +34,14 @@ from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.errors import CommandError
 from quorate.cli.common.ports import BasePorts, check_ports
 from quorate.cli.main import main
+from quorate.cli.run import local_cluster
 from quorate.cli.run.local_cluster import (
     FormationTracker,
     _is_startup_complete,
     build_node_config,
     describe_leader_changes,
 )
+from quorate.cli.run.supervisor import Supervisor
 from quorate.cli.run.up import format_next_steps
 from quorate.node.config.address import Address
 from quorate.node.config.config import load_config
@@ -395,3 +398,21 @@ def test_objects_service_is_rejected_in_favor_of_quorate_serve() -> None:
     result = up("--services", "etcd,objects")
     assert result.exit_code == 2
     assert "the objects service needs code to serve: use `quorate serve FILE`" in result.output
+
+
+@pytest.mark.parametrize("stopping", [False, True])
+def test_lost_leader_is_not_reported_during_shutdown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], stopping: bool
+) -> None:
+    healthy = Mock(leaders=lambda: {"etcd": Mock(leader=0)}, statuses=list)
+    leaderless = Mock(leaders=dict, statuses=list)
+    monkeypatch.setattr(local_cluster, "query_members", AsyncMock(side_effect=[healthy, leaderless, EOFError]))
+    monkeypatch.setattr(local_cluster, "POLL_INTERVAL_S", 0)
+    for name in ("Credentials", "_is_startup_complete", "_format_startup_summary"):
+        monkeypatch.setattr(local_cluster, name, Mock())
+    supervisor = Supervisor([], False, print)
+    if stopping:
+        supervisor.stop()
+    with pytest.raises(EOFError):
+        asyncio.run(local_cluster._monitor_cluster(tmp_path, Mock(), [Mock()], supervisor, Mock()))
+    assert ("no leader" in capsys.readouterr().out) == (not stopping)
