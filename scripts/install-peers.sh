@@ -10,6 +10,7 @@
 #   postgresql                        the server that bench/objects.py measures against
 #   redis-server                      the server that bench/client.py measures redis-py on
 #   chromium                          the browser for the console tests
+#   graphviz                          draws the architecture diagrams in `make docs-images`
 #   strace                            for the test that checks the order of a node's system calls
 #   prometheus                        with promtool, which tests the alerts and the configurations of deploy/
 #   mmdebstrap                        builds the clean root file system for testing deploy/Containerfile
@@ -22,8 +23,8 @@
 set -euo pipefail
 
 packages=(
-  chromium curl default-jdk-headless etcd-client etcd-server fish gcc libc6-dev libcurator-recipes-java mmdebstrap
-  nghttp2-client postgresql prometheus redis-server strace zookeeper zsh
+  chromium curl default-jdk-headless etcd-client etcd-server fish gcc graphviz libc6-dev libcurator-recipes-java
+  mmdebstrap nghttp2-client postgresql prometheus redis-server strace zookeeper zsh
 )
 
 if ! command -v apt-get >/dev/null; then

@@ -1,1 +1,1 @@
-"""Golden files for every on-disk format. See "Changing a format" in docs/operations/upgrade.md."""
+"""Golden files for every on-disk format. See "Changing a format" in docs/internals/formats.md."""

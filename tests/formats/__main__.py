@@ -17,7 +17,7 @@ def add_golden_file(name: str, data: bytes) -> None:
     if existing is not None and existing.read_bytes() == data:
         return
     if existing == path:
-        sys.exit(f'{name} changed within format {NEWEST}. Follow "Changing a format" in docs/operations/upgrade.md.')
+        sys.exit(f'{name} changed within format {NEWEST}. Follow "Changing a format" in docs/internals/formats.md.')
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(data)
     print(f"wrote {path}")

@@ -20,7 +20,7 @@ from tests.unit.services.objects.test_store import apply, restore_store
 
 FORMAT_CHANGED_MESSAGE = (
     "an on-disk format changed. Increment format_version.NEWEST, enable the change only from that version on, and "
-    'run `python -m tests.formats`. See "Changing a format" in docs/operations/upgrade.md'
+    'run `python -m tests.formats`. See "Changing a format" in docs/internals/formats.md'
 )
 VERSIONS = range(OLDEST, NEWEST + 1)
 

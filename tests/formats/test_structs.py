@@ -56,7 +56,7 @@ def test_samples_encode_to_the_golden_bytes() -> None:
     encoded = sorted(repr(msgspec.msgpack.encode(sample)) for sample in SAMPLES)
     assert encoded == GOLDEN_STRUCTS.read_text().splitlines(), (
         "a tag, a field order or a serialized field name changed. To rename a field, keep its serialized name with "
-        '`msgspec.field(name=...)`. Otherwise, see "Changing a format" in docs/operations/upgrade.md'
+        '`msgspec.field(name=...)`. Otherwise, see "Changing a format" in docs/internals/formats.md'
     )
 
 

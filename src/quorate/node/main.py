@@ -51,7 +51,7 @@ def run_node(config: NodeConfig) -> int:
     configure_logging(config.log, config.node)
     config = fit_connections_to_fd_limit(config)
     tune_collector()
-    # The default switch interval of 5 ms would starve the thread that syncs a slow disk (docs/reference/benchmarks.md,
+    # The default switch interval of 5 ms would starve the thread that syncs a slow disk (docs/internals/storage.md,
     # "How to sync").
     sys.setswitchinterval(0.0005)
     try:

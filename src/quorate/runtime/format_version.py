@@ -3,7 +3,7 @@
 A *format* is a single version number that covers everything nodes write to their data directories, append to the
 replicated logs, and send to each other. A release that changes any of these introduces a new newest format, and still
 reads and writes the previous one. Two consecutive releases can therefore run in the same cluster. They use the older
-format until every member can read the newer one (see docs/operations/upgrade.md).
+format until every member can read the newer one (see docs/internals/formats.md).
 
 In addition, each file in a data directory has its own version number, which says how to read that file.
 """
@@ -18,7 +18,7 @@ from quorate._version import __version__
 
 OLDEST: Final = 3
 NEWEST: Final = 4
-"""The newest supported format. docs/operations/upgrade.md lists what each format adds."""
+"""The newest supported format. docs/internals/formats.md lists what each format adds."""
 
 UNVERSIONED: Final = 3
 """The format that is assumed for entries, snapshots and peers that do not state one."""

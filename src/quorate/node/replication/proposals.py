@@ -58,8 +58,7 @@ pipelined to distant peers.
 """
 MAX_ENTRY_COMMANDS = 1024
 """More commands than this are split into several entries of one WAL block, so that applying an entry stalls the event
-loop for only milliseconds. Smaller entries were slower, because a client's responses then need several socket writes
-(docs/reference/benchmarks.md).
+loop for only milliseconds. Smaller entries were slower, because a client's responses then need several socket writes.
 """
 LINGER_MIN_COMMANDS = 32
 """While an entry with at least this many commands is in flight, new commands accumulate for the next entry."""
@@ -240,7 +239,7 @@ class ProposalQueue:
         """Return whether the next entry should wait for the one in flight, whose commit triggers another flush.
 
         Each entry costs every node an fsync, a frame and several replica steps, regardless of how many commands it has.
-        Under full load, a few large entries are therefore cheaper (docs/reference/benchmarks.md).
+        Under full load, a few large entries are therefore cheaper.
         """
         if self._last_sent_commands < LINGER_MIN_COMMANDS:
             return False

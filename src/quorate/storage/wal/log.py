@@ -17,7 +17,7 @@ Callers then reject new entries, while votes and other small records still fit i
 
 Zeros are written ahead of the blocks in chunks, and reach the disk with the next sync. The first write to reserved
 space forces `fdatasync` to commit the file system's journal. Writing zeros pays that cost once for many blocks (see
-"How to sync" in docs/reference/benchmarks.md).
+"How to sync" in docs/internals/storage.md).
 """
 
 from __future__ import annotations
