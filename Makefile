@@ -142,6 +142,7 @@ docs: $(VENV)/.stamp-dev
 .PHONY: docs-images
 docs-images: $(VENV)/.stamp-dev
 	$(BIN)/python scripts/docs/make_diagrams.py
+	$(BIN)/python scripts/docs/make_architecture_diagrams.py
 	$(BIN)/python scripts/docs/make_screenshots.py
 	$(BIN)/python scripts/docs/make_charts.py
 

@@ -39,7 +39,8 @@ def layers_source() -> str:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     layers = [layer.replace(" | ", ", ") for layer in project["tool"]["importlinter"]["contracts"][0]["layers"]]
     edges = "\n".join(f'"{upper}" -> "{lower}"' for upper, lower in itertools.pairwise(layers))
-    return f'digraph "Package layers" {{ ranksep=0.16 node [width=3.8, height=0.27]\n{edges}\n}}'
+    attributes = "ranksep=0.05 edge [style=invis] node [width=3.8, height=0.26, fixedsize=true]"
+    return f'digraph "Package layers" {{ {attributes}\n{edges}\n}}'
 
 
 def render(source: str) -> str:
