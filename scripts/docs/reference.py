@@ -217,7 +217,7 @@ def metrics_table(exposition: str) -> str:
 def exception_tree() -> Iterator[str]:
     exported = [getattr(quorate, name) for name in quorate.__all__]
 
-    def lines(error: type, indent: str) -> Iterator[str]:
+    def lines(error: type[Exception], indent: str) -> Iterator[str]:
         builtins = [f"`{base.__module__}.{base.__name__}`" for base in error.__bases__[1:]]
         also = f" (also {' and '.join(builtins).replace('builtins.', '').replace('_queue', 'queue')})"
         yield f"{indent}- [`{error.__name__}`][quorate.{error.__name__}]{also if builtins else ''}"
