@@ -76,6 +76,8 @@ class PublicApi(Extension):
         by_name = {item.name: item for item in documented.values()}
         for item in documented.values():
             for member in (item, *public_members(item).values()):
+                if isinstance(member, Function):
+                    inline_default_constants(member)
                 if member.docstring is not None:
                     member.docstring.value = link_names(member.docstring.value, item, by_name)
 
@@ -137,6 +139,15 @@ def unwrap(attribute: Attribute) -> Function | None:
         lineno=attribute.lineno,
         endlineno=attribute.endlineno,
     )
+
+
+def inline_default_constants(function: Function) -> None:
+    """Show a default such as `DEFAULT_TTL_S` as its value, because the reference does not list the constants."""
+    for parameter in function.parameters:
+        if isinstance(default := parameter.default, ExprName) and default.name.isupper():
+            constant = resolve(function.modules_collection[default.canonical_path])
+            if isinstance(constant, Attribute) and isinstance(constant.value, str):
+                parameter.default = constant.value
 
 
 def asyncio_note(twin: Object, module: str) -> str:
