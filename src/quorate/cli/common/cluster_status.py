@@ -45,6 +45,8 @@ class NodeQueryResult:
     """The request timed out or found no route."""
     lacks_tls: bool = False
     """The node responded to the TLS handshake in plaintext."""
+    is_denied: bool = False
+    """The node rejected the command's credentials."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,6 +181,25 @@ class ClusterView:
                 return Leadership(leader, leader_group.term, leader_group.ready, leader_group.term_name_and_value())
         return None
 
+    def is_quorum_unknown(self) -> bool:
+        """Return whether a quorum is unconfirmed only because running nodes use other TLS settings or credentials.
+
+        This happens while TLS is enabled node by node. The nodes that did respond must know a leader for each service.
+        """
+        unconfirmed = [group for group in self.group_ids() if group != CLUSTER_GROUP and self.leadership(group) is None]
+        return bool(unconfirmed) and all(map(self._may_have_quorum, unconfirmed))
+
+    def _may_have_quorum(self, group_id: int) -> bool:
+        """Return whether a reported leader would have a quorum if the nodes that rejected the query follow it too."""
+        unqueried = [view.node for view in self.nodes if view.lacks_tls or view.is_denied]
+        groups = {s.node: group for s in self.statuses() for group in s.groups if group.group == group_id}
+        for group in groups.values():
+            followers = [node for node, g in groups.items() if (g.leader, g.term) == (group.leader, group.term)]
+            possible = followers + unqueried
+            if unqueried and group.voters and group.leader in possible and group_quorum(group).is_quorum(possible):
+                return True
+        return False
+
     def voters(self) -> tuple[int, ...]:
         """Return the voters of the first service's group, according to its most up-to-date replica.
 
@@ -244,7 +265,13 @@ async def query_members(
             admin_addresses(response.status)
         except AdminRequestError as error:
             return NodeQueryResult(
-                node, admin, None, str(error), isinstance(error, UnreachableError), isinstance(error, NoTlsError)
+                node,
+                admin,
+                None,
+                str(error),
+                is_unreachable=isinstance(error, UnreachableError),
+                lacks_tls=isinstance(error, NoTlsError),
+                is_denied=isinstance(error, AccessDeniedError),
             )
         status = response.status
         if (status.cluster, status.node) != (cluster, node):

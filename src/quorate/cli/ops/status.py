@@ -46,9 +46,9 @@ Columns:
 def status(endpoints: Endpoints, as_json: bool) -> None:
     """Show the nodes and health of a running cluster.
 
-    Exits with code 1 if a service has no leader with a quorum, or if a node is partitioned from the leader, rejects
-    writes, has diverged, or is less protected than its peers. Otherwise exits with code 0, even if a minority of the
-    nodes is stopped.
+    Exits with code 1 if a service has no leader with a confirmed quorum, or if a node is partitioned from the leader,
+    rejects writes, has diverged, or is less protected than its peers. Otherwise exits with code 0, even if a minority
+    of the nodes is stopped.
     """
     try:
         view = asyncio.run(query_cluster(endpoints))
@@ -68,7 +68,7 @@ def status(endpoints: Endpoints, as_json: bool) -> None:
 def status_to_dict(view: ClusterView) -> dict[str, object]:
     """Return the output of `quorate status --json`."""
     return {
-        "quorum": view.all_services_have_leader(),
+        "quorum": None if view.is_quorum_unknown() else view.all_services_have_leader(),
         "write_rejections": view.rejection_warnings(),
         "divergences": view.divergence_warnings(),
         "outbound_paused": view.paused_outbound_requests() is not None,
@@ -145,6 +145,8 @@ def _format_headline(view: ClusterView, cluster: str, protocol: str) -> str:
     leaderless = [service for service, leadership in leaders.items() if leadership is None]
     if not voters:
         summary = "NO QUORUM: the cluster is not formed yet"
+    elif view.is_quorum_unknown():
+        summary = "a leader is reported, but too few nodes could be queried to confirm its quorum"
     elif leaderless:
         affected = f" for {' and '.join(leaderless)}" if len(leaders) > 1 else ""
         required = "a quorum" if ":" in protocol else f"{voters // 2 + 1} of {voters} voter{'s' if voters > 1 else ''}"

@@ -10,7 +10,14 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner, Result
 
-from quorate.cli.common.admin_client import Endpoints, StatusResponse, UnreachableError, fetch_status
+from quorate.cli.common.admin_client import (
+    AccessDeniedError,
+    Endpoints,
+    NoTlsError,
+    StatusResponse,
+    UnreachableError,
+    fetch_status,
+)
 from quorate.cli.common.cluster_dir import locked_directory, open_cluster, write_node_config
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_endpoints
@@ -140,6 +147,25 @@ def test_two_nodes_down_is_no_quorum() -> None:
     assert "NO QUORUM: no leader is followed by 2 of 3 voters" in result.output
     assert as_json.exit_code == 1
     assert json.loads(as_json.output)["quorum"] is False
+
+
+@pytest.mark.parametrize("error", [NoTlsError, AccessDeniedError])
+@pytest.mark.parametrize("leader", [0, 1, None])
+def test_nodes_with_other_tls_settings_leave_the_quorum_unknown(error: type[Exception], leader: int | None) -> None:
+    async def fetch(address: Address, credentials: Credentials, timeout_s: float) -> StatusResponse:
+        if str(address) != admins[0]:
+            raise error("rejected")
+        return await fetch_status(address, credentials, timeout_s)
+
+    with (
+        fake_cluster(lambda node, admins: make_node_status(node, admins, leader=leader)) as admins,
+        patch("quorate.cli.common.cluster_status.fetch_status", fetch),
+    ):
+        result = run_status(admins[0])
+        as_json = run_status(admins[0], as_json=True)
+    assert result.exit_code == 1
+    assert ("NO QUORUM" if leader is None else "a leader is reported, but too few nodes") in result.output
+    assert json.loads(as_json.output)["quorum"] is (False if leader is None else None)
 
 
 def test_a_leader_cut_off_from_its_followers_is_no_quorum() -> None:
