@@ -1,6 +1,6 @@
 """Tests for replicated objects on real nodes while the leader is killed repeatedly.
 
-Set BANK_SECONDS=120 for the long run described in docs/reference/benchmarks.md.
+Set BANK_SECONDS=120 for a longer run.
 """
 
 from __future__ import annotations
