@@ -226,7 +226,8 @@ def run_with_store(
     except errors.QuorateError as error:
         # Permanent errors, such as an oversized value or a missing permission, must not exit with a code that suggests
         # retrying.
-        error_class = UnavailableError if getattr(error, "is_transient", True) else CommandError
+        is_transient = getattr(error, "is_transient", not isinstance(error, errors.Refused))
+        error_class = UnavailableError if is_transient else CommandError
         raise error_class(f"the cluster rejected the request ({error}).") from error
 
 
