@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from statistics import median
 from typing import Any, NamedTuple
 
 import matplotlib
@@ -62,7 +61,7 @@ def failover_panels() -> list[Panel]:
     return [
         Panel(
             title,
-            {system: median(run["last_ms"] for run in faults[f"{system} moderate {fault}"]) for system in systems},
+            {system: max(run["last_ms"] for run in faults[f"{system} moderate {fault}"]) for system in systems},
         )
         for title, fault in {"Leader killed (SIGKILL)": "SIGKILL", "Leader frozen (SIGSTOP)": "SIGSTOP"}.items()
     ]
@@ -125,7 +124,7 @@ def main() -> None:
     draw_chart("zookeeper", per_second, zookeeper_panels(zookeeper))
     draw_chart("clients", per_second, rate_panels("client", clients))
     draw_chart("objects", per_second, rate_panels("objects", objects))
-    draw_chart("failover", "Milliseconds without writes (lower is better)", failover_panels())
+    draw_chart("failover", "Longest write outage in milliseconds (lower is better)", failover_panels())
 
 
 if __name__ == "__main__":

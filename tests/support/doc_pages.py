@@ -241,7 +241,9 @@ def run_isolated(path: Path) -> subprocess.CompletedProcess[str]:
         # The shell is process 1 of the namespace. It reaps orphaned processes, and Python keeps its normal signals.
         init = ["sh", "-c", '"$@"; exit $?', "sh"]
         command = [*NEW_NAMESPACES, *init, sys.executable, "-m", __spec__.name, str(path.absolute()), directory]
-        return subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+        return subprocess.run(
+            command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=240
+        )
 
 
 def can_isolate() -> bool:

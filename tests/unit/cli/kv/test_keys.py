@@ -186,6 +186,12 @@ def test_unreachable_cluster_exits_with_69(scheme: str) -> None:
     assert f"cannot connect to a cluster at {scheme}127.0.0.1:{port}" in result.stderr
 
 
+def test_permanent_rejection_does_not_exit_with_69(server: Server) -> None:
+    result = invoke_cli(f"zookeeper://{server.zookeeper}", "watch", "/a", "--revision", "1")
+    assert result.exit_code == 1
+    assert "a znode has no history" in result.stderr
+
+
 def test_invalid_url_is_usage_error() -> None:
     result = invoke_cli("ftp://somewhere", "get", "greeting")
     assert (result.exit_code, b"--url" in result.stderr_bytes) == (2, True)
