@@ -136,7 +136,7 @@ bench: $(VENV)/.stamp-dev
 
 .PHONY: docs
 docs: $(VENV)/.stamp-dev
-	$(BIN)/mkdocs build
+	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build
 	@echo "The site is in site/. To read it: make docs-serve"
 
 .PHONY: docs-images
@@ -148,7 +148,7 @@ docs-images: $(VENV)/.stamp-dev
 
 .PHONY: docs-serve
 docs-serve: $(VENV)/.stamp-dev
-	$(BIN)/mkdocs serve --dev-addr 127.0.0.1:8080
+	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs serve --dev-addr 127.0.0.1:8080
 
 .PHONY: dist
 dist:
