@@ -36,5 +36,5 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the simulator tests first. They are the slowest, so starting them last would leave the other workers idle."""
-    items.sort(key=lambda item: "simulation" not in item.path.parts)
+    """Run the slowest files first, because starting them last would leave the other workers idle."""
+    items.sort(key=lambda item: not {"docs", "simulation"} & {*item.path.parts})

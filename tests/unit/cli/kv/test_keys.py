@@ -187,9 +187,9 @@ def test_unreachable_cluster_exits_with_69(scheme: str) -> None:
 
 
 def test_permanent_rejection_does_not_exit_with_69(server: Server) -> None:
-    result = invoke_cli(f"zookeeper://{server.zookeeper}", "watch", "/a", "--revision", "1")
-    assert result.exit_code == 1
-    assert "a znode has no history" in result.stderr
+    result = run_cli(f"zookeeper://{server.zookeeper}", "watch", "/a", "--revision", "1")
+    assert result.returncode == 1
+    assert b"a znode has no history" in result.stderr
 
 
 def test_invalid_url_is_usage_error() -> None:
