@@ -388,7 +388,8 @@ class Node:
         self._data_dir.recovered = {}
         self._on_members_changed()
         # Start the driver before any listener, because a peer may send messages as soon as it connects.
-        self._driver.start(self._groups)
+        for group in self._groups.values():
+            self._driver.add_group(group)
         self._serving = True
 
     async def _open_frontends(self) -> None:
@@ -795,6 +796,7 @@ class _NodeGroupHost:
         self.wall_ms = environment.wall_ms
         self.clock = environment.clock
         self.step = driver.step
+        self.mark_ready = driver.mark_ready
         self.schedule = driver.schedule
         self.schedule_in = driver.schedule_in
         self.expedite_commit_notifications = outbox.expedite_commit_notifications

@@ -15,13 +15,17 @@ next block, which results in group commit without further effort.
     later     outbox.flush             send commit notifications that no other frame has carried yet
 
 An iteration that produced no records applies entries first, so that responses do not wait for the next block's fsync.
+
+A flush visits only the *ready set*: the groups that were stepped since the last flush, or that have commands, reads or
+entries queued. The replicas' deadlines share one heap and one timer. Neither costs anything for the other groups.
 """
 
 from __future__ import annotations
 
 import asyncio
+import heapq
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -83,7 +87,15 @@ class Driver:
         """
         self._send_snapshot = send_snapshot
         self._on_failure = on_failure
-        self._groups: Mapping[int, ReplicatedGroup] = {}
+        self._groups: dict[int, ReplicatedGroup] = {}
+        self._ready: dict[int, ReplicatedGroup] = {}
+        """The groups that the next flush visits."""
+        self._deadlines_ms: dict[int, int] = {}
+        """The time at which to check each group's replica for a tick. Its real deadline may have been postponed."""
+        self._deadline_heap: list[tuple[int, int]] = []
+        """Pairs of a time and a group ID. A pair that is not in `_deadlines_ms` is obsolete."""
+        self._written_block = _FsyncBatch()
+        """The block of the last WAL write, whose fsync may still be in flight."""
         self._next_block = _FsyncBatch()
         """The effects that have accumulated since the last WAL write."""
         self._flush_scheduled = False
@@ -107,9 +119,24 @@ class Driver:
         self._tick_timer: asyncio.TimerHandle | None = None
         self._tick_timer_ms = 0
 
-    def start(self, groups: Mapping[int, ReplicatedGroup]) -> None:
-        self._groups = groups
-        self.schedule()
+    def add_group(self, group: ReplicatedGroup) -> None:
+        """Start driving a group, whose frontend must be attached."""
+        assert group.group_id not in self._groups, group.group_id
+        self._groups[group.group_id] = group
+        self.mark_ready(group.group_id)
+
+    def remove_group(self, group_id: int) -> None:
+        """Stop driving a group, which the caller must have stopped. Later events for it are ignored.
+
+        Its records are still written, but the messages and tickets that wait for them are dropped, so that they cannot
+        be attributed to a later replica of the same group. `when_durable` callbacks still run.
+        """
+        del self._groups[group_id]
+        self._ready.pop(group_id, None)
+        self._deadlines_ms.pop(group_id, None)
+        for block in (self._written_block, self._next_block):
+            block.tickets = {other: ticket for other, ticket in block.tickets.items() if other != group_id}
+            block.messages = [item for item in block.messages if item[0] != group_id]
 
     def halt(self) -> None:
         """Stop executing effects immediately and permanently."""
@@ -162,7 +189,10 @@ class Driver:
             return Effects()
 
     def _step(self, group_id: int, event: Event) -> Effects:
-        group = self._groups[group_id]
+        group = self._groups.get(group_id)
+        if group is None:
+            return Effects()
+        self._ready[group_id] = group
         now_ms = self.now_ms()
         effects = group.replica.step(event, now_ms)
         block, outbox = self._next_block, self._outbox
@@ -180,6 +210,13 @@ class Driver:
         if not (self._flush_scheduled or self._suppress_scheduling):
             self.schedule()
         return effects
+
+    def mark_ready(self, group_id: int) -> None:
+        """Schedule a flush, and include the group in every flush until it has nothing queued."""
+        group = self._groups.get(group_id)
+        if group is not None:
+            self._ready[group_id] = group
+        self.schedule()
 
     def schedule(self) -> None:
         """Schedule a flush for the next event loop iteration, unless one is already scheduled."""
@@ -225,6 +262,10 @@ class Driver:
                 self._outbox.flush()
             else:
                 self._outbox.flush_later()
+            for group in [*self._ready.values()]:
+                self._track_deadline(group)
+                if not group.has_queued_work():
+                    del self._ready[group.group_id]
             self._arm_tick_timer()
         except Exception as error:
             self._fail(error)
@@ -237,7 +278,7 @@ class Driver:
         if not self._next_block.has_records:
             self._apply()
         self._suppress_scheduling = True
-        for group in self._groups.values():
+        for group in [*self._ready.values()]:
             group.flush()
         self._suppress_scheduling = False
         block = self._next_block
@@ -247,7 +288,7 @@ class Driver:
             outbox.flush()
         if block.has_records and not self._try_write():
             return
-        self._next_block = _FsyncBatch()
+        self._written_block, self._next_block = block, _FsyncBatch()
         if not block.has_records:
             self._on_block_durable(block)
             return
@@ -316,13 +357,14 @@ class Driver:
             callback()
 
     def _apply(self) -> None:
-        """Apply committed entries in all groups.
+        """Apply committed entries in the ready groups.
 
         One event loop iteration can contain many flushes, so a group that is partway through a long entry continues it
         only once per iteration.
         """
         any_has_more = False
-        for group_id, group in self._groups.items():
+        for group in [*self._ready.values()]:
+            group_id = group.group_id
             if group_id in self._yielded_groups:
                 continue
             has_more = group.apply()
@@ -360,14 +402,19 @@ class Driver:
 
     # --- timers ------------------------------------------------------------------------------
 
-    def _arm_tick_timer(self) -> None:
-        """Schedule a tick for the earliest replica deadline.
+    def _track_deadline(self, group: ReplicatedGroup) -> None:
+        """Put the replica's deadline on the heap. A postponed deadline is noticed when the old one expires."""
+        deadline_ms = group.replica.deadline_ms()
+        tracked_ms = self._deadlines_ms.get(group.group_id)
+        if tracked_ms is None or deadline_ms < tracked_ms:
+            self._deadlines_ms[group.group_id] = deadline_ms
+            heapq.heappush(self._deadline_heap, (deadline_ms, group.group_id))
 
-        A postponed deadline is noticed when the old timer expires.
-        """
-        if not self._groups:
+    def _arm_tick_timer(self) -> None:
+        """Schedule a tick for the earliest deadline on the heap."""
+        if not self._deadline_heap:
             return
-        deadline_ms = min(group.replica.deadline_ms() for group in self._groups.values())
+        deadline_ms = self._deadline_heap[0][0]
         if self._tick_timer is not None:
             if self._tick_timer_ms <= deadline_ms:
                 return
@@ -387,10 +434,17 @@ class Driver:
         if self._halted:
             return
         try:
-            now_ms = self.now_ms()
-            for group_id, group in self._groups.items():
+            now_ms, heap = self.now_ms(), self._deadline_heap
+            while heap and heap[0][0] <= now_ms:
+                deadline_ms, group_id = heapq.heappop(heap)
+                if self._deadlines_ms.get(group_id) != deadline_ms:
+                    continue
+                del self._deadlines_ms[group_id]
+                group = self._groups[group_id]
                 if group.replica.deadline_ms() <= now_ms:
-                    self.step(group_id, Tick())
+                    self.step(group_id, Tick())  # The flush that follows tracks the next deadline.
+                else:
+                    self._track_deadline(group)
             self._arm_tick_timer()
         except Exception as error:
             self._fail(error)

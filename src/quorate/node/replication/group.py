@@ -179,10 +179,11 @@ class ReplicatedGroup:
 
     def submit(self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None = None) -> None:
         self.proposals.submit(commands, waiters, term)
+        self._host.mark_ready(self.group_id)
 
     def read_index(self, callback: Callable[[bool], None]) -> None:
         self._queued_reads.append(callback)
-        self._host.schedule()
+        self._host.mark_ready(self.group_id)
 
     def read(self, options: ReadOptions, callback: Callable[[ReadInfo | None], None]) -> None:
         self._reads.read(options, self.applied_index, callback)
@@ -263,6 +264,7 @@ class ReplicatedGroup:
         if isinstance(message, Forward):
             if self.replica.configuration().has_member(sender, incarnation):
                 self.proposals.on_forward(sender, message, self.leadership)
+                self._host.mark_ready(self.group_id)
             else:
                 # A non-member that was admitted only to update the membership (see `peer_admission`) must not write.
                 self.proposals.reject_forward(sender, message)
@@ -297,6 +299,14 @@ class ReplicatedGroup:
         self._checksum_index = request.index
         if not self._holds_partial_entry() and self.applied_index == request.index:
             self.corruption_checker.compute_checksum()
+
+    def has_queued_work(self) -> bool:
+        """Return whether a later `flush` or `apply` may have something to do without a new event for this group."""
+        return (
+            self.proposals.has_queued()
+            or bool(self._queued_reads or self._confirmed_reads or self._unapplied_entries)
+            or self._current_entry is not None
+        )
 
     def flush(self) -> None:
         """Propose or forward the newly submitted commands, and request one read index for all queued reads."""

@@ -51,8 +51,12 @@ class GroupHost(Protocol):
         """Pass an event to the group's replica. The host executes the effects, and returns them for inspection only."""
         ...
 
+    def mark_ready(self, group_id: int) -> None:
+        """Schedule a flush, and include the group in every flush until `ReplicatedGroup.has_queued_work` is false."""
+        ...
+
     def schedule(self) -> None:
-        """Schedule a flush for this event loop iteration or the next."""
+        """Schedule a flush for this event loop iteration or the next. It visits only the groups that are ready."""
         ...
 
     def schedule_in(self, delay_ms: int) -> None:

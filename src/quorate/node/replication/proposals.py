@@ -439,6 +439,10 @@ class ProposalQueue:
         self._propose_limit_bytes = self._max_uncommitted_bytes
         self._host.schedule()
 
+    def has_queued(self) -> bool:
+        """Return whether `flush` has commands to propose or forward, or a wait for a leader to end."""
+        return bool(self._pending or self._forwarded) or self._leaderless_since_ms is not None
+
     def is_idle(self) -> bool:
         """Return whether no local batch is in flight and no forwarded batch is queued."""
         return not self._in_flight and not self._forwarded

@@ -81,6 +81,9 @@ class QueueHarness:
             self.proposed.append(PayloadCodec().decode(event.payload))
         return Effects(rejected=self.reject_with)
 
+    def mark_ready(self, group_id: int) -> None:
+        self.schedule()
+
     def schedule(self) -> None:
         self.scheduled += 1
 
