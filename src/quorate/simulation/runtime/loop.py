@@ -13,9 +13,10 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import errno
-import heapq
+import math
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
+from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
 from quorate.simulation.runtime.machine import Machine
@@ -41,6 +42,22 @@ LOCAL_HOSTS = frozenset({None, "", "0.0.0.0", "127.0.0.1", "localhost", "::", ":
 ExceptionHandler = Callable[[asyncio.AbstractEventLoop, dict[str, Any]], object]
 
 
+class _Handle(asyncio.Handle):
+    """An `asyncio.Handle` without debug mode, which makes it twice as fast to create."""
+
+    __slots__ = ()
+    _repr = _source_traceback = None
+
+    def __init__(
+        self, callback: Callable[..., object], args: tuple[Any, ...], loop: SimulatedLoop, context: contextvars.Context
+    ) -> None:
+        self._callback = callback
+        self._args = args
+        self._loop = loop
+        self._context = context
+        self._cancelled = False
+
+
 class SimulatedLoop(LoopBase):
     """An asyncio event loop that runs in virtual time on one simulated machine.
 
@@ -53,8 +70,10 @@ class SimulatedLoop(LoopBase):
         self._ready: deque[asyncio.Handle] = deque()
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._timer_count = 0
-        self._next_iteration_s: float | None = None
+        self._next_iteration_s = math.inf
         """Time of the next iteration. Iterations that were scheduled for any other time are stale."""
+        self._queued_iterations_s: set[float] = set()
+        """Times for which the scheduler's queue holds an iteration. A stale one is reused if its time is due again."""
         self._in_iteration = False
         self._stopping = self._closed = False
         self._exception_handler: ExceptionHandler | None = None
@@ -68,85 +87,89 @@ class SimulatedLoop(LoopBase):
         machine = self.machine
         if self._in_iteration or not machine.alive:
             return
-        if self._ready:
-            due_s = self._simulation.now_s
-        elif self._timers:
-            due_s = max(self._simulation.now_s, machine.to_true_s(self._timers[0][0]))
-        else:
-            return
-        due_s = max(due_s, machine.busy_until_s, machine.paused_until_s)
-        if self._next_iteration_s is not None and self._next_iteration_s <= due_s:
-            return
-        if due_s < float("inf"):
+        # This runs after every iteration, so it uses comparisons instead of the much slower `max`.
+        due_s = self._simulation.now_s
+        if not self._ready:
+            if not self._timers:
+                return
+            timer_s = machine.to_true_s(self._timers[0][0])
+            due_s = timer_s if timer_s > due_s else due_s
+        due_s = machine.busy_until_s if machine.busy_until_s > due_s else due_s
+        due_s = machine.paused_until_s if machine.paused_until_s > due_s else due_s
+        if due_s < self._next_iteration_s:
             self._next_iteration_s = due_s
-            self._simulation.at(due_s, self._iterate, due_s)
+            if due_s not in self._queued_iterations_s:
+                self._queued_iterations_s.add(due_s)
+                self._simulation.at(due_s, self._on_iteration_due, due_s)
 
-    def wake(self, callback: Callable[[], None], context: contextvars.Context) -> None:
-        """Run `callback` for a socket that has become readable, immediately if the machine is idle.
+    def wake(self, read: asyncio.Handle) -> None:
+        """Run `read` for a socket that has become readable, immediately if the machine is idle.
 
         Only the scheduler may call this method, not code that runs on a machine.
         """
         machine, now_s = self.machine, self._simulation.now_s
-        self._ready.append(asyncio.Handle(callback, (), self, context))
+        self._ready.append(read)
         if machine.busy_until_s <= now_s and machine.paused_until_s <= now_s:
-            self._next_iteration_s = now_s
-            self._iterate(now_s)
+            self._iterate()
         else:
             self.schedule_iteration()
 
-    def _iterate(self, due_s: float) -> None:
-        machine, simulation = self.machine, self._simulation
-        if due_s != self._next_iteration_s or not machine.alive or self._closed:
+    def _on_iteration_due(self, due_s: float) -> None:
+        self._queued_iterations_s.remove(due_s)
+        if due_s == self._next_iteration_s:
+            self._next_iteration_s = math.inf
+            if self.machine.paused_until_s <= due_s:
+                self._iterate()
+
+    def _iterate(self) -> None:
+        """Run one iteration (the timers that are due, and the callbacks that are ready), and those that follow it."""
+        machine, simulation, ready, timers = self.machine, self._simulation, self._ready, self._timers
+        if not machine.alive or self._closed:
             return
-        self._next_iteration_s = None
-        if machine.paused_until_s > due_s:
-            return
+        self._next_iteration_s = math.inf
         self._in_iteration = True
         simulation.enter(self)
+        iterations = 0
         try:
-            self._run_once()
-            # Most iterations leave work for the next one. If no other event comes first, run it directly instead of
-            # passing it through the scheduler's queue.
-            for _ in range(MAX_ITERATIONS_PER_STEP):
-                due_s = machine.busy_until_s
-                if not self._ready or not machine.alive or self._stopping or not simulation.is_next(due_s):
+            while True:
+                # Charge the fixed cost first. Because of rounding, a timer may not be due until this time has passed.
+                machine.spent_s = ITERATION_COST_S
+                if timers:
+                    now_s = machine.local_s()
+                    while timers and timers[0][0] <= now_s:
+                        ready.append(heappop(timers)[2])
+                count = len(ready)
+                while count and machine.alive:
+                    count -= 1
+                    handle: Any = ready.popleft()
+                    if handle._cancelled:
+                        continue
+                    machine.spent_s += CALLBACK_COST_S
+                    try:
+                        # `Handle._run` is inlined to save one call per callback.
+                        if handle._args:
+                            handle._context.run(handle._callback, *handle._args)
+                        else:
+                            handle._context.run(handle._callback)
+                    except (SystemExit, KeyboardInterrupt):
+                        raise
+                    except BaseException as error:
+                        self._report_callback_error(handle, error)
+                # The traceback of an earlier callback's exception can keep this frame alive, and with it the last task.
+                handle = None
+                machine.busy_until_s = due_s = simulation.now_s + machine.spent_s
+                machine.spent_s = 0.0
+                # Most iterations leave work for the next one. If no other event comes first, run it directly instead
+                # of passing it through the scheduler's queue.
+                iterations += 1
+                if not ready or iterations > MAX_ITERATIONS_PER_STEP or not machine.alive or self._stopping:
+                    break
+                if not simulation.is_next(due_s):
                     break
                 simulation.now_s = due_s
-                self._run_once()
         finally:
             self._in_iteration = False
         self.schedule_iteration()
-
-    def _run_once(self) -> None:
-        """Run one iteration: the timers that are due, and the callbacks that are ready."""
-        machine, ready, timers = self.machine, self._ready, self._timers
-        # Charge the fixed cost first. Because of rounding, a timer may not be due until this time has passed.
-        machine.spent_s = ITERATION_COST_S
-        if timers:
-            now_s = machine.local_s()
-            while timers and timers[0][0] <= now_s:
-                timer = heapq.heappop(timers)[2]
-                if not timer.cancelled():
-                    ready.append(timer)
-        handle: asyncio.Handle | None = None
-        for _ in range(len(ready)):
-            handle = ready.popleft()
-            if handle._cancelled:
-                continue
-            machine.spent_s += CALLBACK_COST_S
-            try:
-                # `Handle._run` is inlined to save one call per callback.
-                handle._context.run(handle._callback, *handle._args)  # type: ignore[attr-defined]
-            except (SystemExit, KeyboardInterrupt):
-                raise
-            except BaseException as error:
-                self._report_callback_error(handle, error)
-            if not machine.alive:
-                break
-        # The traceback of an earlier callback's exception can keep this frame alive, and with it the last task.
-        handle = None
-        machine.busy_until_s = self._simulation.now_s + machine.spent_s
-        machine.spent_s = 0.0
 
     def _report_callback_error(self, handle: asyncio.Handle, error: BaseException) -> None:
         message = f"Exception in callback {handle!r}"
@@ -222,10 +245,11 @@ class SimulatedLoop(LoopBase):
     def call_soon(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> asyncio.Handle:
-        handle = asyncio.Handle(callback, args, self, context)
+        handle = _Handle(callback, args, self, contextvars.copy_context() if context is None else context)
         # The code of a dead machine may still be unwinding its stack. Nothing that it schedules will run.
         if self.machine.alive:
-            self._check_closed()
+            if self._closed:
+                self._check_closed()
             self._ready.append(handle)
             if not self._in_iteration:
                 self.schedule_iteration()
@@ -245,7 +269,7 @@ class SimulatedLoop(LoopBase):
         if self.machine.alive:
             self._check_closed()
             self._timer_count += 1
-            heapq.heappush(self._timers, (when, self._timer_count, handle))
+            heappush(self._timers, (when, self._timer_count, handle))
             if not self._in_iteration:
                 self.schedule_iteration()
         return handle

@@ -93,7 +93,8 @@ class Network:
     def sample_delay_s(self, source: str, target: str) -> float:
         """Return a random latency for one packet, including retransmissions."""
         link = self.links.get((source, target))
-        delay_s = self.random.uniform(*(DEFAULT_DELAY_S if link is None else link.delay_s))
+        min_s, max_s = DEFAULT_DELAY_S if link is None else link.delay_s
+        delay_s = min_s + (max_s - min_s) * self.random.random()
         if link is not None:
             delay_s *= link.delay_factor
             if link.loss:

@@ -135,8 +135,12 @@ class Simulation:
             self.now_s = when_s
         callback(*args)
         if self._error is not None:
-            error, self._error = self._error, None
-            raise error
+            self._raise_error()
+
+    def _raise_error(self) -> None:
+        error, self._error = self._error, None
+        assert error is not None
+        raise error
 
     def step_while(self, condition: Callable[[], bool]) -> None:
         """Run events while `condition` returns true. Raises the same exceptions as `step`."""
@@ -149,11 +153,17 @@ class Simulation:
 
     def run_until(self, when_s: float) -> None:
         """Run all events up to the true time `when_s`, and advance the clock to it."""
-        event_queue, step = self._event_queue, self._step
+        event_queue, pop = self._event_queue, heapq.heappop
         self._horizon_s = when_s
         try:
             while event_queue and event_queue[0][0] <= when_s:
-                step()
+                # `_step` is inlined, because nearly all events of a run pass through this loop.
+                event_s, _, callback, args = pop(event_queue)
+                if event_s > self.now_s:
+                    self.now_s = event_s
+                callback(*args)
+                if self._error is not None:
+                    self._raise_error()
         finally:
             self._horizon_s = math.inf
             self.leave()

@@ -117,6 +117,7 @@ class SimulatedTransport(asyncio.Transport):
         self._received: deque[bytes | _Signal] = deque()
         self._unread_bytes = 0
         """Bytes that are in flight or received, and that the protocol has not read yet."""
+        self._read_handle = asyncio.Handle(self._read, (), machine.loop, context)
         self._read_scheduled = False
         self._opened = False
         self._reading_paused = False
@@ -148,7 +149,8 @@ class SimulatedTransport(asyncio.Transport):
         peer, simulation = self.peer, self._simulation
         sent_s = peer.machine.true_s() if peer.machine.loop.is_running() else simulation.now_s
         arrival_s = sent_s + self._network.sample_delay_s(self.remote[0], self.local[0])
-        self._last_arrival_s = arrival_s = max(arrival_s, self._last_arrival_s)
+        if arrival_s > self._last_arrival_s:
+            self._last_arrival_s = arrival_s
         message_id = 0
         if isinstance(item, bytes):
             self._unread_bytes += len(item)
@@ -159,7 +161,7 @@ class SimulatedTransport(asyncio.Transport):
                 label = describe(self.remote, self.local, item) if describe is not None else f"{len(item)} bytes"
                 if label:
                     message_id = simulation.trace.send(peer.machine.name, sent_s, self.machine.name, label)
-        self._in_flight.append((arrival_s, item, message_id))
+        self._in_flight.append((self._last_arrival_s, item, message_id))
         self._schedule_arrival()
 
     def _schedule_arrival(self) -> None:
@@ -180,10 +182,11 @@ class SimulatedTransport(asyncio.Transport):
             simulation.add_to_digest(now_s, self.local[1], zlib.crc32(item) if isinstance(item, bytes) else item.value)
             if message_id and simulation.trace is not None:
                 simulation.trace.receive(self.machine.name, now_s, message_id)
-        self._schedule_arrival()
+        if self._in_flight:
+            self._schedule_arrival()
         if self._is_readable():
             self._read_scheduled = True
-            self.machine.loop.wake(self._read, self._context)
+            self.machine.loop.wake(self._read_handle)
 
     def retransmit(self) -> None:
         """Reschedule the items that a cut link held back, now that the link is healed."""
@@ -218,7 +221,8 @@ class SimulatedTransport(asyncio.Transport):
         try:
             if isinstance(item, bytes):
                 data = self._coalesce(item)
-                self._read_soon()
+                if self._received:
+                    self._read_soon()
                 self._deliver(data)
             elif item is _Signal.RESET:
                 self._mark_lost(_reset_error())
@@ -309,7 +313,7 @@ class SimulatedTransport(asyncio.Transport):
         peer._enqueue_from_peer(bytes(data))
         if not peer.machine.alive:
             self.probe()
-        if not self._writing_paused and self.get_write_buffer_size() > self._high_water:
+        if peer._unread_bytes - SOCKET_BUFFER_BYTES > self._high_water and not self._writing_paused:
             self._writing_paused = True
             self._protocol.pause_writing()
 
@@ -327,7 +331,8 @@ class SimulatedTransport(asyncio.Transport):
             self._finish_close()
 
     def get_write_buffer_size(self) -> int:
-        return max(0, self.peer._unread_bytes - SOCKET_BUFFER_BYTES)
+        size = self.peer._unread_bytes - SOCKET_BUFFER_BYTES
+        return size if size > 0 else 0
 
     def get_write_buffer_limits(self) -> tuple[int, int]:
         return self._low_water, self._high_water
