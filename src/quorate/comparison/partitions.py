@@ -27,7 +27,7 @@ from quorate.comparison.testbed import (
 from quorate.consensus.api.replica import NodeId
 from quorate.net.grpc.status import GrpcError
 from quorate.simulation.harness.cluster import node_host
-from quorate.wire.etcd.messages import RangeResponse
+from quorate.wire.etcd.etcd_pb2 import RangeResponse
 
 LEADER: NodeId = 0
 SETTLE_TIME_S = 15.0

@@ -34,7 +34,7 @@ from quorate.simulation.harness.cluster import (
 from quorate.simulation.runtime.gc_control import isolated_run
 from quorate.simulation.runtime.machine import Machine
 from quorate.simulation.runtime.scheduler import Simulation
-from quorate.wire.etcd.messages import PutRequest, RangeRequest
+from quorate.wire.etcd.etcd_pb2 import PutRequest, RangeRequest
 
 T = TypeVar("T")
 P = ParamSpec("P")

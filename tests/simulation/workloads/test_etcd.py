@@ -16,7 +16,7 @@ from quorate.simulation.runner.run import run
 from quorate.simulation.runtime.plan import Injection, Plan
 from quorate.simulation.workloads.etcd.workload import SimulatedEtcdWorkload
 from quorate.simulation.workloads.registry import EtcdUnderTest
-from quorate.wire.etcd import messages
+from quorate.wire.etcd import etcd_pb2 as pb
 
 EXPECTED_COVERAGE = (
     *("Range", "Put", "DeleteRange", "Txn", "Compaction", "txns succeeded", "txns failed", "historical reads"),
@@ -70,10 +70,10 @@ def test_tampered_history_is_detected(faulty_run: tuple[SimulatedEtcdWorkload, C
 
     def is_read(call: Call) -> bool:
         response = call.response
-        return bool(call.process) and isinstance(response, messages.RangeResponse) and len(response.kvs) == 1
+        return bool(call.process) and isinstance(response, pb.RangeResponse) and len(response.kvs) == 1
 
     read = next(call for call in workload.history.calls if is_read(call))
-    assert isinstance(read.response, messages.RangeResponse)
+    assert isinstance(read.response, pb.RangeResponse)
     value, read.response.kvs[0].value = read.response.kvs[0].value, b"what nobody wrote"
     try:
         assert {violation.check for violation in workload.violations()} == {"reads", "linearizability"}

@@ -13,7 +13,7 @@ from quorate.client.etcd.client import EtcdClient
 from quorate.client.shared.session import open_session
 from quorate.simulation.runner.run import PlanOptions, run_seed
 from quorate.simulation.user import ClientWorld, Simulate
-from quorate.wire.etcd.messages import LeaseKeepAliveResponse
+from quorate.wire.etcd.etcd_pb2 import LeaseKeepAliveResponse
 from tests.support.simulation import user_code
 from tests.support.simulation.user_code import Failed
 

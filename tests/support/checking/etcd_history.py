@@ -25,7 +25,8 @@ from quorate.checking.etcd.records import (
     WatchDelivery,
 )
 from quorate.checking.etcd.watches import expected_events
-from quorate.wire.etcd import messages
+from quorate.wire.etcd import copying
+from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 
 
@@ -43,8 +44,8 @@ class EtcdHistoryBuilder:
     def revision(self) -> int:
         return self.keyspace.revision
 
-    def header(self) -> messages.ResponseHeader:
-        return messages.ResponseHeader(cluster_id=1, member_id=1, revision=self.revision, raft_term=1)
+    def header(self) -> pb.ResponseHeader:
+        return pb.ResponseHeader(cluster_id=1, member_id=1, revision=self.revision, raft_term=1)
 
     def _invoke(self, request: Request, client: str = "a", **fields: Any) -> Call:
         self.now += 1.0
@@ -53,7 +54,7 @@ class EtcdHistoryBuilder:
         return call
 
     def _respond(self, call: Call, response: Response) -> Call:
-        response.header = self.header()
+        response.header.CopyFrom(self.header())
         call.response, call.returned_at = response, self.now + 0.5
         return call
 
@@ -85,27 +86,27 @@ class EtcdHistoryBuilder:
     def put(self, key: bytes, value: bytes = b"", **fields: Any) -> Call:
         return self.write(self.put_request(key, value, **fields))
 
-    def put_request(self, key: bytes, value: bytes = b"", **fields: Any) -> messages.PutRequest:
+    def put_request(self, key: bytes, value: bytes = b"", **fields: Any) -> pb.PutRequest:
         self._value_count += 1
-        return messages.PutRequest(key=key, value=value or b"%d" % self._value_count, **fields)
+        return pb.PutRequest(key=key, value=value or b"%d" % self._value_count, **fields)
 
     def read(self, key: bytes, range_end: bytes = b"", **fields: Any) -> Call:
-        request = messages.RangeRequest(key=key, range_end=range_end, **fields)
+        request = pb.RangeRequest(key=key, range_end=range_end, **fields)
         return self._respond(self._invoke(request), deepcopy(self.keyspace.begin(self.revision).range(request)))
 
     def compact(self, revision: int) -> Call:
-        return self._respond(self._invoke(messages.CompactionRequest(revision=revision)), messages.CompactionResponse())
+        return self._respond(self._invoke(pb.CompactionRequest(revision=revision)), pb.CompactionResponse())
 
     # --- watches -----------------------------------------------------------------------------
 
     def watch(self, key: bytes, range_end: bytes = b"", start: int = 0, **fields: Any) -> Watch:
-        request = messages.WatchCreateRequest(key=key, range_end=range_end, start_revision=start, **fields)
+        request = pb.WatchCreateRequest(key=key, range_end=range_end, start_revision=start, **fields)
         watch = Watch("w", request, self.now)
         self.history.watches.append(watch)
-        self.deliver(watch, messages.WatchResponse(header=self.header(), created=True))
+        self.deliver(watch, pb.WatchResponse(header=self.header(), created=True))
         return watch
 
-    def deliver(self, watch: Watch, response: messages.WatchResponse) -> WatchDelivery:
+    def deliver(self, watch: Watch, response: pb.WatchResponse) -> WatchDelivery:
         delivery = WatchDelivery(self.now + 0.5, response)
         watch.deliveries.append(delivery)
         return delivery
@@ -116,17 +117,17 @@ class EtcdHistoryBuilder:
             expected_events(watch.request, self.keyspace, revision or self.revision, revision or self.revision)
         )
         if not watch.request.prev_kv:
-            events = [event.replaced(prev_kv=None) for event in events]
-        return self.deliver(watch, messages.WatchResponse(header=self.header(), events=deepcopy(events)))
+            events = [copying.replace(event, prev_kv=None) for event in events]
+        return self.deliver(watch, pb.WatchResponse(header=self.header(), events=deepcopy(events)))
 
     def progress(self, watch: Watch) -> WatchDelivery:
-        return self.deliver(watch, messages.WatchResponse(header=self.header()))
+        return self.deliver(watch, pb.WatchResponse(header=self.header()))
 
     # --- leases and locks --------------------------------------------------------------------
 
     def grant(self, lease: int, ttl_s: int) -> Call:
-        request = messages.LeaseGrantRequest(ID=lease, TTL=ttl_s)
-        return self._respond(self._invoke(request), messages.LeaseGrantResponse(ID=lease, TTL=ttl_s))
+        request = pb.LeaseGrantRequest(ID=lease, TTL=ttl_s)
+        return self._respond(self._invoke(request), pb.LeaseGrantResponse(ID=lease, TTL=ttl_s))
 
     def keep_alive(self, lease: int, ttl_s: int) -> KeepAlive:
         self.now += 1.0
@@ -141,12 +142,12 @@ class EtcdHistoryBuilder:
         self.deliver_events(self.global_watch)
 
     def revoke(self, lease: int) -> Call:
-        call = self._invoke(messages.LeaseRevokeRequest(ID=lease))
+        call = self._invoke(pb.LeaseRevokeRequest(ID=lease))
         events = self.keyspace.lease_end_events(lease, self.revision)
         if events:
             self.keyspace.add(events)
             self.deliver_events(self.global_watch)
-        return self._respond(call, messages.LeaseRevokeResponse())
+        return self._respond(call, pb.LeaseRevokeResponse())
 
     def acquire(self, claim: bytes, client: str = "a") -> LockAcquisition:
         """Record that the client found `claim`, a key under `lock/`, to be the oldest and so acquired the lock."""

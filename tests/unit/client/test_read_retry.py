@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from typing import TypeVar
 
+from google.protobuf.message import Message
+
 import quorate
 from quorate.client.etcd.errors import OutcomeUnknown
-from quorate.wire.etcd.protobuf import Message
 
 M = TypeVar("M", bound=Message)
 

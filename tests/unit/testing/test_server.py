@@ -23,7 +23,7 @@ from quorate.client.etcd.client import EtcdClient
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.storage.disk.memory import MemoryFile
 from quorate.testing import ServerTestCase
-from quorate.wire.etcd import messages
+from quorate.wire.etcd import etcd_pb2 as pb
 
 TIMEOUT_S = 30
 
@@ -65,7 +65,7 @@ def test_etcd_and_zookeeper_clients_are_served() -> None:
 def test_server_is_an_async_context_manager() -> None:
     async def use() -> None:
         async with quorate.Server() as server, EtcdClient([server.address], Random(1)) as client:
-            put = await client.put(messages.PutRequest(key=b"a", value=b"1"))
+            put = await client.put(pb.PutRequest(key=b"a", value=b"1"))
             assert put.header.revision == 2
 
     asyncio.run(use())
@@ -74,19 +74,19 @@ def test_server_is_an_async_context_manager() -> None:
 def test_expire_sessions_deletes_leased_keys_and_notifies_watchers() -> None:
     async def use(server: quorate.Server) -> None:
         async with EtcdClient([server.address], Random(1)) as client:
-            lease = (await client.lease_grant(messages.LeaseGrantRequest(TTL=3600))).ID
-            await client.put(messages.PutRequest(key=b"held", lease=lease))
-            watch = client.watch(messages.WatchCreateRequest(key=b"held"))
+            lease = (await client.lease_grant(pb.LeaseGrantRequest(TTL=3600))).ID
+            await client.put(pb.PutRequest(key=b"held", lease=lease))
+            watch = client.watch(pb.WatchCreateRequest(key=b"held"))
             async for response in watch:
                 if response.created:
                     break
             server.expire_sessions()
-            assert (await client.range(messages.RangeRequest(key=b"held"))).count == 0
+            assert (await client.range(pb.RangeRequest(key=b"held"))).count == 0
             async for response in watch:
-                assert [event.type for event in response.events] == [messages.Event.DELETE]
+                assert [event.type for event in response.events] == [pb.Event.DELETE]
                 break
             assert (await client.keep_alive(lease)).TTL == 0
-            new_lease = (await client.lease_grant(messages.LeaseGrantRequest(TTL=3600))).ID
+            new_lease = (await client.lease_grant(pb.LeaseGrantRequest(TTL=3600))).ID
             assert (await client.keep_alive(new_lease)).TTL == 3600
 
     with quorate.Server() as server:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from quorate.checking.etcd.records import Call, EtcdViolation, Request
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd.etcd_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
     DeleteRangeResponse,

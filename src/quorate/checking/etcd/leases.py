@@ -14,7 +14,7 @@ from quorate.checking.etcd.order import RevisionOrder
 from quorate.checking.etcd.records import Call, EtcdViolation, History, KeepAlive
 from quorate.checking.etcd.revision_bounds import RevisionBounds
 from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd.etcd_pb2 import (
     LeaseGrantRequest,
     LeaseGrantResponse,
     LeaseLeasesResponse,

@@ -13,7 +13,7 @@ from quorate.checking.etcd.descriptions import call_violation, is_change
 from quorate.checking.etcd.model import is_in_range
 from quorate.checking.etcd.order import RevisionOrder
 from quorate.checking.etcd.records import Call, EtcdViolation, History, LockAcquisition, ResourceAccess
-from quorate.wire.etcd.messages import Compare, TxnRequest
+from quorate.wire.etcd.etcd_pb2 import Compare, TxnRequest
 
 
 def check_locks(history: History, order: RevisionOrder) -> Iterator[EtcdViolation]:

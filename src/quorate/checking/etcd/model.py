@@ -15,8 +15,9 @@ from types import MappingProxyType
 from typing import Final
 
 from quorate.checking.etcd.records import ALL_KEYS
+from quorate.wire.etcd import copying
 from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd.etcd_pb2 import (
     Compare,
     DeleteRangeRequest,
     DeleteRangeResponse,
@@ -158,8 +159,8 @@ class ModelTransaction:
             version=previous.version + 1 if previous else 1,
         )
         self._writes[request.key] = updated
-        self.events.append(Event(type=Event.PUT, kv=updated).replaced(prev_kv=previous))
-        return PutResponse().replaced(prev_kv=previous if request.prev_kv else None)
+        self.events.append(Event(type=Event.PUT, kv=updated, prev_kv=previous))
+        return PutResponse(prev_kv=previous if request.prev_kv else None)
 
     def delete(self, request: DeleteRangeRequest) -> DeleteRangeResponse:
         matches = self.find(request.key, request.range_end)
@@ -250,7 +251,7 @@ def build_range_response(request: RangeRequest, matches: list[KeyValue]) -> Rang
     if more:
         items = items[: request.limit]
     if request.keys_only:
-        items = [item.replaced(value=b"") for item in items]
+        items = [copying.replace(item, value=b"") for item in items]
     return RangeResponse(kvs=items, more=more, count=len(matches))
 
 

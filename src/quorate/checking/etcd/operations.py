@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from quorate.checking.etcd.records import Call, History
 from quorate.checking.history import JsonValue, Operation
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd.etcd_pb2 import (
     Compare,
     DeleteRangeRequest,
     DeleteRangeResponse,

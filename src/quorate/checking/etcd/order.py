@@ -26,7 +26,8 @@ from quorate.checking.etcd.descriptions import (
 from quorate.checking.etcd.model import RequestRejectedError, VersionedKeyspace
 from quorate.checking.etcd.records import ALL_KEYS, Call, EtcdViolation, History, Request, Response
 from quorate.checking.etcd.revision_bounds import RevisionBounds
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd import copying
+from quorate.wire.etcd.etcd_pb2 import (
     DeleteRangeRequest,
     Event,
     KeyValue,
@@ -54,16 +55,15 @@ class RevisionOrder:
 
 def without_headers(response: Response) -> Response:
     """Return a copy of `response` without any headers, for comparison with the model's responses."""
-    stripped = response.replaced(header=None)
-    if isinstance(stripped, TxnResponse):
-        stripped.responses = [_op_without_headers(op) for op in stripped.responses]
-    return stripped
+    if isinstance(response, TxnResponse):
+        return copying.replace(response, header=None, responses=[*map(_op_without_headers, response.responses)])
+    return copying.replace(response, header=None)
 
 
 def _op_without_headers(op: ResponseOp) -> ResponseOp:
     for field_name in ("response_range", "response_put", "response_delete_range", "response_txn"):
         if op.HasField(field_name):
-            return op.replaced(**{field_name: without_headers(getattr(op, field_name))})
+            return copying.replace(op, **{field_name: without_headers(getattr(op, field_name))})
     return op
 
 
@@ -266,7 +266,7 @@ def _previous_values(keyspace: VersionedKeyspace, events: Sequence[Event], revis
 
 def _with_prev_kv(keyspace: VersionedKeyspace, events: Sequence[Event], revision: int) -> list[Event]:
     """Return the events with `prev_kv` taken from the model instead of from the watch."""
-    return [event.replaced(prev_kv=keyspace.get(event.kv.key, revision - 1)) for event in events]
+    return [copying.replace(event, prev_kv=keyspace.get(event.kv.key, revision - 1)) for event in events]
 
 
 def _event_identity(event: Event) -> tuple[object, ...]:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd.etcd_pb2 import (
     CompactionRequest,
     CompactionResponse,
     DeleteRangeRequest,

@@ -11,7 +11,7 @@ from quorate.checking.etcd.order import RevisionOrder, apply_write, without_head
 from quorate.checking.etcd.records import Call, EtcdViolation, History, Response
 from quorate.checking.etcd.revision_bounds import RevisionBounds
 from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd.etcd_pb2 import (
     CompactionRequest,
     LeaseLeasesRequest,
     RangeRequest,

@@ -16,7 +16,7 @@ from quorate.checking.etcd.records import Call, EtcdViolation, History, Watch, W
 from quorate.checking.etcd.responses import possible_compact_revision
 from quorate.checking.etcd.revision_bounds import RevisionBounds
 from quorate.client.etcd.watch import NO_WATCH_ID
-from quorate.wire.etcd.messages import CompactionRequest, Event, WatchCreateRequest
+from quorate.wire.etcd.etcd_pb2 import CompactionRequest, Event, WatchCreateRequest
 
 
 def check_watches(history: History, bounds: RevisionBounds, order: RevisionOrder) -> Iterator[EtcdViolation]:

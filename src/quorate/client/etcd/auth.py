@@ -14,7 +14,7 @@ from weakref import WeakSet
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import Code, GrpcError
 from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.messages import AuthenticateRequest, AuthenticateResponse
+from quorate.wire.etcd.etcd_pb2 import AuthenticateRequest, AuthenticateResponse
 
 PATH: Final = "/etcdserverpb.Auth/Authenticate"
 _TOKEN_ERRORS: Final = frozenset(

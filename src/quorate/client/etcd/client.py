@@ -19,6 +19,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from google.protobuf.message import DecodeError, Message
+
 from quorate.client.etcd.auth import Authenticator, is_token_error
 from quorate.client.etcd.errors import (
     ClientClosed,
@@ -35,7 +37,7 @@ from quorate.client.etcd.watch import REQUIRE_LEADER, Watch, WatchStream
 from quorate.net.grpc.client.channel import Channel, NotSentError
 from quorate.net.grpc.status import GrpcError
 from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd.etcd_pb2 import (
     CompactionRequest,
     CompactionResponse,
     DeleteRangeRequest,
@@ -57,7 +59,6 @@ from quorate.wire.etcd.messages import (
     TxnResponse,
     WatchCreateRequest,
 )
-from quorate.wire.etcd.protobuf import MalformedMessage, Message
 
 if TYPE_CHECKING:
     import ssl
@@ -118,7 +119,7 @@ class _Connection:
 class EtcdClient:
     """An asyncio client for the etcd v3 gRPC API, with failover between members and resumable watches.
 
-    Requests and responses are etcd's protobuf messages, defined in `quorate.wire.etcd.messages`. A call that fails
+    Requests and responses are etcd's protobuf messages, defined in `quorate.wire.etcd.etcd_pb2`. A call that fails
     raises `NotExecuted`, which carries etcd's error if a member rejected the request, or `OutcomeUnknown`.
 
     Example:
@@ -396,7 +397,7 @@ class EtcdClient:
                     # with the same words.
                     raise NotExecuted(f"{method}: {error.message}", EtcdError.REQUEST_TOO_LARGE) from error
                 raise error_for(error, method) from error
-            except MalformedMessage as error:
+            except DecodeError as error:
                 raise OutcomeUnknown(f"{method}: {error}") from error
 
     async def _wait_for_leader(self, connection: _Connection, fail_over_at_s: float) -> None:

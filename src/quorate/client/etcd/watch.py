@@ -11,8 +11,9 @@ from quorate.client.etcd.auth import Authenticator, may_be_token_error
 from quorate.client.etcd.errors import ClientClosed
 from quorate.net.grpc.client.channel import Channel, ClientStream
 from quorate.net.grpc.status import GrpcError
+from quorate.wire.etcd import copying
 from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd.etcd_pb2 import (
     WatchCancelRequest,
     WatchCreateRequest,
     WatchProgressRequest,
@@ -137,7 +138,7 @@ class WatchStream:
 
     def _send_create(self, watch_id: int, watch: Watch) -> None:
         if self._stream is not None:
-            request = watch.request.replaced(watch_id=watch_id, start_revision=watch.resume_revision)
+            request = copying.replace(watch.request, watch_id=watch_id, start_revision=watch.resume_revision)
             self._stream.send(WatchRequest(create_request=request).SerializeToString())
 
     def cancel(self, watch: Watch) -> None:

@@ -14,7 +14,7 @@ from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import Entry, Key, Value, encode_key, encode_value, prefix_range_end
 from quorate.errors import Compacted, Conflict
 from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd.etcd_pb2 import (
     Compare,
     DeleteRangeRequest,
     PutRequest,

@@ -34,7 +34,7 @@ from quorate.client.recipes.wait_queue import REJECTED_RETRY_DELAY_S, recipe_pre
 from quorate.client.shared.session import Session
 from quorate.client.shared.values import decode_key
 from quorate.errors import ClientClosed, LockLost, QuorateError
-from quorate.wire.etcd.messages import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
+from quorate.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
 
 LOG: Final = logging.getLogger("quorate.client.queue")
 MAX_ERROR_LENGTH: Final = 500

@@ -19,7 +19,7 @@ from quorate.client.shared.exactly_once import SessionEnded
 from quorate.client.shared.session import SESSIONS_PREFIX
 from quorate.client.shared.values import decode_key, prefix_range_end
 from quorate.errors import Refused, Unavailable
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd.etcd_pb2 import (
     Compare,
     KeyValue,
     PutRequest,
@@ -266,7 +266,7 @@ class JobConsumer:
         return RequestOp(request_txn=TxnRequest(compare=[has_ended], success=[RequestOp(request_range=jobs)]))
 
 
-def _limit_to_txn_size(jobs: list[KeyValue]) -> list[KeyValue]:
+def _limit_to_txn_size(jobs: Sequence[KeyValue]) -> list[KeyValue]:
     """Return the longest prefix of `jobs` that one transaction can move."""
     sizes = accumulate(len(job.value) + JOB_OVERHEAD_BYTES for job in jobs)
     return [job for job, size in zip(jobs, sizes, strict=True) if size <= MAX_TXN_BYTES]

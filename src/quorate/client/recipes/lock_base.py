@@ -33,7 +33,7 @@ from quorate.client.shared.session import Session
 from quorate.client.shared.values import decode_key
 from quorate.client.shared.wait_timeout import wait_deadline
 from quorate.errors import ClientClosed, LockLost, NotAcquired, Refused
-from quorate.wire.etcd.messages import KeyValue
+from quorate.wire.etcd.etcd_pb2 import KeyValue
 
 RELEASE_TIMEOUT_S: Final = 2.0
 """How long a release waits for the cluster. After that, the release continues in the background."""
@@ -338,14 +338,16 @@ class AsyncBaseLock:
         response = await self._context.etcd.read(
             self._context.etcd.range, range_oldest_first(self._prefix, with_values=True)
         )
-        claim = next((claim for claim in self._split_holders(response.kvs)[0] if claim.create_revision == token), None)
+        claim = next(
+            (claim for claim in self._split_holders([*response.kvs])[0] if claim.create_revision == token), None
+        )
         return claim is not None and await revoke_claim(self._context.etcd, claim)
 
     async def _read_contenders(self) -> tuple[list[Contender], list[Contender]]:
         response = await self._context.etcd.read(
             self._context.etcd.range, range_oldest_first(self._prefix, with_values=True)
         )
-        holders, waiters = self._split_holders(response.kvs)
+        holders, waiters = self._split_holders([*response.kvs])
         return [_to_contender(claim) for claim in holders], [_to_contender(claim) for claim in waiters]
 
     def _split_holders(self, queue: list[KeyValue]) -> tuple[list[KeyValue], list[KeyValue]]:

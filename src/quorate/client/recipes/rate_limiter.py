@@ -32,7 +32,8 @@ from quorate.client.shared.cas_loop import CasLoop
 from quorate.client.shared.context import SESSION_TTL_S, ClientContext
 from quorate.client.shared.exactly_once import CommitResult, SessionEnded
 from quorate.errors import OutcomeUnknown
-from quorate.wire.etcd.messages import Compare, LeaseGrantRequest, PutRequest, RequestOp
+from quorate.wire.etcd import copying
+from quorate.wire.etcd.etcd_pb2 import Compare, LeaseGrantRequest, PutRequest, RequestOp
 
 BUCKETS_PER_WINDOW: Final = 20
 """The window is divided into this many buckets. The hits in one bucket expire together."""
@@ -96,7 +97,7 @@ class _HitCounts(CasLoop):
         while True:
             session = await self.context.sessions.get_shared(SESSION_TTL_S)
             lease = await leases.get_lease()
-            changes = [RequestOp(request_put=put.replaced(lease=lease)) for put in puts]
+            changes = [RequestOp(request_put=copying.replace(put, lease=lease)) for put in puts]
             try:
                 return await session.exactly_once.commit(changes, [condition], [on_failure], deadline_s)
             except SessionEnded as error:

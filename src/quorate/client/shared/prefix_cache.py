@@ -14,8 +14,9 @@ from quorate.client.shared.values import decode_key, prefix_range_end
 from quorate.client.shared.wait_timeout import has_passed, wait_deadline
 from quorate.client.shared.watch_recovery import RETRY_DELAY_S, CheckedWatch, read_with_retries
 from quorate.errors import Compacted
+from quorate.wire.etcd import copying
 from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.messages import Event, KeyValue, RangeRequest, WatchCreateRequest
+from quorate.wire.etcd.etcd_pb2 import Event, KeyValue, RangeRequest, WatchCreateRequest
 
 Keys: TypeAlias = Mapping[bytes, KeyValue]
 
@@ -41,14 +42,15 @@ async def watch_prefix(etcd: EtcdClient, prefix: bytes) -> AsyncGenerator[Keys, 
         try:
             async for response in watch:
                 is_resumed = response.created and not response.canceled and etcd.connections != connections
-                if is_resumed and await _has_diverged(etcd, read_all.replaced(revision=revision), keys):
+                if is_resumed and await _has_diverged(etcd, copying.replace(read_all, revision=revision), keys):
                     break
                 for _, events in groupby(response.events, key=lambda event: event.kv.mod_revision):
                     for event in events:
                         if event.type == Event.DELETE:
                             keys.pop(event.kv.key, None)
                         else:
-                            keys[event.kv.key] = event.kv
+                            # Copy it, because a nested message keeps the memory of its whole response alive.
+                            keys[event.kv.key] = copying.replace(event.kv)
                     yield keys
                 if response.events:
                     revision = response.events[-1].kv.mod_revision

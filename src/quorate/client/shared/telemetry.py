@@ -21,9 +21,10 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from google.protobuf.message import Message
+
 from quorate.client.etcd.client import EtcdClient
 from quorate.client.shared.config import ClientSettings
-from quorate.wire.etcd.protobuf import Message
 
 if TYPE_CHECKING:
     from opentelemetry.metrics import Histogram

@@ -6,7 +6,7 @@ import json
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-from quorate.wire.etcd.messages import KeyValue
+from quorate.wire.etcd.etcd_pb2 import KeyValue
 
 Key: TypeAlias = str | bytes
 Value: TypeAlias = Any

@@ -36,7 +36,7 @@ from quorate.simulation.runtime.machine import Machine
 from quorate.simulation.runtime.network import Address
 from quorate.simulation.tracing.labels import describe_http2, split_frames
 from quorate.simulation.tracing.trace import FAULTS_PLACE, Trace, TraceEvent
-from quorate.wire.etcd.messages import RangeResponse
+from quorate.wire.etcd.etcd_pb2 import RangeResponse
 
 NODES: Final = range(3)
 NETWORK: Final = NetworkProfile(

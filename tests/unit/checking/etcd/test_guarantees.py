@@ -5,13 +5,14 @@ from __future__ import annotations
 import pytest
 
 from quorate.checking.etcd.records import ResourceAccess, Watch
-from quorate.wire.etcd import messages
+from quorate.wire.etcd import copying
+from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 from tests.support.checking.etcd_history import EtcdHistoryBuilder
 
 
-def put_op(request: messages.PutRequest) -> messages.RequestOp:
-    return messages.RequestOp(request_put=request)
+def put_op(request: pb.PutRequest) -> pb.RequestOp:
+    return pb.RequestOp(request_put=request)
 
 
 # --- the order of writes -------------------------------------------------------------------------
@@ -57,7 +58,7 @@ def test_unknown_write_is_applied_at_most_once() -> None:
 def test_repeated_value_requires_ignore_value_put() -> None:
     builder = EtcdHistoryBuilder()
     builder.lost_write(builder.put_request(b"k", b"v"), applied=True)
-    ignore_value_put = builder.lost_write(messages.PutRequest(key=b"k", lease=7, ignore_value=True), applied=True)
+    ignore_value_put = builder.lost_write(pb.PutRequest(key=b"k", lease=7, ignore_value=True), applied=True)
     assert builder.violations() == []
     builder.history.calls.remove(ignore_value_put)
     assert builder.failed_checks() == {"writes"}
@@ -65,7 +66,7 @@ def test_repeated_value_requires_ignore_value_put() -> None:
 
 def test_each_deletion_requires_its_own_request() -> None:
     builder = EtcdHistoryBuilder()
-    wide, narrow = messages.DeleteRangeRequest(key=b"k", range_end=b"l"), messages.DeleteRangeRequest(key=b"k")
+    wide, narrow = pb.DeleteRangeRequest(key=b"k", range_end=b"l"), pb.DeleteRangeRequest(key=b"k")
     builder.put(b"k")
     builder.put(b"kk")
     builder.lost_write(narrow, applied=True)
@@ -93,7 +94,7 @@ def test_prev_kv_must_match_previous_version(field: str) -> None:
     builder.put(b"k", b"old")
     response = builder.put(b"k", b"new", prev_kv=True).response
     assert builder.violations() == []
-    assert isinstance(response, messages.PutResponse)
+    assert isinstance(response, pb.PutResponse)
     setattr(response.prev_kv, field, b"other" if field == "value" else 9)
     assert builder.failed_checks() == {"writes"}
 
@@ -101,17 +102,17 @@ def test_prev_kv_must_match_previous_version(field: str) -> None:
 def test_transaction_must_take_correct_branch_and_read_own_writes() -> None:
     builder = EtcdHistoryBuilder()
     builder.put(b"k", b"old")
-    request = messages.TxnRequest(
-        compare=[messages.Compare(key=b"k", target=messages.Compare.VALUE, value=b"old")],
+    request = pb.TxnRequest(
+        compare=[pb.Compare(key=b"k", target=pb.Compare.VALUE, value=b"old")],
         success=[
             put_op(builder.put_request(b"k", b"new")),
-            messages.RequestOp(request_range=messages.RangeRequest(key=b"k")),
+            pb.RequestOp(request_range=pb.RangeRequest(key=b"k")),
         ],
-        failure=[messages.RequestOp(request_range=messages.RangeRequest(key=b"k"))],
+        failure=[pb.RequestOp(request_range=pb.RangeRequest(key=b"k"))],
     )
     succeeded, failed = builder.write(request).response, builder.write(request).response
-    assert isinstance(succeeded, messages.TxnResponse)
-    assert isinstance(failed, messages.TxnResponse)
+    assert isinstance(succeeded, pb.TxnResponse)
+    assert isinstance(failed, pb.TxnResponse)
     assert (succeeded.succeeded, failed.succeeded) == (True, False)
     assert builder.violations() == []
     succeeded.responses[1].response_range.kvs[0].value = b"old"
@@ -124,8 +125,8 @@ def test_transaction_must_take_correct_branch_and_read_own_writes() -> None:
 def test_effective_delete_must_increment_revision() -> None:
     builder = EtcdHistoryBuilder()
     builder.put(b"k")
-    deleted = builder.write(messages.DeleteRangeRequest(key=b"k"))
-    empty_delete = builder.write(messages.DeleteRangeRequest(key=b"k"))
+    deleted = builder.write(pb.DeleteRangeRequest(key=b"k"))
+    empty_delete = builder.write(pb.DeleteRangeRequest(key=b"k"))
     assert (deleted.revision, empty_delete.revision) == (3, 3)
     builder.put(b"k")
     assert builder.violations() == []
@@ -136,11 +137,11 @@ def test_effective_delete_must_increment_revision() -> None:
 
 def test_delete_must_not_miss_existing_key() -> None:
     builder = EtcdHistoryBuilder()
-    empty_delete = builder.write(messages.DeleteRangeRequest(key=b"k"))
+    empty_delete = builder.write(pb.DeleteRangeRequest(key=b"k"))
     builder.put(b"k")
-    later = builder.write(messages.DeleteRangeRequest(key=b"x"))
+    later = builder.write(pb.DeleteRangeRequest(key=b"x"))
     assert builder.violations() == []
-    later.request = messages.DeleteRangeRequest(key=b"k")
+    later.request = pb.DeleteRangeRequest(key=b"k")
     assert builder.failed_checks() == {"writes"}
     assert empty_delete.revision == 1
 
@@ -154,7 +155,7 @@ def test_read_must_match_state_at_its_revision() -> None:
     builder.put(b"b")
     response = builder.read(b"a", b"c").response
     assert builder.violations() == []
-    assert isinstance(response, messages.RangeResponse)
+    assert isinstance(response, pb.RangeResponse)
     response.count = 1
     assert builder.failed_checks() == {"reads"}
     response.count = 2
@@ -168,9 +169,9 @@ def test_historical_read_must_not_see_later_version() -> None:
     builder.put(b"k")
     old, new = builder.read(b"k", revision=2), builder.read(b"k")
     assert builder.violations() == []
-    assert isinstance(old.response, messages.RangeResponse)
-    assert isinstance(new.response, messages.RangeResponse)
-    old.response.kvs[0] = new.response.kvs[0]
+    assert isinstance(old.response, pb.RangeResponse)
+    assert isinstance(new.response, pb.RangeResponse)
+    old.response.kvs[0].CopyFrom(new.response.kvs[0])
     assert builder.failed_checks() == {"reads"}
 
 
@@ -182,7 +183,7 @@ def test_stale_read_is_allowed_only_if_serializable_and_monotonic() -> None:
     old.invoked_at, old.returned_at = builder.now + 1, builder.now + 1.5
     old.connection = 2
     assert builder.failed_checks() == {"linearizable reads"}
-    assert isinstance(old.request, messages.RangeRequest)
+    assert isinstance(old.request, pb.RangeRequest)
     old.request.serializable = True
     assert builder.violations() == []
     # Even a serializable read must not go backwards on a connection that has returned a newer state.
@@ -201,7 +202,7 @@ def test_write_must_follow_revisions_observed_before_invocation() -> None:
 
 def test_key_not_found_error_requires_missing_key() -> None:
     builder = EtcdHistoryBuilder()
-    request = messages.PutRequest(key=b"k", ignore_value=True)
+    request = pb.PutRequest(key=b"k", ignore_value=True)
     builder.reject(request, EtcdError.KEY_NOT_FOUND)
     builder.put(b"k")
     assert builder.violations() == []
@@ -216,13 +217,13 @@ def test_compacted_error_requires_compacted_revision() -> None:
     builder = EtcdHistoryBuilder()
     builder.put(b"k")
     builder.put(b"k")
-    old = messages.RangeRequest(key=b"k", revision=2)
+    old = pb.RangeRequest(key=b"k", revision=2)
     builder.read(b"k", revision=2)
     compaction = builder.compact(3)
     builder.reject(old, EtcdError.COMPACTED)
     builder.read(b"k", revision=3)
     assert builder.violations() == []
-    compaction.request = messages.CompactionRequest(revision=2)
+    compaction.request = pb.CompactionRequest(revision=2)
     assert builder.failed_checks() == {"compaction"}
 
 
@@ -240,10 +241,10 @@ def test_linearizable_read_of_compacted_revision_must_fail() -> None:
 def test_future_revision_error_requires_future_revision() -> None:
     builder = EtcdHistoryBuilder()
     builder.put(b"k")
-    builder.reject(messages.RangeRequest(key=b"k", revision=3), EtcdError.FUTURE_REVISION)
+    builder.reject(pb.RangeRequest(key=b"k", revision=3), EtcdError.FUTURE_REVISION)
     assert builder.violations() == []
     builder.put(b"k")
-    builder.reject(messages.RangeRequest(key=b"k", revision=3), EtcdError.FUTURE_REVISION)
+    builder.reject(pb.RangeRequest(key=b"k", revision=3), EtcdError.FUTURE_REVISION)
     assert builder.failed_checks() == {"responses"}
 
 
@@ -266,7 +267,7 @@ def watch_with_three_events(builder: EtcdHistoryBuilder) -> Watch:
     builder.put(b"k")
     builder.deliver_events(watch)
     builder.put(b"other")
-    builder.write(messages.DeleteRangeRequest(key=b"k"))
+    builder.write(pb.DeleteRangeRequest(key=b"k"))
     builder.deliver_events(watch)
     builder.put(b"k")
     builder.deliver_events(watch)
@@ -294,7 +295,7 @@ def test_watch_must_receive_every_event_once_and_in_order() -> None:
 def test_watch_must_resume_without_gaps_after_reconnect() -> None:
     builder = EtcdHistoryBuilder()
     watch = watch_with_three_events(builder)
-    recreated = builder.deliver(watch, messages.WatchResponse(header=builder.header(), created=True))
+    recreated = builder.deliver(watch, pb.WatchResponse(header=builder.header(), created=True))
     builder.put(b"k")
     builder.deliver_events(watch)
     assert builder.violations() == []
@@ -310,15 +311,16 @@ def test_event_prev_kv_must_match_previous_revision() -> None:
     watch = watch_with_three_events(builder)
     events = watch.deliveries[1].response.events
     first = events[0]
-    events[0] = first.replaced(prev_kv=first.prev_kv.replaced(value=b"other"))
+    original = copying.replace(first)
+    first.prev_kv.value = b"other"
     assert builder.failed_checks() == {"watches"}
-    events[0] = first.replaced(prev_kv=None)
+    first.ClearField("prev_kv")
     assert builder.failed_checks() == {"watches"}
     # `prev_kv` may be missing if its revision could have been compacted by the time of delivery.
     builder.compact(3)
     watch.deliveries[1].at = watch.deliveries[2].at = watch.deliveries[3].at = builder.now + 1
     assert builder.violations() == []
-    events[0] = first
+    first.CopyFrom(original)
     assert builder.violations() == []
     watch.request.prev_kv = False
     assert builder.failed_checks() == {"watches"}
@@ -327,25 +329,25 @@ def test_event_prev_kv_must_match_previous_revision() -> None:
 def test_events_of_one_revision_must_arrive_together() -> None:
     builder = EtcdHistoryBuilder()
     watch = builder.watch(b"a", b"z")
-    builder.write(messages.TxnRequest(success=[put_op(builder.put_request(b"b")), put_op(builder.put_request(b"c"))]))
+    builder.write(pb.TxnRequest(success=[put_op(builder.put_request(b"b")), put_op(builder.put_request(b"c"))]))
     response = builder.deliver_events(watch).response
     assert builder.violations() == []
-    rest = messages.WatchResponse(header=response.header, events=[response.events.pop()])
+    rest = pb.WatchResponse(header=response.header, events=[response.events.pop()])
     builder.deliver(watch, rest)
     assert builder.failed_checks() == {"watches"}
 
 
 def test_watch_must_respect_filters_and_range() -> None:
     builder = EtcdHistoryBuilder()
-    watch = builder.watch(b"a", b"c", filters=[messages.WatchCreateRequest.NODELETE])
+    watch = builder.watch(b"a", b"c", filters=[pb.WatchCreateRequest.NODELETE])
     builder.put(b"a")
     builder.deliver_events(watch)
-    builder.write(messages.DeleteRangeRequest(key=b"a"))
+    builder.write(pb.DeleteRangeRequest(key=b"a"))
     builder.put(b"c")
     builder.put(b"b")
     builder.deliver_events(watch)
     assert builder.violations() == []
-    builder.deliver(watch, messages.WatchResponse(header=builder.header(), events=[builder.keyspace.changes(3)[0]]))
+    builder.deliver(watch, pb.WatchResponse(header=builder.header(), events=[builder.keyspace.changes(3)[0]]))
     assert builder.failed_checks() == {"watches"}
 
 
@@ -368,7 +370,7 @@ def test_watch_is_compacted_only_if_behind_compact_revision() -> None:
         builder.put(b"k")
     builder.compact(4)
     watch = builder.watch(b"k", start=2)
-    end = builder.deliver(watch, messages.WatchResponse(header=builder.header(), canceled=True, compact_revision=4))
+    end = builder.deliver(watch, pb.WatchResponse(header=builder.header(), canceled=True, compact_revision=4))
     assert builder.violations() == []
     end.response.compact_revision = 3
     assert builder.failed_checks() == {"watches"}
@@ -383,7 +385,7 @@ def test_watch_is_compacted_only_if_behind_compact_revision() -> None:
 def test_watch_from_compact_revision_must_receive_its_deletions() -> None:
     builder = EtcdHistoryBuilder()
     builder.put(b"k")
-    builder.write(messages.DeleteRangeRequest(key=b"k"))
+    builder.write(pb.DeleteRangeRequest(key=b"k"))
     builder.compact(3)
     builder.now += 1
     watch = builder.watch(b"k", start=3)
@@ -395,7 +397,7 @@ def test_watch_from_compact_revision_must_receive_its_deletions() -> None:
 def test_watch_must_not_end_unless_cancelled() -> None:
     builder = EtcdHistoryBuilder()
     watch = builder.watch(b"k")
-    builder.deliver(watch, messages.WatchResponse(header=builder.header(), canceled=True))
+    builder.deliver(watch, pb.WatchResponse(header=builder.header(), canceled=True))
     assert builder.failed_checks() == {"watches"}
     watch.cancelled = True
     assert builder.violations() == []
@@ -426,9 +428,7 @@ def test_lease_expiry_must_delete_exactly_its_keys() -> None:
     removed_event = delivery.response.events.pop()
     assert "leases" in builder.failed_checks()
     delivery.response.events.append(removed_event)
-    delivery.response.events.append(
-        messages.Event(type=messages.Event.DELETE, kv=messages.KeyValue(key=b"b", mod_revision=6))
-    )
+    delivery.response.events.append(pb.Event(type=pb.Event.DELETE, kv=pb.KeyValue(key=b"b", mod_revision=6)))
     assert "leases" in builder.failed_checks()
 
 
@@ -444,7 +444,7 @@ def test_renewed_lease_must_not_expire_early() -> None:
     keep_alive.returned_at += 1
     assert builder.failed_checks() == {"leases"}
     # A revoke with an unknown outcome explains the early end of the lease.
-    builder.lost_write(messages.LeaseRevokeRequest(ID=7), applied=False).invoked_at = keep_alive.returned_at
+    builder.lost_write(pb.LeaseRevokeRequest(ID=7), applied=False).invoked_at = keep_alive.returned_at
     assert builder.violations() == []
 
 
@@ -497,11 +497,11 @@ def test_time_to_live_and_lease_list_must_match_state() -> None:
     builder = EtcdHistoryBuilder()
     builder.grant(7, 60)
     builder.put(b"k", lease=7)
-    request = messages.LeaseTimeToLiveRequest(ID=7, keys=True)
-    time_to_live = messages.LeaseTimeToLiveResponse(ID=7, TTL=59, grantedTTL=60, keys=[b"k"])
+    request = pb.LeaseTimeToLiveRequest(ID=7, keys=True)
+    time_to_live = pb.LeaseTimeToLiveResponse(ID=7, TTL=59, grantedTTL=60, keys=[b"k"])
     builder._respond(builder._invoke(request), time_to_live)
-    leases = messages.LeaseLeasesResponse(leases=[messages.LeaseStatus(ID=7)])
-    builder._respond(builder._invoke(messages.LeaseLeasesRequest()), leases)
+    leases = pb.LeaseLeasesResponse(leases=[pb.LeaseStatus(ID=7)])
+    builder._respond(builder._invoke(pb.LeaseLeasesRequest()), leases)
     assert builder.violations() == []
     time_to_live.keys.append(b"x")
     assert builder.failed_checks() == {"leases"}
@@ -511,16 +511,16 @@ def test_time_to_live_and_lease_list_must_match_state() -> None:
     time_to_live.TTL = 61
     assert builder.failed_checks() == {"leases"}
     time_to_live.TTL = 1
-    leases.leases.append(messages.LeaseStatus(ID=9))
+    leases.leases.append(pb.LeaseStatus(ID=9))
     assert builder.failed_checks() == {"leases"}
 
 
 # --- locks ---------------------------------------------------------------------------------------
 
 
-def fenced_write(builder: EtcdHistoryBuilder, claim: bytes, token: int) -> messages.TxnRequest:
-    return messages.TxnRequest(
-        compare=[messages.Compare(key=claim, target=messages.Compare.CREATE, create_revision=token)],
+def fenced_write(builder: EtcdHistoryBuilder, claim: bytes, token: int) -> pb.TxnRequest:
+    return pb.TxnRequest(
+        compare=[pb.Compare(key=claim, target=pb.Compare.CREATE, create_revision=token)],
         success=[put_op(builder.put_request(b"guarded"))],
     )
 
@@ -532,7 +532,7 @@ def test_lock_holder_must_have_oldest_claim() -> None:
     acquisition = builder.acquire(b"lock/a")
     write = builder.write(fenced_write(builder, b"lock/a", acquisition.token))
     builder.lost_write(fenced_write(builder, b"lock/a", acquisition.token), applied=True)
-    builder.write(messages.DeleteRangeRequest(key=b"lock/a"))
+    builder.write(pb.DeleteRangeRequest(key=b"lock/a"))
     other = builder.acquire(b"lock/b", "b")
     builder.write(fenced_write(builder, b"lock/b", other.token), client="b")
     failed = builder.write(fenced_write(builder, b"lock/a", acquisition.token))
@@ -557,7 +557,7 @@ def test_resource_must_accept_fencing_tokens_in_order() -> None:
     builder = EtcdHistoryBuilder()
     builder.put(b"lock/a")
     first = builder.acquire(b"lock/a")
-    builder.write(messages.DeleteRangeRequest(key=b"lock/a"))
+    builder.write(pb.DeleteRangeRequest(key=b"lock/a"))
     builder.put(b"lock/b")
     second = builder.acquire(b"lock/b", "b")
     access = ResourceAccess(b"lock/", "b", second.token, 1.0, accepted=True)

@@ -6,7 +6,7 @@ from quorate.checking.etcd.operations import to_kv_operations
 from quorate.checking.etcd.records import Call
 from quorate.checking.linearizability import Verdict, check
 from quorate.checking.models import KV
-from quorate.wire.etcd import messages
+from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 from tests.support.checking.etcd_history import EtcdHistoryBuilder
 
@@ -19,30 +19,26 @@ def summarize(builder: EtcdHistoryBuilder) -> list[tuple[object, ...]]:
     ]
 
 
-def put_op(value: bytes, key: bytes = b"k") -> messages.RequestOp:
-    return messages.RequestOp(request_put=messages.PutRequest(key=key, value=value))
+def put_op(value: bytes, key: bytes = b"k") -> pb.RequestOp:
+    return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value))
 
 
-def if_value(value: bytes) -> messages.Compare:
-    return messages.Compare(key=b"k", target=messages.Compare.VALUE, value=value)
+def if_value(value: bytes) -> pb.Compare:
+    return pb.Compare(key=b"k", target=pb.Compare.VALUE, value=value)
 
 
-ABSENT = messages.Compare(key=b"k", target=messages.Compare.CREATE, create_revision=0)
+ABSENT = pb.Compare(key=b"k", target=pb.Compare.CREATE, create_revision=0)
 
 
 def test_calls_are_converted_to_kv_operations() -> None:
     builder = EtcdHistoryBuilder()
-    builder.write(messages.TxnRequest(compare=[ABSENT], success=[put_op(b"a")]), process="p")
-    builder.write(
-        messages.TxnRequest(compare=[if_value(b"x")], success=[put_op(b"b"), put_op(b"b", b"o")]), process="p"
-    )
-    builder.write(
-        messages.TxnRequest(compare=[if_value(b"a")], success=[put_op(b"c"), put_op(b"c", b"o")]), process="p"
-    )
+    builder.write(pb.TxnRequest(compare=[ABSENT], success=[put_op(b"a")]), process="p")
+    builder.write(pb.TxnRequest(compare=[if_value(b"x")], success=[put_op(b"b"), put_op(b"b", b"o")]), process="p")
+    builder.write(pb.TxnRequest(compare=[if_value(b"a")], success=[put_op(b"c"), put_op(b"c", b"o")]), process="p")
     builder.write(builder.put_request(b"k", b"d"), process="p")
     builder.read(b"k").process = "p"
-    builder.write(messages.DeleteRangeRequest(key=b"k"), process="p")
-    builder.write(messages.DeleteRangeRequest(key=b"k"), process="p")
+    builder.write(pb.DeleteRangeRequest(key=b"k"), process="p")
+    builder.write(pb.DeleteRangeRequest(key=b"k"), process="p")
     builder.read(b"k").process = "p"
     builder.put(b"not watched")
     assert summarize(builder) == [
@@ -61,11 +57,9 @@ def test_calls_are_converted_to_kv_operations() -> None:
 
 def test_unknown_writes_are_kept_and_rejected_writes_are_dropped() -> None:
     builder = EtcdHistoryBuilder()
-    lost = builder.lost_write(
-        messages.TxnRequest(compare=[ABSENT], success=[put_op(b"a"), put_op(b"a", b"o")]), applied=True
-    )
-    rejected = builder.reject(messages.PutRequest(key=b"k", value=b"b"), EtcdError.NO_LEADER)
-    pending_read = Call("a", messages.RangeRequest(key=b"k"), builder.now + 1)
+    lost = builder.lost_write(pb.TxnRequest(compare=[ABSENT], success=[put_op(b"a"), put_op(b"a", b"o")]), applied=True)
+    rejected = builder.reject(pb.PutRequest(key=b"k", value=b"b"), EtcdError.NO_LEADER)
+    pending_read = Call("a", pb.RangeRequest(key=b"k"), builder.now + 1)
     builder.history.calls.append(pending_read)
     for number, call in enumerate((lost, rejected, pending_read)):
         call.process = f"p{number}"
@@ -84,6 +78,6 @@ def test_a_stale_read_is_found_without_revisions() -> None:
     builder.write(builder.put_request(b"k", b"b"), process="p")
     read = builder.read(b"k")
     read.process = "q"
-    assert isinstance(read.response, messages.RangeResponse)
+    assert isinstance(read.response, pb.RangeResponse)
     read.response.kvs[0].value = b"a"
     assert check(to_kv_operations(builder.history), KV).verdict is Verdict.INVALID

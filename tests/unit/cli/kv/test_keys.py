@@ -14,7 +14,7 @@ import pytest
 
 from quorate import Client, Server
 from quorate.client.etcd.client import EtcdClient
-from quorate.wire.etcd.messages import CompactionRequest, PutRequest
+from quorate.wire.etcd.etcd_pb2 import CompactionRequest, PutRequest
 from tests.support.cli.runner import (
     Process,
     cli_argv,

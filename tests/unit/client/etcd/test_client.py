@@ -12,7 +12,7 @@ from quorate.client.etcd.client import ClientClosed, EtcdClient, NotExecuted, Ou
 from quorate.client.etcd.errors import error_for
 from quorate.net.grpc.client.channel import NotSentError
 from quorate.net.grpc.status import Code, GrpcError
-from quorate.wire.etcd import messages
+from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd.servers import Etcd, require_etcd
 
@@ -45,20 +45,20 @@ async def wait_until_created(watch: Watch) -> None:
 def test_keys_transactions_and_compaction(etcd: Etcd) -> None:
     async def main() -> None:
         async with EtcdClient(etcd.endpoints, Random(1)) as client:
-            put = await client.put(messages.PutRequest(key=b"k", value=b"1"))
-            second_put = await client.put(messages.PutRequest(key=b"k", value=b"2", prev_kv=True))
+            put = await client.put(pb.PutRequest(key=b"k", value=b"1"))
+            second_put = await client.put(pb.PutRequest(key=b"k", value=b"2", prev_kv=True))
             assert second_put.prev_kv.value == b"1"
-            result = await client.range(messages.RangeRequest(key=b"k", revision=put.header.revision))
+            result = await client.range(pb.RangeRequest(key=b"k", revision=put.header.revision))
             assert [item.value for item in result.kvs] == [b"1"]
-            await client.compact(messages.CompactionRequest(revision=second_put.header.revision))
+            await client.compact(pb.CompactionRequest(revision=second_put.header.revision))
             with pytest.raises(NotExecuted) as raised:
-                await client.range(messages.RangeRequest(key=b"k", revision=put.header.revision))
+                await client.range(pb.RangeRequest(key=b"k", revision=put.header.revision))
             assert raised.value.error is EtcdError.COMPACTED
-            compare = messages.Compare(key=b"k", target=messages.Compare.VALUE, value=b"2")
-            delete = messages.RequestOp(request_delete_range=messages.DeleteRangeRequest(key=b"k"))
-            txn_response = await client.txn(messages.TxnRequest(compare=[compare], success=[delete]))
+            compare = pb.Compare(key=b"k", target=pb.Compare.VALUE, value=b"2")
+            delete = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"k"))
+            txn_response = await client.txn(pb.TxnRequest(compare=[compare], success=[delete]))
             assert (txn_response.succeeded, txn_response.responses[0].response_delete_range.deleted) == (True, 1)
-            assert (await client.delete_range(messages.DeleteRangeRequest(key=b"k"))).deleted == 0
+            assert (await client.delete_range(pb.DeleteRangeRequest(key=b"k"))).deleted == 0
 
     asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
@@ -66,16 +66,16 @@ def test_keys_transactions_and_compaction(etcd: Etcd) -> None:
 def test_watch_resumes_on_next_member_without_gaps(etcd: Etcd) -> None:
     async def main() -> None:
         async with EtcdClient(etcd.endpoints, Random(2)) as client:
-            watch = client.watch(messages.WatchCreateRequest(key=b"w"))
+            watch = client.watch(pb.WatchCreateRequest(key=b"w"))
             await wait_until_created(watch)
             members = set()
             for value in (b"1", b"2", b"3"):
-                put = await client.put(messages.PutRequest(key=b"w", value=value))
+                put = await client.put(pb.PutRequest(key=b"w", value=value))
                 assert await collect_events(watch, 1) == [(put.header.revision, value)]
                 members.add(client.member)
                 client.suspend()
                 async with EtcdClient(etcd.endpoints, Random(3)) as other:
-                    missed_put = await other.put(messages.PutRequest(key=b"w", value=value + b"!"))
+                    missed_put = await other.put(pb.PutRequest(key=b"w", value=value + b"!"))
                 client.resume()
                 assert await collect_events(watch, 1) == [(missed_put.header.revision, value + b"!")]
             assert len(members) == 3
@@ -88,15 +88,15 @@ def test_watch_resumes_on_next_member_without_gaps(etcd: Etcd) -> None:
 def test_progress_and_several_watches_on_one_stream(etcd: Etcd) -> None:
     async def main() -> None:
         async with EtcdClient(etcd.endpoints, Random(4)) as client:
-            watches = [client.watch(messages.WatchCreateRequest(key=key)) for key in (b"a", b"b")]
+            watches = [client.watch(pb.WatchCreateRequest(key=key)) for key in (b"a", b"b")]
             for watch in watches:
                 await wait_until_created(watch)
-            put = await client.put(messages.PutRequest(key=b"other", value=b""))
+            put = await client.put(pb.PutRequest(key=b"other", value=b""))
             while min(watch.next_revision for watch in watches) <= put.header.revision:
                 client.request_progress()
                 for watch in watches:
                     assert not (await anext(watch)).events
-            await client.put(messages.PutRequest(key=b"b", value=b"1"))
+            await client.put(pb.PutRequest(key=b"b", value=b"1"))
             assert len(await collect_events(watches[1], 1)) == 1
 
     asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
@@ -105,10 +105,10 @@ def test_progress_and_several_watches_on_one_stream(etcd: Etcd) -> None:
 def test_watch_from_compacted_revision_is_cancelled(etcd: Etcd) -> None:
     async def main() -> None:
         async with EtcdClient(etcd.endpoints, Random(5)) as client:
-            first = await client.put(messages.PutRequest(key=b"c", value=b"1"))
-            last = await client.put(messages.PutRequest(key=b"c", value=b"2"))
-            await client.compact(messages.CompactionRequest(revision=last.header.revision))
-            watch = client.watch(messages.WatchCreateRequest(key=b"c", start_revision=first.header.revision))
+            first = await client.put(pb.PutRequest(key=b"c", value=b"1"))
+            last = await client.put(pb.PutRequest(key=b"c", value=b"2"))
+            await client.compact(pb.CompactionRequest(revision=last.header.revision))
+            watch = client.watch(pb.WatchCreateRequest(key=b"c", start_revision=first.header.revision))
             *_, end = [response async for response in watch]
             assert (end.canceled, end.compact_revision) == (True, last.header.revision)
             assert watch.is_closed
@@ -119,19 +119,19 @@ def test_watch_from_compacted_revision_is_cancelled(etcd: Etcd) -> None:
 def test_leases(etcd: Etcd) -> None:
     async def main() -> None:
         async with EtcdClient(etcd.endpoints, Random(6)) as client:
-            lease = (await client.lease_grant(messages.LeaseGrantRequest(TTL=60))).ID
-            await client.put(messages.PutRequest(key=b"l", value=b"1", lease=lease))
+            lease = (await client.lease_grant(pb.LeaseGrantRequest(TTL=60))).ID
+            await client.put(pb.PutRequest(key=b"l", value=b"1", lease=lease))
             responses = await asyncio.gather(*(client.keep_alive(lease) for _ in range(3)))
             assert [response.TTL for response in responses] == [60, 60, 60]
-            time_to_live = await client.lease_time_to_live(messages.LeaseTimeToLiveRequest(ID=lease, keys=True))
+            time_to_live = await client.lease_time_to_live(pb.LeaseTimeToLiveRequest(ID=lease, keys=True))
             assert (time_to_live.grantedTTL, list(time_to_live.keys)) == (60, [b"l"])
-            listed = await client.lease_leases(messages.LeaseLeasesRequest())
+            listed = await client.lease_leases(pb.LeaseLeasesRequest())
             assert lease in [status.ID for status in listed.leases]
             client.drop_connection()
-            await client.lease_revoke(messages.LeaseRevokeRequest(ID=lease))
+            await client.lease_revoke(pb.LeaseRevokeRequest(ID=lease))
             assert (await client.keep_alive(lease)).TTL == 0
             with pytest.raises(NotExecuted) as raised:
-                await client.put(messages.PutRequest(key=b"l", value=b"1", lease=lease))
+                await client.put(pb.PutRequest(key=b"l", value=b"1", lease=lease))
             assert raised.value.error is EtcdError.LEASE_NOT_FOUND
 
     asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
@@ -143,25 +143,25 @@ def test_unsent_call_is_not_executed_and_interrupted_call_is_unknown(etcd: Etcd)
         client.suspend()
         client.start()
         with pytest.raises(NotExecuted):
-            await client.put(messages.PutRequest(key=b"k", value=b"1"))
+            await client.put(pb.PutRequest(key=b"k", value=b"1"))
         client.resume()
-        await client.range(messages.RangeRequest(key=b"k"))
+        await client.range(pb.RangeRequest(key=b"k"))
         while True:
-            put = asyncio.ensure_future(client.put(messages.PutRequest(key=b"k", value=b"1")))
+            put = asyncio.ensure_future(client.put(pb.PutRequest(key=b"k", value=b"1")))
             await asyncio.sleep(0)
             client.drop_connection()
             try:
                 await put  # on a busy machine the response may arrive before the connection is dropped
             except OutcomeUnknown:
                 break
-            await client.range(messages.RangeRequest(key=b"k"))
-        watch = client.watch(messages.WatchCreateRequest(key=b"k"))
+            await client.range(pb.RangeRequest(key=b"k"))
+        watch = client.watch(pb.WatchCreateRequest(key=b"k"))
         await client.close()
         assert [response async for response in watch] == []
         with pytest.raises(ClientClosed):
-            await client.range(messages.RangeRequest(key=b"k"))
+            await client.range(pb.RangeRequest(key=b"k"))
         with pytest.raises(ClientClosed):
-            client.watch(messages.WatchCreateRequest(key=b"k"))
+            client.watch(pb.WatchCreateRequest(key=b"k"))
 
     asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 

@@ -17,7 +17,7 @@ import uvloop
 import quorate
 from quorate.client.etcd.client import EtcdClient, NotExecuted
 from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.messages import LeaseGrantRequest, PutRequest, RangeRequest, WatchCreateRequest
+from quorate.wire.etcd.etcd_pb2 import LeaseGrantRequest, PutRequest, RangeRequest, WatchCreateRequest
 from tests.support.e2e.cluster import Cluster, PortReservation
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, environment, require_etcd
 from tests.support.event_loops import LoopFactory, run

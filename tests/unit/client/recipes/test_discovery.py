@@ -8,13 +8,13 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from google.protobuf.message import Message
 
 import quorate
 from quorate.client.etcd.errors import NotExecuted
 from quorate.client.recipes.discovery import Instance
 from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.messages import TxnRequest, TxnResponse
-from quorate.wire.etcd.protobuf import Message
+from quorate.wire.etcd.etcd_pb2 import TxnRequest, TxnResponse
 from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads, revoke_all_sessions, revoke_all_sessions_sync
 
 

@@ -11,7 +11,7 @@ import pytest
 import quorate
 from quorate.client.etcd.errors import NotExecuted
 from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.messages import TxnRequest, TxnResponse
+from quorate.wire.etcd.etcd_pb2 import TxnRequest, TxnResponse
 from tests.support.client.lost_responses import drop_responses
 from tests.support.client.recipe_helpers import TIMEOUT_S, in_threads, revoke_all_sessions, revoke_all_sessions_sync
 

@@ -10,7 +10,7 @@ from quorate.client.etcd.errors import NotExecuted
 from quorate.client.recipes.wait_queue import Claim
 from quorate.client.shared.session import open_session
 from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.messages import DeleteRangeRequest, DeleteRangeResponse, RangeRequest
+from quorate.wire.etcd.etcd_pb2 import DeleteRangeRequest, DeleteRangeResponse, RangeRequest
 
 
 class FullDiskClient(EtcdClient):

@@ -13,8 +13,9 @@ import quorate
 from quorate.client.etcd.client import EtcdClient, NotExecuted
 from quorate.client.etcd.watch import Watch
 from quorate.client.shared.session import open_session
+from quorate.wire.etcd import copying
 from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd.etcd_pb2 import (
     LeaseKeepAliveResponse,
     LeaseRevokeRequest,
     RangeRequest,
@@ -33,7 +34,7 @@ class NoWatchEventsClient(EtcdClient):
         self.keep_alives: set[asyncio.Task[Any]] = set()
 
     def watch(self, request: WatchCreateRequest) -> Watch:
-        return super().watch(request.replaced(key=b"nothing", range_end=b""))
+        return super().watch(copying.replace(request, key=b"nothing", range_end=b""))
 
     async def keep_alive(self, lease: int) -> LeaseKeepAliveResponse:
         task = asyncio.current_task()

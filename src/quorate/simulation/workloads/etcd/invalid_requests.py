@@ -9,7 +9,7 @@ from quorate.checking.etcd.records import EtcdViolation, Request
 from quorate.simulation.workloads.etcd.client import WorkloadClient
 from quorate.simulation.workloads.etcd.txn_compares import MISSING_KEY
 from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.etcd.messages import CompactionRequest, PutRequest, RangeRequest
+from quorate.wire.etcd.etcd_pb2 import CompactionRequest, PutRequest, RangeRequest
 
 RETRY_LIMIT_S: Final = 20.0
 """How long to retry until the expected error arrives. A membership change that is still in progress may remove the

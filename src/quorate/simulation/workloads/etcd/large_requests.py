@@ -8,7 +8,7 @@ from typing import Final
 from quorate.simulation.workloads.etcd.client import WorkloadClient, prefix_end
 from quorate.simulation.workloads.etcd.leases import grant_lease
 from quorate.simulation.workloads.etcd.values import delete_op, put_op
-from quorate.wire.etcd.messages import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
+from quorate.wire.etcd.etcd_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 
 HEAVY_PREFIX: Final = b"heavy/"
 KEY_COUNT_RANGE: Final = (350, 450)

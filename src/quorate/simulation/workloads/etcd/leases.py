@@ -7,7 +7,7 @@ from typing import Final
 
 from quorate.simulation.workloads.etcd.client import WorkloadClient
 from quorate.simulation.workloads.etcd.values import put_op, use_register
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd.etcd_pb2 import (
     LeaseGrantRequest,
     LeaseGrantResponse,
     LeaseLeasesRequest,

@@ -13,7 +13,7 @@ from quorate.checking.etcd.records import LockAcquisition
 from quorate.simulation.workloads.etcd.client import GUARDED_PREFIX, LOCK_PREFIXES, WorkloadClient, prefix_end
 from quorate.simulation.workloads.etcd.leases import ActiveLease, grant_lease
 from quorate.simulation.workloads.etcd.values import put_op, range_op, use_register
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd.etcd_pb2 import (
     Compare,
     DeleteRangeRequest,
     PutRequest,

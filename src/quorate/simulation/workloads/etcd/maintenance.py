@@ -24,7 +24,7 @@ from quorate.simulation.workloads.etcd.leases import grant_lease
 from quorate.simulation.workloads.etcd.locks import ACQUIRE_TIMEOUT_S, release_lock, run_critical_section
 from quorate.simulation.workloads.etcd.values import put_op, range_op
 from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd.etcd_pb2 import (
     Compare,
     DeleteRangeRequest,
     PutRequest,

@@ -25,7 +25,8 @@ from quorate.checking.etcd.records import (
 )
 from quorate.client.etcd.client import EtcdClient, EtcdClientError, NotExecuted
 from quorate.client.etcd.client import Watch as ClientWatch
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd import copying
+from quorate.wire.etcd.etcd_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
     Event,
@@ -71,7 +72,7 @@ class RecordedWatch:
     """A simulated client's etcd watch, which records responses for the checker and lets callers await the next."""
 
     def __init__(self, recorder: Recorder, client: str, watch: ClientWatch) -> None:
-        self.record = Watch(client, watch.request.replaced(), recorder.now_s())
+        self.record = Watch(client, copying.replace(watch.request), recorder.now_s())
         self.watch = watch
         self.compact_revision = 0
         """The compact revision with which the server cancelled the watch, or 0."""

@@ -6,7 +6,7 @@ from typing import Final
 
 from quorate.simulation.workloads.etcd.client import KEY_PREFIX, WorkloadClient, prefix_end
 from quorate.simulation.workloads.etcd.values import COMPARE_RESULTS, put_op, range_op
-from quorate.wire.etcd.messages import Compare, PutRequest, TxnRequest, TxnResponse
+from quorate.wire.etcd.etcd_pb2 import Compare, PutRequest, TxnRequest, TxnResponse
 
 ORDERING_RESULTS: Final = (Compare.LESS, Compare.GREATER)
 MISSING_KEY: Final = KEY_PREFIX + b"missing"

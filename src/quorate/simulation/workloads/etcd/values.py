@@ -12,7 +12,7 @@ from quorate.simulation.workloads.etcd.client import (
     WorkloadClient,
     prefix_end,
 )
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd.etcd_pb2 import (
     CompactionRequest,
     Compare,
     DeleteRangeRequest,
@@ -193,7 +193,9 @@ async def use_nested_txn(client: WorkloadClient) -> None:
     await client.etcd.call(request)
 
 
-def _random_numeric_compare(client: WorkloadClient, key: bytes, target: int, range_end: bytes = b"") -> Compare:
+def _random_numeric_compare(
+    client: WorkloadClient, key: bytes, target: Compare.CompareTarget, range_end: bytes = b""
+) -> Compare:
     """Return a version or revision comparison that is true for some keys and false for others."""
     compare = Compare(key=key, range_end=range_end, target=target, result=client.random.choice(COMPARE_RESULTS))
     number = client.random.randrange(4)

@@ -9,7 +9,7 @@ from quorate.checking.etcd.records import ALL_KEYS, EtcdViolation
 from quorate.simulation.workloads.etcd.client import SharedState, WorkloadClient, prefix_end
 from quorate.simulation.workloads.etcd.recorder import RecordedClient, RecordedWatch
 from quorate.simulation.workloads.etcd.values import PREFIXES
-from quorate.wire.etcd.messages import CompactionRequest, PutRequest, RangeRequest, WatchCreateRequest
+from quorate.wire.etcd.etcd_pb2 import CompactionRequest, PutRequest, RangeRequest, WatchCreateRequest
 
 MAX_WATCHES_PER_CLIENT: Final = 5
 CATCH_UP_TIMEOUT_S: Final = 20.0

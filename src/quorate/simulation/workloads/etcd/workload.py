@@ -62,7 +62,7 @@ from quorate.simulation.workloads.etcd.watches import (
     use_watch,
     wait_for_revision,
 )
-from quorate.wire.etcd.messages import (
+from quorate.wire.etcd.etcd_pb2 import (
     LeaseLeasesRequest,
     LeaseLeasesResponse,
     RangeRequest,

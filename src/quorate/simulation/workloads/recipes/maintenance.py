@@ -8,7 +8,7 @@ from quorate.client.async_client import AsyncClient
 from quorate.client.etcd.errors import EtcdClientError
 from quorate.simulation.workloads.recipes.client import CALL_TIMEOUT_S, TTL_CHOICES_S, RecipeActor
 from quorate.simulation.workloads.recipes.locks import LOCK_TYPES, TIMEOUT_CHOICES_S
-from quorate.wire.etcd.messages import CompactionRequest, LeaseRevokeRequest, RangeRequest
+from quorate.wire.etcd.etcd_pb2 import CompactionRequest, LeaseRevokeRequest, RangeRequest
 
 
 async def compact(actor: RecipeActor) -> None:
