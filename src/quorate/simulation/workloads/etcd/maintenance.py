@@ -71,7 +71,7 @@ async def check_snapshot(client: WorkloadClient) -> None:
     store.install(load_state(open_database(snapshot)))
     range_result = store.range(pb.RangeRequest(key=ALL_KEYS, range_end=ALL_KEYS))
     call.response = RangeResponse.FromString(range_result.body)
-    call.response.header = ResponseHeader(revision=store.revision)
+    call.response.header.CopyFrom(ResponseHeader(revision=store.revision))
     call.returned_at = recorder.now_s()
     recorder.connection_count += 1
     call.connection = recorder.connection_count
