@@ -75,6 +75,7 @@ from quorate.node.replication.outbox import Outbox
 from quorate.node.replication.snapshotter import CorruptDataError, Snapshotter
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.context import SecurityContext
+from quorate.runtime.scheduler import Scheduler
 from quorate.services.api import FrontendConfig, Group, Service
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
@@ -145,6 +146,7 @@ class Node:
         self._hosted = [*services, HostedService(CLUSTER_GROUP, cluster)]
         group_names = {hosted.group_id: hosted.service.name for hosted in self._hosted}
         self._monitor = NodeMonitor(config, [*group_names.values()], self._now_ms, environment.wall_ms)
+        self._scheduler = Scheduler(environment.clock, self._loop.call_soon)
         self._input_scheduler = InputScheduler(environment.clock, self._loop.call_soon)
         self._tick_handle: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
@@ -317,6 +319,7 @@ class Node:
             cluster_id=self._identity.cluster_id,
             cluster=ClusterApi(self, hosted.service.name, self._security.authorizer),
             metrics=self._monitor.metrics,
+            scheduler=self._scheduler,
             input_scheduler=self._input_scheduler,
             credentials=self._security.credentials(hosted.service.name),
             audit=self._security.audit,

@@ -16,13 +16,14 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.runtime.random_source import RandomSource
+from quorate.runtime.scheduler import Scheduler
 from quorate.security.principal import Principal
 from quorate.services.common.browse import DataBrowser
 
@@ -779,6 +780,8 @@ class FrontendConfig:
     """The audit log. Membership changes and leadership transfers are always recorded, and the sink says which other
     requests to record.
     """
+    scheduler: Scheduler = field(default_factory=Scheduler)
+    """Runs all work that is too long for one event loop callback. The frontends of a node share it."""
     input_scheduler: InputScheduler | None = None
     """The scheduler that the connections of all the node's frontends share. If it is None, the frontend creates its
     own.
