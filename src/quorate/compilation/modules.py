@@ -46,6 +46,7 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.net.peer.transport",
             "quorate.net.server.input_scheduler",
             "quorate.net.server.output_budget",
+            "quorate.runtime.memory",
             "quorate.runtime.scheduler",
         ),
         "quorate_node": (

@@ -75,6 +75,7 @@ from quorate.node.replication.outbox import Outbox
 from quorate.node.replication.snapshotter import CorruptDataError, Snapshotter
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.context import SecurityContext
+from quorate.runtime.memory import MemoryBudget
 from quorate.runtime.scheduler import Scheduler
 from quorate.services.api import FrontendConfig, Group, Service
 from quorate.services.membership.frontend import ClusterFrontend
@@ -147,16 +148,15 @@ class Node:
         group_names = {hosted.group_id: hosted.service.name for hosted in self._hosted}
         self._monitor = NodeMonitor(config, [*group_names.values()], self._now_ms, environment.wall_ms)
         self._scheduler = Scheduler(environment.clock, self._loop.call_soon)
+        self._memory = MemoryBudget()
         self._input_scheduler = InputScheduler(environment.clock, self._loop.call_soon)
         self._tick_handle: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._open_tasks: list[asyncio.Task[None]] = []
         self._save_members_task: asyncio.Task[None] | None = None
         self._save_format_task: asyncio.Task[None] | None = None
-        self._requested_format = 0
-        self._format_retry_ms = 0
-        self._serving = False
-        self._stopping = False
+        self._requested_format = self._format_retry_ms = 0
+        self._serving = self._stopping = False
         self._next_link_update_ms = 0
         data_dir = self._data_dir = open_data_dir(environment.disk, config, group_names.values(), self._random_hex)
         self._identity, self._wal, self._snapshots = data_dir.identity, data_dir.wal, data_dir.snapshots
@@ -320,6 +320,7 @@ class Node:
             cluster=ClusterApi(self, hosted.service.name, self._security.authorizer),
             metrics=self._monitor.metrics,
             scheduler=self._scheduler,
+            memory=self._memory.child(hosted.service.name),
             input_scheduler=self._input_scheduler,
             credentials=self._security.credentials(hosted.service.name),
             audit=self._security.audit,

@@ -22,6 +22,7 @@ from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.tls.credentials import TlsCredentials
+from quorate.runtime.memory import MemoryBudget
 from quorate.runtime.random_source import RandomSource
 from quorate.runtime.scheduler import Scheduler
 from quorate.security.principal import Principal
@@ -782,6 +783,8 @@ class FrontendConfig:
     """
     scheduler: Scheduler = field(default_factory=Scheduler)
     """Runs all work that is too long for one event loop callback. The frontends of a node share it."""
+    memory: MemoryBudget = field(default_factory=MemoryBudget)
+    """This listener's part of the node's tree of memory budgets."""
     input_scheduler: InputScheduler | None = None
     """The scheduler that the connections of all the node's frontends share. If it is None, the frontend creates its
     own.
