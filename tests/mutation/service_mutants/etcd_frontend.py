@@ -6,9 +6,9 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
+_EXPIRY: Final = "quorate.services.common.expiry"
 _EXPIRY_QUEUE: Final = "quorate.services.common.expiry_queue"
 _KEEPALIVE: Final = "quorate.services.etcd.lease.keepalive"
-_LESSOR: Final = "quorate.services.etcd.lease.lessor"
 _READ_QUEUE: Final = "quorate.services.etcd.pipeline.read_queue"
 _WRITE_QUEUE: Final = "quorate.services.etcd.pipeline.write_queue"
 _WATCH_SENDER: Final = "quorate.services.etcd.watch.sender"
@@ -170,9 +170,9 @@ MUTANTS: Final = (
         "new_leader_expires_leases_early",
         "A lease lasts for its TTL: a new leader allows only the grace period before expiring it",
         Change(
-            _LESSOR,
-            "expiry_queue.add(lease_id, lease.ttl_s * 1_000, now_ms + self._margin_ms)",
-            "expiry_queue.add(lease_id, lease.ttl_s * 1_000, now_ms + self._margin_ms - lease.ttl_s * 1_000)",
+            _EXPIRY,
+            "queue.add(id_, timeout_ms, start_ms + self._margin_ms)",
+            "queue.add(id_, timeout_ms, start_ms + self._margin_ms - timeout_ms)",
         ),
     ),
     _etcd(
@@ -188,9 +188,9 @@ MUTANTS: Final = (
         "keep_alives_via_follower_dropped",
         "A renewed lease lasts for its TTL: keep-alives sent through a follower are confirmed but ignored",
         Change(
-            _LESSOR,
-            "rejected = [lease_id for lease_id in lease_ids if not expiry_queue.renew(lease_id, now_ms)]",
-            "rejected = [lease_id for lease_id in lease_ids if expiry_queue.is_expiring(lease_id)]",
+            _EXPIRY,
+            "rejected = [id_ for id_ in ids if not self._queue.renew(id_, now_ms)]",
+            "rejected = [id_ for id_ in ids if self._queue.is_expiring(id_)]",
         ),
     ),
 )

@@ -6,10 +6,9 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
-_EXPIRY_QUEUE: Final = "quorate.services.common.expiry_queue"
+_EXPIRY: Final = "quorate.services.common.expiry"
 _CONNECTION: Final = "quorate.services.zookeeper.server.connection"
 _FRONTEND: Final = "quorate.services.zookeeper.frontend"
-_SESSION_MANAGER: Final = "quorate.services.zookeeper.server.session_manager"
 _WATCHES: Final = "quorate.services.zookeeper.server.watches"
 
 MUTANTS: Final = (
@@ -93,10 +92,9 @@ MUTANTS: Final = (
         "A session lasts for its timeout: a new leader allows only the grace period before expiring it",
         (
             Change(
-                _EXPIRY_QUEUE,
-                "self._deadline_ms = {id_: now_ms + timeout_ms + grace_ms for id_, timeout_ms in self._timeout_m"
-                "s.items()}",
-                "self._deadline_ms = {id_: now_ms + grace_ms for id_, timeout_ms in self._timeout_ms.items()}",
+                _EXPIRY,
+                "queue.add(id_, timeout_ms, start_ms + self._margin_ms)",
+                "queue.add(id_, timeout_ms, start_ms + self._margin_ms - timeout_ms)",
             ),
         ),
     ),
@@ -105,8 +103,8 @@ MUTANTS: Final = (
         "A session lasts while its client pings: pings sent through a follower are confirmed but ignored",
         (
             Change(
-                _SESSION_MANAGER,
-                "rejected = [session for session in sessions if not self._expiry_queue.renew(session, now_ms)]",
+                _EXPIRY,
+                "rejected = [id_ for id_ in ids if not self._queue.renew(id_, now_ms)]",
                 "rejected: list[int] = []",
             ),
         ),
@@ -114,7 +112,7 @@ MUTANTS: Final = (
     Mutant(
         "reconnected_session_expired_from_queue",
         "An acknowledged reconnection restarts the timeout: a session already queued for expiry still expires",
-        (Change(_SESSION_MANAGER, "if not expiry_queue.is_expiring(session):", "if False:"),),
+        (Change(_EXPIRY, "elif queue.is_expiring(id_):", "else:"),),
     ),
     Mutant(
         "read_changes_store",

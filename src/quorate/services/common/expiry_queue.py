@@ -45,19 +45,6 @@ class ExpiryQueue:
     def __len__(self) -> int:
         return len(self._timeout_ms)
 
-    def reset(self, timeouts_ms: Iterable[tuple[int, int]], now_ms: int, grace_ms: int) -> None:
-        """Replace the contents with the given (id, timeout) pairs. Each id gets its full timeout plus `grace_ms`.
-
-        The grace period covers keep-alives that a previous leader may have confirmed after its last contact with a
-        quorum.
-        """
-        self._paused_ms = 0
-        self._timeout_ms = dict(timeouts_ms)
-        self._deadline_ms = {id_: now_ms + timeout_ms + grace_ms for id_, timeout_ms in self._timeout_ms.items()}
-        self._queued_ms = dict(self._deadline_ms)
-        self._heap = [(deadline_ms, id_) for id_, deadline_ms in self._deadline_ms.items()]
-        heapq.heapify(self._heap)
-
     def add(self, id_: int, timeout_ms: int, now_ms: int) -> None:
         """Start the timeout of an id that is new or has a new owner."""
         deadline_ms = now_ms - self._paused_ms + timeout_ms
@@ -67,10 +54,14 @@ class ExpiryQueue:
             self._push(id_, deadline_ms)
 
     def renew(self, id_: int, now_ms: int) -> bool:
-        """Record a keep-alive and restart the timeout. Return False if the id is unknown or already expiring."""
+        """Record a keep-alive and restart the timeout. Return False if the id is unknown or already expiring.
+
+        The deadline never moves back. A new leader's margin must outlast a renewal, because the previous leader may
+        still confirm a later keep-alive.
+        """
         if id_ not in self._deadline_ms:
             return False
-        self._deadline_ms[id_] = now_ms - self._paused_ms + self._timeout_ms[id_]
+        self._deadline_ms[id_] = max(self._deadline_ms[id_], now_ms - self._paused_ms + self._timeout_ms[id_])
         return True
 
     def remove(self, id_: int) -> None:

@@ -263,7 +263,7 @@ class EtcdFrontend:
             "requests": self._write_queue.proposed_count + self._read_queue.completed_count,
             "in_flight": self._write_queue.pending_count() + self._read_queue.pending_count(),
             "watches": self._watch_manager.watcher_count(),
-            "tracked_leases": self._lessor.tracked_count(),
+            "tracked_leases": self._lessor.expiry.tracked_count(),
             "alarm": int(self._store.is_out_of_space(self._options.max_request_bytes) or bool(self._store.alarms)),
             "raised_alarms": len(self._store.alarms),
         }
@@ -273,7 +273,7 @@ class EtcdFrontend:
 
     def expire(self, leases: Iterable[int]) -> None:
         """Expire `leases` as if their TTL had elapsed without a keep-alive. Has no effect on a follower."""
-        self._lessor.expire(leases)
+        self._lessor.expiry.expire(leases)
 
     # --- batching ------------------------------------------------------------------------------
 
@@ -316,7 +316,7 @@ class EtcdFrontend:
     def on_leadership_change(self, leadership: Leadership) -> None:
         self._header.set_term(leadership.term)
         self._write_queue.on_leadership_change(leadership)
-        self._lessor.on_leadership_change(leadership)
+        self._lessor.expiry.on_leadership_change(leadership)
         self._read_queue.retry()
 
     def on_message(self, sender: NodeId, message: bytes) -> None:

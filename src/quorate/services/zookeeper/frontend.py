@@ -6,7 +6,7 @@ The frontend connects these parts:
 - `ConnectionScheduler` batches the work of all connections once per event loop iteration.
 - `CommandSubmitter` submits writes to the replication group.
 - `ConnectionRegistry` tracks the open connections.
-- `SessionManager` opens, keeps alive and expires sessions.
+- `SessionManager` opens sessions, and its `ExpiryManager` keeps them alive and expires them.
 
 `on_applied` delivers the watch events and responses of a batch, result by result, before any later read is answered. A
 client is therefore notified of a change before it can read it. This requires the group to call `on_applied` in the same
@@ -89,6 +89,7 @@ class ZooKeeperFrontend:
         self.sessions = SessionManager(
             self.context, self.connections, self.scheduler, self._submitter, session_timeouts
         )
+        self.expiry = self.sessions.expiry
         self.container_reaper = ContainerReaper()
         self.opened_ms = 0
         """When the frontend began to accept connections."""
@@ -99,7 +100,6 @@ class ZooKeeperFrontend:
     # --- lifecycle, called by the node ---------------------------------------------------------------
 
     async def start(self) -> None:
-        self.sessions.start()
         protocol_factory: Callable[[], asyncio.Protocol] = self._create_connection
         if (audit := self.config.audit) is not None and (audit.logs_reads or audit.logs_writes):
             protocol_factory = lambda: AuditProtocol(self._create_connection(), audit)  # noqa: E731
@@ -126,9 +126,8 @@ class ZooKeeperFrontend:
         await self.connections.wait_closed()
 
     def tick(self, now_ms: int) -> None:
-        tracks_expiry = self.sessions.tracks_expiry
-        self.sessions.tick(now_ms)
-        if tracks_expiry:
+        self.expiry.tick(now_ms)
+        if self.expiry.is_tracking():
             self._reap_containers(now_ms)
         self.connections.abort_overdue(now_ms)
         if self._submitter.large_writes:
@@ -162,10 +161,10 @@ class ZooKeeperFrontend:
         return port
 
     def on_leadership_change(self, leadership: Leadership) -> None:
-        self.sessions.leadership_changed(leadership)
+        self.expiry.on_leadership_change(leadership)
 
     def on_message(self, sender: NodeId, message: bytes) -> None:
-        self.sessions.on_message(sender, message)
+        self.expiry.on_message(sender, message)
 
     def on_drain(self) -> None:
         if self._submitter.large_writes:
@@ -177,13 +176,13 @@ class ZooKeeperFrontend:
 
         This has no effect unless this node is the leader that tracks expiry.
         """
-        self.sessions.expire(sessions)
+        self.expiry.expire(sessions)
 
     def _submit_pending(self) -> None:
         """Submit the pending commands and report pings. The scheduler calls this before it flushes connections."""
         self._submitter.submit()
         if self.context.keepalives.is_urgent:
-            self.sessions.report_keepalives(self.group.now_ms())
+            self.expiry.report_pings()
 
     # --- results -----------------------------------------------------------------------------
 
@@ -231,8 +230,8 @@ class ZooKeeperFrontend:
     def _finish_session_command(self, waiter: PendingConnect | PendingExpiry | None, error: int, body: bytes) -> None:
         if isinstance(waiter, PendingConnect):
             self.sessions.finish_connect(waiter, error, body)
-        elif isinstance(waiter, PendingExpiry):
-            self.sessions.finish_expiry(waiter.session, error)
+        elif isinstance(waiter, PendingExpiry) and error:
+            self.expiry.retry(waiter.session)
 
     def on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
         self.pipeline.record_completed(len(waiters))
@@ -240,7 +239,7 @@ class ZooKeeperFrontend:
         to_close: dict[Connection, None] = {}
         for waiter in waiters:
             if isinstance(waiter, PendingExpiry):
-                self.sessions.retry_expiry(waiter.session)
+                self.expiry.retry(waiter.session)
             elif isinstance(waiter, PendingWrite) and code is not None:
                 waiter.connection.reject_write(waiter, code)
             elif waiter is not None:
@@ -252,7 +251,7 @@ class ZooKeeperFrontend:
         to_close: dict[Connection, None] = {}
         for waiter in waiters:
             if isinstance(waiter, PendingExpiry):
-                self.sessions.retry_expiry(waiter.session)
+                self.expiry.retry(waiter.session)
             elif waiter is not None:
                 to_close[waiter.connection] = None
         self._abort_after_lost_writes(to_close, f"the outcome of {len(waiters)} requests is unknown")

@@ -76,16 +76,6 @@ def test_id_added_again_before_its_expiry_is_applied_stays_alive() -> None:
     assert queue.pop_expired(2_200) == [7]
 
 
-def test_reset_gives_every_id_its_timeout_plus_the_grace_period() -> None:
-    queue = ExpiryQueue()
-    queue.add(1, 100, now_ms=0)
-    queue.reset([(2, 1_000), (3, 500)], now_ms=10_000, grace_ms=400)
-    assert queue.pop_expired(10_899) == []
-    assert queue.pop_expired(10_900) == [3]
-    assert queue.pop_expired(11_400) == [2]
-    assert len(queue) == 2
-
-
 def test_id_renewed_around_an_extension_gets_its_full_timeout() -> None:
     queue = ExpiryQueue()
     queue.add(7, 1_000, now_ms=0)

@@ -171,10 +171,11 @@ class KeepAliveManager:
         header: HeaderWriter,
         authenticator: Authenticator,
         timeout_ms: int,
+        batcher: KeepAliveBatcher,
         schedule_report: Callable[[], None],
     ) -> None:
         self.header: Final = header
-        self.batcher: Final = KeepAliveBatcher()
+        self.batcher: Final = batcher
         self._store = store
         self._group = group
         self.authenticator: Final = authenticator
@@ -271,8 +272,6 @@ class KeepAliveManager:
 
     def on_lease_ended(self, lease_id: int) -> None:
         """Respond with TTL 0 to all requests for a lease that was revoked or expired through the log."""
-        self.batcher.cancel_ping(lease_id)
-        self.batcher.active.pop(lease_id, None)
         for table in (self._current_round, self._next_round):
             self._resolve(table.pop(lease_id, {}), 0)
         self._send_batch()
@@ -281,6 +280,7 @@ class KeepAliveManager:
         """Complete the requests for leases that no longer exist after a snapshot was restored."""
         for lease_id in [*self._current_round]:
             if lease_id not in self._store.leases:
+                self.batcher.cancel_ping(lease_id)
                 self.on_lease_ended(lease_id)
 
     def _resolve(self, requests: RequestsByStream, ttl_s: int) -> None:

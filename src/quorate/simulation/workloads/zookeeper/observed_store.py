@@ -52,7 +52,7 @@ def make_observed_zookeeper(checker: StateHashChecker, node: NodeId) -> Service:
 
 def _create_frontend(store: Store, group: Group, config: FrontendConfig) -> ZooKeeperFrontend:
     frontend = ZooKeeperFrontend(store, group, config, SESSION_TIMEOUTS)
-    frontend.sessions.max_expiries_per_tick = MAX_EXPIRIES_PER_TICK
+    frontend.expiry.max_expiries_per_tick = MAX_EXPIRIES_PER_TICK
     frontend.container_reaper.scan_interval_ms = CONTAINER_SCAN_INTERVAL_MS
     return frontend
 

@@ -11,7 +11,7 @@ from quorate.consensus.api.replica import Leadership, Role
 from quorate.net.grpc.api import StreamHandler
 from quorate.net.grpc.status import Code
 from quorate.security.principal import AuthMethod, Principal
-from quorate.services.common import expiry_queue, keepalive_batches
+from quorate.services.common import expiry, expiry_queue, keepalive_batches
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.lease import Lessor, keepalive, lessor
 from quorate.services.etcd.lease.lessor import LeaseListEncoder
@@ -51,7 +51,7 @@ class LessorHarness:
         )
         self.store.apply([commands.grant(lease, 60) for lease in range(1, LEASE_COUNT + 1)], 0)
         self.lessor.on_applied()
-        self.lessor.on_leadership_change(self.pipeline.leadership)
+        self.lessor.expiry.on_leadership_change(self.pipeline.leadership)
         for done in self.pipeline.read_index_callbacks:
             done(True)
 
@@ -129,17 +129,17 @@ async def growth_per_iteration(count: int, measure: Callable[[], int]) -> list[i
 
 
 def test_new_leader_initializes_lease_deadlines_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lessor, "REBUILD_BATCH_SIZE", 10)
+    monkeypatch.setattr(expiry, "LOAD_BATCH_SIZE", 10)
 
     async def run() -> None:
         harness = LessorHarness()
         call, _ = harness.keep_alive(1)
         await asyncio.sleep(0)
-        assert harness.lessor.tracked_count() == 0
+        assert harness.lessor.expiry.tracked_count() == 0
         harness.store.apply([commands.revoke(LEASE_COUNT), commands.grant(7_000, 60)], 0)
         harness.lessor.on_applied()
         await growth_per_iteration(20, lambda: 0)
-        assert harness.lessor.tracked_count() == LEASE_COUNT
+        assert harness.lessor.expiry.tracked_count() == LEASE_COUNT
         harness.lessor.tick(harness.pipeline.time_ms)
         assert len(call.sent) == 1, "the keep-alive is confirmed once the deadlines are initialized"
 
@@ -152,7 +152,7 @@ def test_expiries_are_proposed_in_batches(monkeypatch: pytest.MonkeyPatch) -> No
 
     async def run() -> None:
         harness = LessorHarness()
-        harness.lessor.expire(range(1, LEASE_COUNT + 1))
+        harness.lessor.expiry.expire(range(1, LEASE_COUNT + 1))
         call, _ = harness.keep_alive(LEASE_COUNT - 1)
         for _ in range(20):
             harness.pipeline.time_ms += 50

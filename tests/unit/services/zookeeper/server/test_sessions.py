@@ -45,7 +45,7 @@ def test_session_that_reconnects_while_queued_for_expiry_keeps_its_timeout() -> 
     async def work() -> None:
         async with Cluster() as cluster:
             node = cluster.nodes[1]
-            node.frontend.sessions.max_expiries_per_tick = 1
+            node.frontend.expiry.max_expiries_per_tick = 1
             clients = [await RawClient.open(cluster.endpoints[0], 6_000) for _ in range(10)]
             last = max(clients, key=lambda raw: raw.session)
             node.frontend.expire(list(node.store.sessions))
