@@ -313,7 +313,7 @@ STORED_TYPES: dict[str, Any] = {
     "log entry": Payload,
     "snapshot header": SnapshotHeader,
     "cluster command": cluster_commands.AnyCommand,
-    "cluster snapshot": cluster_store._MembershipState,
+    "cluster snapshot": cluster_store._StateWithDirectory,
     "etcd snapshot": etcd_snapshot._Chunk,
     "zookeeper snapshot": zookeeper_snapshot._Chunk,
     "objects command": objects_commands.Command,

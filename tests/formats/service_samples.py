@@ -24,6 +24,7 @@ from quorate.services.etcd.store import auth_store
 from quorate.services.etcd.store import commands as etcd
 from quorate.services.etcd.store.store import Store as EtcdStore
 from quorate.services.membership import commands as cluster
+from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.store import ClusterStore
 from quorate.services.objects.store.commands import (
     CachedResult,
@@ -195,6 +196,22 @@ def cluster_commands(version: int) -> list[bytes]:
         cluster.Remove(1, 2),
         cluster.Remove(0, 2),
     ]
+    if version >= 5:
+        commands += [
+            cluster.SeedDirectory([GroupRecord(0, "cluster", "raft"), GroupRecord(1, "zookeeper", "zab")]),
+            *version_reached_commands(10),
+            cluster.Add(0, 4, address(4)),
+            cluster.BindIncarnation(4, incarnation_of(4), address(4), ""),
+            *version_reached_commands(12),
+            cluster.Promote(0, 4),
+            *version_reached_commands(13),
+            cluster.CreateGroup("etcd", "paxos"),
+            cluster.CreateGroup("etcd", "raft", (3,), is_exclusive=False),
+            cluster.SetReplicas(101, (3, 4)),
+            cluster.VersionReached(101, 13, 1),
+            cluster.SetReplicas(101, (4,)),
+            cluster.DropGroup(1),
+        ]
     return [cluster.encode(command) for command in commands]
 
 
@@ -204,6 +221,7 @@ def apply_cluster(store: ClusterStore, commands: Sequence[bytes]) -> object:
 
 def describe_cluster(store: ClusterStore) -> object:
     return {
+        **({"directory": msgspec.to_builtins(store.directory)} if store.directory.version else {}),
         "cluster_id": store.cluster_id,
         "version": store.version,
         "members": [

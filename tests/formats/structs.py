@@ -24,6 +24,7 @@ from quorate.services.etcd.store import auth_records
 from quorate.services.etcd.store import auth_store as auth_store
 from quorate.services.etcd.store import snapshot as etcd_snapshot
 from quorate.services.membership import commands as cluster_commands
+from quorate.services.membership import directory
 from quorate.services.membership import store as cluster_store
 from quorate.services.objects.execution import messages as execution_messages
 from quorate.services.objects.store import commands as objects_commands
@@ -393,7 +394,15 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     cluster_commands.UpdateAddresses(
         node=1, incarnation="s2", address="s3", admin="s4", name="s5", client_addresses=(("s6", "s7"),)
     ),
-    cluster_commands.VersionReached(group=1, version=2),
+    cluster_commands.VersionReached(group=1, version=2, replica_set_version=3),
+    cluster_commands.SeedDirectory(records=[]),
+    cluster_commands.CreateGroup(service="s1", protocol="s2", nodes=(3,), is_exclusive=False),
+    cluster_commands.DropGroup(group=1),
+    cluster_commands.SetReplicas(group=1, nodes=(2,)),
+    directory.ReplicaSet(nodes=(1,), replica_ids={2: 3}, version=4, reached_version=5),
+    directory.GroupRecord(group=1, service="s2", protocol="s3", replica_set=directory.ReplicaSet((4,), {5: 6})),
+    directory.GroupDirectory(version=1, next_group=2, groups={}),
+    cluster_store._StateWithDirectory(1, "s2", 3, [], [], {}, {}, directory=directory.GroupDirectory(4)),
     cluster_commands.Recover(
         cluster_id="s1",
         member=cluster_commands.Member(

@@ -11,6 +11,8 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from quorate.services.membership.directory import GroupRecord
+
 NO_NODE: Final = -1
 """The placeholder for an absent node ID."""
 
@@ -127,6 +129,8 @@ class VersionReached(Command, frozen=True, tag="Reached"):
 
     group: int
     version: int
+    replica_set_version: int = 0
+    """The version of the group's explicit replica set in that configuration."""
 
 
 class Recover(Command, frozen=True, tag="Recover"):
@@ -139,8 +143,55 @@ class Recover(Command, frozen=True, tag="Recover"):
     """The minimum new version, in case another group's log has a later version than the cluster group."""
 
 
+class SeedDirectory(Command, frozen=True, tag="SeedDirectory"):
+    """Creates the group directory from the groups with which the cluster was formed, of which it knows only the IDs.
+
+    The leader of the cluster group submits it once the cluster uses format 5. Until then, the handshake ensures that
+    all members run the same services and protocols, so every leader submits the same records.
+    """
+
+    records: list[GroupRecord]
+
+
+class CreateGroup(Command, frozen=True, tag="CreateGroup"):
+    """Adds a group to the directory. The result holds its ID."""
+
+    service: str
+    protocol: str
+    nodes: tuple[int, ...] | None = None
+    """The explicit replica set, or None for all members, including future ones."""
+    is_exclusive: bool = True
+    """Whether to reject the command if the service already has a group. This makes it safe to retry."""
+
+
+class DropGroup(Command, frozen=True, tag="DropGroup"):
+    """Removes a group from the directory. Every node then deletes the group's data."""
+
+    group: int
+
+
+class SetReplicas(Command, frozen=True, tag="SetReplicas"):
+    """Changes the nodes of a group's explicit replica set. It supersedes a change that is still in progress."""
+
+    group: int
+    nodes: tuple[int, ...]
+
+
 AnyCommand: TypeAlias = (
-    FormCluster | Add | Promote | Remove | Swap | BindIncarnation | Resync | UpdateAddresses | VersionReached | Recover
+    FormCluster
+    | Add
+    | Promote
+    | Remove
+    | Swap
+    | BindIncarnation
+    | Resync
+    | UpdateAddresses
+    | VersionReached
+    | Recover
+    | SeedDirectory
+    | CreateGroup
+    | DropGroup
+    | SetReplicas
 )
 
 _DECODER: Final = msgspec.msgpack.Decoder(AnyCommand)

@@ -99,6 +99,7 @@ def assess_change(
     danger = None
     if problem is None:
         danger = _quorum_danger(before, after, reachable_after)
+        danger = danger or _replica_set_danger(state, reachable)
         if danger is None and isinstance(change, Promote):
             danger = _promotion_danger(change.node, reachable, lag)
         lines += [_format_summary("before", before), _format_summary("after", after), *_notes(before, after)]
@@ -173,6 +174,18 @@ def _quorum_danger(before: QuorumSummary, after: QuorumSummary, reachable: Colle
             f"reachable ones ({_format_ids(reachable_voters)}) would be needed. If one of them stopped, writes and "
             f"membership changes would fail until it came back (currently {before.spare} may fail)"
         )
+    return None
+
+
+def _replica_set_danger(state: ClusterStore, reachable: Collection[int]) -> str | None:
+    """Return a warning if a group with an explicit replica set has no quorum. Every group must commit the change."""
+    for group in state.directory.replica_sets():
+        summary = _summarize_quorum([*state.group_configuration(group).voters], [], reachable)
+        if summary.spare < 0:
+            return (
+                f"group {group} has no quorum without {_format_nodes(summary.unreachable)}: this change could not "
+                "complete, and would block other changes until the group has a quorum again or is dropped"
+            )
     return None
 
 

@@ -8,11 +8,15 @@ No other change is accepted while one is pending, because two concurrent changes
 that the other is about to change. There are two exceptions. A change that waits for a node that may never join or catch
 up can always be cancelled, and a learner can join at any time.
 
+The store also holds the group directory (see `directory`). A change of one group's replica set does not affect the
+other groups or the membership version. A member cannot leave while an explicit replica set lists it.
+
 A rejected command changes nothing.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Self
 from zlib import crc32
@@ -21,6 +25,7 @@ import msgspec
 from msgspec.structs import replace
 
 from quorate.consensus.api.membership import Configuration
+from quorate.consensus.registry import PROTOCOLS
 from quorate.runtime import format_version
 from quorate.services.membership.addresses import normalize_address
 from quorate.services.membership.commands import (
@@ -28,21 +33,37 @@ from quorate.services.membership.commands import (
     Add,
     AnyCommand,
     BindIncarnation,
+    CreateGroup,
+    DropGroup,
     FormCluster,
     Member,
     Promote,
     Recover,
     Remove,
     Resync,
+    SeedDirectory,
+    SetReplicas,
     Swap,
     UpdateAddresses,
     VersionReached,
     decode,
 )
+from quorate.services.membership.directory import (
+    DIRECTORY_FORMAT,
+    FIRST_CREATED_GROUP,
+    MAX_GROUPS,
+    GroupDirectory,
+    GroupRecord,
+    ReplicaSet,
+    replica_identity,
+)
 
 MAX_MEMBERS: Final = 9
 """The maximum number of members, excluding those about to be replaced. The node configuration has the same limit."""
 MAX_NODE_ID: Final = 999_999_999
+_CLUSTER_GROUP: Final = 0
+_SERVICE_NAME_PATTERN: Final = re.compile(r"[a-z0-9_]{1,32}")
+"""A service's name is part of the names of its snapshot files."""
 
 
 class MembershipResult(msgspec.Struct, frozen=True):
@@ -54,6 +75,8 @@ class MembershipResult(msgspec.Struct, frozen=True):
     """The reason why the command was rejected, or None if it succeeded or had already taken effect."""
     changed: bool = False
     """Whether the command changed the state."""
+    group: int | None = None
+    """The ID of the group that `CreateGroup` created."""
 
 
 class InvalidChangeError(Exception):
@@ -71,6 +94,12 @@ class _MembershipState(msgspec.Struct, frozen=True, array_like=True):
     leaving: list[Member]
     removed: dict[str, int]
     group_versions: dict[int, int]
+
+
+class _StateWithDirectory(_MembershipState, frozen=True):
+    """The serialized state once the directory is seeded. Until then, the bytes must match earlier releases."""
+
+    directory: GroupDirectory = GroupDirectory()
 
 
 _FORMAT: Final = 1
@@ -98,7 +127,8 @@ class ClusterStore:
         """The permanently retired incarnations, each with the ID of the node that it belonged to."""
         self.group_versions: dict[int, int] = {}
         """The membership version that each group has committed."""
-        self._handlers: Final[dict[type[AnyCommand], Callable[..., None]]] = {
+        self.directory = GroupDirectory()
+        self._handlers: Final[dict[type[AnyCommand], Callable[..., int | None]]] = {
             FormCluster: self._form,
             Add: self._add,
             Promote: self._promote,
@@ -109,6 +139,10 @@ class ClusterStore:
             UpdateAddresses: self._update_addresses,
             VersionReached: self._record_version_reached,
             Recover: self._recover,
+            SeedDirectory: self._seed_directory,
+            CreateGroup: self._create_group,
+            DropGroup: self._drop_group,
+            SetReplicas: self._set_replicas,
         }
 
     # --- queries -----------------------------------------------------------------------------
@@ -128,12 +162,43 @@ class ClusterStore:
         return self.members.get(node)
 
     def target_configuration(self) -> Configuration:
-        """Return the configuration that every group should reach. It omits learners that have no incarnation yet."""
+        """Return the configuration for the groups on all members. It omits learners that have no incarnation yet."""
         voters = {node: member.incarnation for node, member in self.members.items() if member.voter}
         learners = {
             node: member.incarnation for node, member in self.members.items() if not member.voter and member.incarnation
         }
         return Configuration.make(self.version, voters, learners)
+
+    def replica_set(self, group: int) -> ReplicaSet | None:
+        """Return the group's explicit replica set, or None if it has none."""
+        record = self.directory.groups.get(group)
+        return None if record is None else record.replica_set
+
+    def group_configuration(self, group: int) -> Configuration:
+        """Return the configuration that a group should reach."""
+        return self._configuration_for(self.replica_set(group))
+
+    def _configuration_for(self, replica_set: ReplicaSet | None) -> Configuration:
+        target = self.target_configuration()
+        if replica_set is None:
+            return target
+        voters, learners = (
+            {
+                node: replica_identity(incarnation, replica_set.replica_ids[node])
+                for node, incarnation in incarnations.items()
+                if node in replica_set.nodes
+            }
+            for incarnations in (target.voters, target.learners)
+        )
+        # Neither version ever decreases, so their sum identifies the pair.
+        return Configuration.make(self.version + replica_set.version, voters, learners)
+
+    def progress_report(self, group: int) -> VersionReached | None:
+        """Return the command that reports that a group has committed `group_configuration`, unless that is known."""
+        replica_set = self.replica_set(group)
+        if self.group_versions[group] == self.version and (replica_set is None or not replica_set.is_changing):
+            return None
+        return VersionReached(group, self.version, 0 if replica_set is None else replica_set.version)
 
     def pending_groups(self) -> dict[int, int]:
         """Return the version of each group that has not reached the current membership version."""
@@ -203,24 +268,25 @@ class ClusterStore:
         """Apply one decoded command."""
         before = self.serialize()
         try:
-            self._handlers[type(command)](command)
+            group = self._handlers[type(command)](command)
         except InvalidChangeError as error:
             return MembershipResult(self.version, str(error))
-        return MembershipResult(self.version, None, self.serialize() != before)
+        return MembershipResult(self.version, None, self.serialize() != before, group)
 
     def serialize(self) -> bytes:
         """Encode the whole state. Equal states produce equal bytes."""
-        return msgspec.msgpack.encode(
-            _MembershipState(
-                _FORMAT,
-                self.cluster_id,
-                self.version,
-                [self.members[node] for node in sorted(self.members)],
-                [self.leaving[node] for node in sorted(self.leaving)],
-                dict(sorted(self.removed.items())),
-                dict(sorted(self.group_versions.items())),
-            )
+        state = _MembershipState(
+            _FORMAT,
+            self.cluster_id,
+            self.version,
+            [self.members[node] for node in sorted(self.members)],
+            [self.leaving[node] for node in sorted(self.leaving)],
+            dict(sorted(self.removed.items())),
+            dict(sorted(self.group_versions.items())),
         )
+        if self.directory.version:
+            state = _StateWithDirectory(**msgspec.structs.asdict(state), directory=self.directory)
+        return msgspec.msgpack.encode(state)
 
     @classmethod
     def deserialize(cls, data: bytes, cluster_format: int = format_version.UNVERSIONED) -> Self:
@@ -239,13 +305,14 @@ class ClusterStore:
         """
         format_version.check_array_item("the list of members", data, 0, _FORMAT)
         try:
-            state = msgspec.msgpack.decode(data, type=_MembershipState)
+            state = msgspec.msgpack.decode(data, type=_StateWithDirectory)
         except (msgspec.DecodeError, ValueError) as error:
             raise ValueError(f"invalid membership state: {error}") from error
         self.cluster_id, self.version = state.cluster_id, state.version
         self.members = {member.node: member for member in state.members}
         self.leaving = {member.node: member for member in state.leaving}
         self.removed, self.group_versions = state.removed, state.group_versions
+        self.directory = state.directory
 
     def snapshot(self) -> _SnapshotChunks:
         return _SnapshotChunks(self.serialize())
@@ -292,6 +359,7 @@ class ClusterStore:
                 )
             if replaced_member.node in replaced:
                 raise InvalidChangeError(f"node {replaced_member.node} is already being replaced")
+            self._check_in_no_replica_set(replaced_member.node)
             replaced.add(replaced_member.node)
         if len(self.members) + 1 - len(replaced) > MAX_MEMBERS:
             raise InvalidChangeError(f"the cluster has {len(self.members)} members; the maximum is {MAX_MEMBERS}")
@@ -322,6 +390,7 @@ class ClusterStore:
     def _remove(self, command: Remove) -> None:
         self._check_version(command.expected_version)
         member = self._require_member(command.node)
+        self._check_in_no_replica_set(member.node)
         cancels_promotion = self.is_promotion_pending(member.node)
         reinstated = self.leaving.get(member.replaces) if cancels_promotion else None
         if member.voter:
@@ -333,6 +402,111 @@ class ClusterStore:
         if reinstated is not None:
             self._reinstate(reinstated)
         self._increment_version()
+
+    # --- the group directory -----------------------------------------------------------------
+
+    def _seed_directory(self, command: SeedDirectory) -> None:
+        self._check_formed()
+        if self.cluster_format < DIRECTORY_FORMAT:
+            raise InvalidChangeError(f"the group directory needs format {DIRECTORY_FORMAT}, not {self.cluster_format}")
+        if self.directory.version:
+            return
+        records = sorted(command.records, key=lambda record: record.group)
+        if [record.group for record in records] != self.groups:
+            raise InvalidChangeError(
+                f"the cluster was formed with the groups {_format_ids(self.groups)}, not "
+                f"{_format_ids([record.group for record in records])}"
+            )
+        groups = {record.group: GroupRecord(record.group, record.service, record.protocol) for record in records}
+        self.directory = GroupDirectory(1, max(FIRST_CREATED_GROUP, self.groups[-1] + 1), groups)
+
+    def _create_group(self, command: CreateGroup) -> int:
+        directory, cluster = self.directory, self._require_record(_CLUSTER_GROUP)
+        if not _SERVICE_NAME_PATTERN.fullmatch(command.service) or command.service == cluster.service:
+            raise InvalidChangeError(f"{command.service[:40]!r} is not a valid name for a service")
+        # Explicit quorum sizes are safe only for fixed voters, which the cluster has if its own group uses such sizes.
+        if command.protocol not in PROTOCOLS and (command.protocol != cluster.protocol or command.nodes is not None):
+            raise InvalidChangeError(f"a new group must use {', '.join(PROTOCOLS)}, not {command.protocol[:40]!r}")
+        if command.is_exclusive and directory.groups_of(command.service):
+            raise InvalidChangeError(f"the service {command.service} is already enabled")
+        if len(directory.groups) >= MAX_GROUPS:
+            raise InvalidChangeError(f"the cluster has {len(directory.groups)} groups, which is the maximum")
+        # A pending change may have promoted a node that never arrives, without which the group might have no quorum.
+        self._check_no_pending_change()
+        replica_set = None
+        if command.nodes is not None:
+            nodes = self._check_replica_nodes(command.nodes, ())
+            replica_set = ReplicaSet(nodes, dict.fromkeys(nodes, 0))
+        group, initial = directory.next_group, self._configuration_for(replica_set)
+        self.directory = directory.with_record(
+            GroupRecord(group, command.service, command.protocol, initial, replica_set)
+        )
+        self.group_versions[group] = self.version
+        return group
+
+    def _drop_group(self, command: DropGroup) -> None:
+        self._require_record(command.group)
+        if command.group == _CLUSTER_GROUP:
+            raise InvalidChangeError("the cluster group cannot be dropped")
+        self.directory = self.directory.without(command.group)
+        del self.group_versions[command.group]
+        self._finish_change_if_complete()
+
+    def _set_replicas(self, command: SetReplicas) -> None:
+        record = self._require_record(command.group)
+        current = record.replica_set
+        if current is None:
+            raise InvalidChangeError(f"group {record.group} runs on all members: change the membership instead")
+        nodes = self._check_replica_nodes(command.nodes, current.nodes)
+        if nodes == current.nodes:
+            return
+        version = current.version + 1
+        # A node whose removal is still in progress has kept its replica, and with it its replica ID.
+        replica_ids = dict(sorted((dict.fromkeys(nodes, version) | current.replica_ids).items()))
+        replica_set = ReplicaSet(nodes, replica_ids, version, current.reached_version)
+        self.directory = self.directory.with_record(replace(record, replica_set=replica_set))
+
+    def _record_replica_set_reached(self, group: int, version: int) -> None:
+        """Release the former replicas of a group, once it has committed a configuration that does not need them."""
+        current = self.replica_set(group)
+        if current is not None and current.is_changing and version == current.version:
+            replica_ids = {node: current.replica_ids[node] for node in current.nodes}
+            replica_set = ReplicaSet(current.nodes, replica_ids, version, version)
+            self.directory = self.directory.with_record(replace(self.directory.groups[group], replica_set=replica_set))
+
+    def _require_record(self, group: int) -> GroupRecord:
+        self._check_formed()
+        if not self.directory.version:
+            raise InvalidChangeError(
+                f"the groups are fixed until the cluster has adopted format {DIRECTORY_FORMAT}, which it does once "
+                "every member is connected and runs a release that supports it"
+            )
+        record = self.directory.groups.get(group)
+        if record is None:
+            raise InvalidChangeError(f"there is no group {group}")
+        return record
+
+    def _check_replica_nodes(self, nodes: Sequence[int], current: Sequence[int]) -> tuple[int, ...]:
+        """Check the nodes of a replica set that consists of `current` so far, and return them sorted."""
+        replaced = {member.replaces for member in self.members.values()}
+        for node in nodes:
+            member = self._require_member(node)
+            if node in current:
+                continue
+            if not member.voter or self.is_promotion_pending(node):
+                raise InvalidChangeError(f"node {node} is not a voter yet, so it cannot take a replica")
+            if node in replaced:
+                raise InvalidChangeError(f"node {node} is being replaced, so it cannot take a replica")
+        if not any(self.members[node].voter for node in nodes):
+            raise InvalidChangeError("a replica set needs at least one voter")
+        return tuple(sorted(set(nodes)))
+
+    def _check_in_no_replica_set(self, node: int) -> None:
+        groups = [group for group, replica_set in self.directory.replica_sets().items() if node in replica_set.nodes]
+        if groups:
+            raise InvalidChangeError(
+                f"node {node} is in the replica set of groups {_format_ids(groups)}: move those replicas first"
+            )
 
     # --- commands from nodes -----------------------------------------------------------------
 
@@ -398,6 +572,8 @@ class ClusterStore:
 
     def _record_version_reached(self, command: VersionReached) -> None:
         self._check_formed()
+        if self.directory.is_dropped(command.group):
+            return
         current_version = self.group_versions.get(command.group)
         if current_version is None:
             raise InvalidChangeError(f"there is no group {command.group}; the groups are {_format_ids(self.groups)}")
@@ -406,6 +582,7 @@ class ClusterStore:
                 f"group {command.group} cannot have reached version {command.version}: the membership is at version "
                 f"{self.version}"
             )
+        self._record_replica_set_reached(command.group, command.replica_set_version)
         if command.version > current_version:
             self.group_versions[command.group] = command.version
             self._finish_change_if_complete()
@@ -431,8 +608,19 @@ class ClusterStore:
             if member.incarnation and member.incarnation != survivor.incarnation
         }
         version = max(self.version + 1, command.version)
-        self._reset_members(command.cluster_id, [survivor], command.groups, version)
+        directory = self.directory
+        groups = [group for group in command.groups if not directory.version or group in directory.groups]
+        self._reset_members(command.cluster_id, [survivor], groups, version)
         self.removed |= removed
+        if directory.version:
+            # The survivor has a new incarnation, so its replica IDs can start again.
+            alone = ReplicaSet((survivor.node,), {survivor.node: 0})
+            records = {
+                group: replace(record, replica_set=None if record.replica_set is None else alone)
+                for group, record in directory.groups.items()
+                if group in self.group_versions
+            }
+            self.directory = GroupDirectory(directory.version + 1, directory.next_group, records)
 
     def _reset_members(self, cluster_id: str, members: Sequence[Member], groups: Sequence[int], version: int) -> None:
         """Validate `members` and make them the entire membership."""

@@ -1,0 +1,96 @@
+"""The group directory: the replicated record of which consensus groups exist, and which nodes hold their replicas.
+
+A *replica set* is either all members of the cluster or an explicit set of nodes. A node can leave an explicit set and
+return without changing its data directory. It deletes its votes in between, so each stay has its own *replica ID*, and
+configurations list a replica under its node's incarnation together with that ID (see `replica_identity`).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
+
+DIRECTORY_FORMAT: Final = 5
+"""The cluster format that introduced the group directory."""
+FIRST_CREATED_GROUP: Final = 100
+"""The first ID that `CreateGroup` assigns. Lower IDs are reserved for the groups with which a cluster is formed."""
+MAX_GROUPS: Final = 1_024
+
+
+class ReplicaSet(msgspec.Struct, frozen=True, array_like=True):
+    """The nodes that hold the replicas of a group which does not run on all members."""
+
+    nodes: tuple[int, ...]
+    """The target nodes, sorted."""
+    replica_ids: dict[int, int]
+    """The replica ID on each target node, and on each former one until the group has committed its removal. It is the
+    `version` that added the node.
+    """
+    version: int = 0
+    """The number of changes so far."""
+    reached_version: int = 0
+    """The version that the group has committed."""
+
+    @property
+    def is_changing(self) -> bool:
+        return self.reached_version < self.version
+
+
+class GroupRecord(msgspec.Struct, frozen=True, array_like=True):
+    """The entry of one consensus group in the group directory."""
+
+    group: int
+    service: str
+    protocol: str
+    initial_configuration: Configuration = NO_CONFIGURATION
+    """The configuration before the group's first log entry. It is recorded at creation, because replicas start at
+    different times and must agree on it. A group with which the cluster was formed has none here: its initial voters
+    are the founding members.
+    """
+    replica_set: ReplicaSet | None = None
+    """None if every member holds a replica."""
+
+    def replica_id(self, node: int) -> int | None:
+        """Return the ID of the replica that the member `node` must hold, or None if it must hold none."""
+        return 0 if self.replica_set is None else self.replica_set.replica_ids.get(node)
+
+
+class GroupDirectory(msgspec.Struct, frozen=True, array_like=True):
+    """The records of all consensus groups, including the cluster group. Every change creates a new instance."""
+
+    version: int = 0
+    """Increases with every change. It is 0 until `SeedDirectory` has described the cluster's original groups."""
+    next_group: int = FIRST_CREATED_GROUP
+    """The ID of the next group. IDs are never reused, so that a late message cannot reach a different group."""
+    groups: dict[int, GroupRecord] = {}
+    """The records by group ID, in ascending order."""
+
+    def groups_of(self, service: str) -> list[GroupRecord]:
+        """Return the records of a service's groups, oldest first."""
+        return [record for record in self.groups.values() if record.service == service]
+
+    def is_dropped(self, group: int) -> bool:
+        """Return whether the group is gone for good, as opposed to existing or being created by a later change."""
+        return self.version > 0 and group < self.next_group and group not in self.groups
+
+    def replica_sets(self) -> dict[int, ReplicaSet]:
+        """Return the explicit replica sets by group ID."""
+        return {group: record.replica_set for group, record in self.groups.items() if record.replica_set is not None}
+
+    def with_record(self, record: GroupRecord) -> GroupDirectory:
+        """Return the next version, in which `record` is added or replaces the group's previous record."""
+        next_group = max(self.next_group, record.group + 1)
+        return GroupDirectory(self.version + 1, next_group, {**self.groups, record.group: record})
+
+    def without(self, group: int) -> GroupDirectory:
+        """Return the next version, in which the group is dropped."""
+        groups = {other: record for other, record in self.groups.items() if other != group}
+        return GroupDirectory(self.version + 1, self.next_group, groups)
+
+
+def replica_identity(incarnation: str, replica_id: int) -> str:
+    """Return the name under which configurations list a replica, and under which its votes count."""
+    return f"{incarnation}/{replica_id}" if replica_id else incarnation
