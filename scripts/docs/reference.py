@@ -28,10 +28,12 @@ import quorate
 from quorate.cli.main import SECTIONS, main
 from quorate.client.objects import ERROR_TYPES_BY_CODE
 from quorate.node.config.address import Address
-from quorate.node.config.config import NodeConfig
+from quorate.node.config.config import ListenConfig, NodeConfig
+from quorate.node.config.reader import keys_of
 from quorate.node.monitoring.metrics import NodeMetrics, PrometheusExporter
 from quorate.objects.protocol.messages import Problem
 from quorate.services.objects.http import STATUS_BY_CODE
+from quorate.services.registry import SERVICES
 
 MARKER: Final = re.compile(r"^<!-- generate: (\S+) -->$", re.MULTILINE)
 
@@ -126,11 +128,10 @@ TYPE_NAMES: Final[Mapping[object, str]] = {
 
 def settings(section: Any = NodeConfig, name: str = "") -> Iterator[str]:
     """Yield the paragraphs that describe the dataclass of a TOML section, followed by those of its subsections."""
-    hints, docstrings = get_type_hints(section), field_docstrings(section)
+    hints = get_type_hints(section)
+    docstrings = {key: text for base in section.__mro__[:-1] for key, text in field_docstrings(base).items()}
     rows, subsections = [], {}
-    for field in dataclasses.fields(section):
-        if not field.metadata.get("is_key", True):
-            continue
+    for field in keys_of(section):
         kind, key = without_none(hints[field.name]), f"{name}.{field.name}".removeprefix(".")
         if dataclasses.is_dataclass(kind):
             subsections[key] = kind
@@ -139,6 +140,17 @@ def settings(section: Any = NodeConfig, name: str = "") -> Iterator[str]:
         if "low" in field.metadata:
             description += f"<br>*range: {field.metadata['low']:,} to {field.metadata['high']:,}*"
         rows.append((f"`{key}`<br>*{TYPE_NAMES[get_origin(kind) or kind]}*", format_default(field), description))
+    if section is NodeConfig:
+        subsections |= {spec.name: spec.config_type for spec in SERVICES.values() if keys_of(spec.config_type)}
+    if section is ListenConfig:
+        rows += [
+            (
+                f"`listen.{spec.name}`<br>*address*",
+                f'`"127.0.0.1:{spec.port}"`',
+                f"The address for {spec.title} clients, while that service is enabled.",
+            )
+            for spec in SERVICES.values()
+        ]
     yield f"## `[{name}]`" if name else "## Top-level keys"
     if name:
         yield inspect.cleandoc(section.__doc__)

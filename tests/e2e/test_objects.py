@@ -65,7 +65,7 @@ def test_transfers_apply_exactly_once_while_leaders_are_killed(make_cluster: Mak
     code = {"objects": {"code": str(Path(bank.__file__))}}
     cluster = make_cluster(3, code, services=["objects"]).start()
     cluster.wait_ready()
-    urls = [f"http://{node.config.listen.objects}" for node in cluster.nodes]
+    urls = [f"http://{node.config.listen['objects']}" for node in cluster.nodes]
     ledger = Ledger()
 
     killed: list[int] = []
@@ -94,7 +94,7 @@ def test_client_fails_over_from_node_without_leader(make_cluster: MakeCluster) -
     broken = make_cluster(2, code, services=["objects"]).start()
     healthy.wait_ready()
     isolated = broken.wait_ready()
-    urls = [f"http://{node.config.listen.objects}" for node in (isolated, healthy.nodes[0])]
+    urls = [f"http://{node.config.listen['objects']}" for node in (isolated, healthy.nodes[0])]
     # A second cluster stands in for the majority, because only the client's choice of node is under test.
     follower = next(node for node in broken.nodes if node is not isolated)
     follower.suspend()

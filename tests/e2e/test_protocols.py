@@ -47,7 +47,7 @@ class EtcdCounter:
 
     def _etcdctl(self, nodes: list[Node], *arguments: str) -> str:
         """Run `etcdctl` and return its output, or "" if it failed."""
-        endpoints = ",".join(str(node.config.listen.etcd) for node in nodes if node.is_running())
+        endpoints = ",".join(str(node.config.listen["etcd"]) for node in nodes if node.is_running())
         command = ["etcdctl", "--endpoints", endpoints, "--command-timeout=2s", "--dial-timeout=1s", *arguments]
         environment = {**os.environ, "ETCDCTL_API": "3"}
         result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False, env=environment)

@@ -43,7 +43,8 @@ def test_outbound_requests_wait_for_the_operator(make_cluster: MakeCluster, tmp_
     with fake_listener(reject) as port:
         original = make_cluster(1, settings, services=["objects"]).start()
         request_json(
-            f"http://{original.nodes[0].config.listen.objects}/account/ann/bill", {"url": f"http://127.0.0.1:{port}/"}
+            f"http://{original.nodes[0].config.listen['objects']}/account/ann/bill",
+            {"url": f"http://127.0.0.1:{port}/"},
         )
         succeed(original.command("snapshot", "save", backup))
         assert "PAUSED" not in succeed(original.command("status"))
@@ -55,7 +56,7 @@ def test_outbound_requests_wait_for_the_operator(make_cluster: MakeCluster, tmp_
         restore_options = ("--data", str(node.data), "--node", "0", "--peer", node.peer)
         assert "quorate outbound enable" in succeed(quorate("snapshot", "restore", backup, *restore_options))
         restored.start()
-        account = f"http://{node.config.listen.objects}/account/ann"
+        account = f"http://{node.config.listen['objects']}/account/ann"
         request_json(f"{account}/remind_soon", {})
         eventually(lambda: request_json(account)["reminded"], "scheduled calls run during the pause")
         assert "outbound requests are PAUSED after a restore (1 pending)" in succeed(restored.command("status"))

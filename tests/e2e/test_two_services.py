@@ -52,7 +52,7 @@ def run_shell(command: str) -> str:
 
 
 def endpoints_flag(nodes: Sequence[Node]) -> str:
-    return "--endpoints=" + ",".join(str(node.config.listen.etcd) for node in nodes)
+    return "--endpoints=" + ",".join(str(node.config.listen["etcd"]) for node in nodes)
 
 
 def leaders(cluster: Cluster) -> Mapping[str, int]:
@@ -83,7 +83,7 @@ def test_services_have_independent_leaders(cluster: Cluster) -> None:
     headline = succeed(cluster.command("status")).splitlines()[0]
     assert re.search(r"node 0 leads zookeeper in \w+ [\d.]+, node 1 leads etcd in \w+ [\d.]+$", headline)
     for listener in SERVICES:
-        client_address = str(getattr(cluster.node(2).config.listen, listener))
+        client_address = str(cluster.node(2).config.listen[listener])
         assert succeed(quorate("status", "--endpoint", client_address)).startswith(headline)
     cluster.node(1).kill()
     eventually(lambda: leaders(cluster).get("etcd") in (0, 2), "another node leads etcd")
@@ -125,7 +125,7 @@ def settings_of(node: Node) -> dict[str, Any]:
         "join": True,
         **({"protocol": config.protocol} if config.protocol is not None else {}),
         "members": {str(member): str(address) for member, address in config.members.items()},
-        "listen": {name: str(getattr(config.listen, name)) for name in (*SERVICES, "admin")},
+        "listen": {name: str(config.listen[name]) for name in (*SERVICES, "admin")},
     }
 
 

@@ -12,10 +12,11 @@ import quorate
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import ObjectName, OutboundRequest
 from quorate.services.api import FrontendConfig
-from quorate.services.objects.execution.quota import OpaqueKeyLimits
+from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.result import RequestResult
 from quorate.services.objects.frontend import ObjectsFrontend
 from quorate.services.objects.service import make_service
+from quorate.services.settings import ClientLimits
 from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.workloads.objects.worker_process import (
@@ -105,7 +106,7 @@ class Cluster:
         self,
         seed: int = 0,
         quota_bytes: int = 2 << 30,
-        key_limits: OpaqueKeyLimits | None = None,
+        settings: ObjectsConfig | None = None,
         served: Iterable[object] = (Cell, move, roll),
     ) -> None:
         self.requests: list[OutboundRequest] = []
@@ -114,12 +115,12 @@ class Cluster:
         self.process_behavior = ProcessBehavior()
         code = UserCode(served)
         service = make_service(
-            lambda: simulated_worker(code, self.process_behavior, self._post), NullHttpServer, key_limits
+            lambda: simulated_worker(code, self.process_behavior, self._post), NullHttpServer, settings
         )
         create_frontend = service.create_frontend
 
         def with_quota(store: Any, group: Any, config: FrontendConfig) -> Any:
-            return create_frontend(store, group, replace(config, quota_bytes=quota_bytes))
+            return create_frontend(store, group, replace(config, limits=ClientLimits(quota_bytes=quota_bytes)))
 
         service = replace(service, create_frontend=with_quota)
         self.simulation = Simulation(seed)

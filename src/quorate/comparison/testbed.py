@@ -21,8 +21,8 @@ from quorate.consensus.api.replica import ConsensusProtocol, NodeId
 from quorate.consensus.registry import PROTOCOLS
 from quorate.net.grpc.client.channel import Channel
 from quorate.node.config.config import LimitsConfig, StorageConfig
-from quorate.services.etcd.common.config import EtcdOptions
-from quorate.services.etcd.service import make_service
+from quorate.services.etcd.common.config import EtcdConfig
+from quorate.services.etcd.service import create_service
 from quorate.simulation.harness.cluster import (
     CLIENT_PORT,
     PEER_PORT,
@@ -82,7 +82,7 @@ class ClusterTestbed:
             self.simulation,
             ClusterSettings(
                 config.nodes,
-                make_service(EtcdOptions()),
+                create_service(EtcdConfig()),
                 config.variant.protocol,
                 limits=LimitsConfig(),
                 storage=StorageConfig(segment_bytes=1 << 20),

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from quorate.consensus.api.records import RecoveredState
-from quorate.node.config.config import SERVICE_GROUPS, NodeConfig
+from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import (
     CLUSTER_GROUP,
     fixed_membership_reason,
@@ -20,6 +20,7 @@ from quorate.node.disaster_recovery import apply_entries
 from quorate.node.replication.decode_check import decoding
 from quorate.node.replication.snapshotter import CorruptDataError
 from quorate.services.membership.store import ClusterStore
+from quorate.services.registry import SERVICES
 from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, Identity, IdentityMismatchError
 from quorate.storage.datadir.quarantine import has_quarantined_member, quarantine_at_next_start
 from quorate.storage.disk.api import Disk
@@ -72,7 +73,7 @@ class DataDirectory:
             # groups.
             existing_groups = {*configured, *self.recovered} - {CLUSTER_GROUP}
         if existing_groups != configured.keys():
-            service_names = {group: service for service, group in SERVICE_GROUPS.items()}
+            service_names = {spec.group_id: spec.name for spec in SERVICES.values()}
             existing_services = [service_names.get(group, f"group {group}") for group in sorted(existing_groups)]
             raise IdentityMismatchError(
                 f"this data directory belongs to a cluster that serves {' and '.join(existing_services)}, but the "

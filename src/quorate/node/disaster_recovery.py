@@ -1,10 +1,10 @@
 """Offline disaster recovery: builds a new one-node cluster from a surviving data directory or a backup.
 
 ```python
-source = inspect_data_dir(disk, create_store)  # read-only
+source = inspect_data_dir(disk)  # read-only
 await recover(disk, source, options, reason)
 
-source = inspect_backup(path, create_store)  # read-only
+source = inspect_backup(path)  # read-only
 await restore_backup(disk, path, source, options)
 
 await restore_store(disk, "etcd", store, options, reason)  # import from another system
@@ -31,7 +31,7 @@ member can be mistaken for a member of the new one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -48,7 +48,7 @@ from quorate.consensus.api.membership import (
 from quorate.consensus.api.records import CompactedThrough, Entry, InvalidStateError, RecoveredState
 from quorate.consensus.api.replica import ConsensusProtocol, NodeId
 from quorate.consensus.registry import PROTOCOLS
-from quorate.node.config.config import DEFAULT_REVISION_BUMP, SERVICE_GROUPS
+from quorate.node.config.config import DEFAULT_REVISION_BUMP
 from quorate.node.config.protocols import (
     CLUSTER_GROUP,
     CLUSTER_SERVICE,
@@ -64,6 +64,7 @@ from quorate.runtime import format_version
 from quorate.services.api import RestorableStore, Store
 from quorate.services.membership.commands import Member, Recover, encode
 from quorate.services.membership.store import ClusterStore
+from quorate.services.registry import SERVICES
 from quorate.storage.backup import open_snapshots, prepare_staging, unpack
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.disk.api import Disk
@@ -76,9 +77,6 @@ from quorate.storage.rebuild import (
 )
 from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
 from quorate.storage.wal.recovery import read_wal_contents
-
-StoreFactory = Callable[[str], RestorableStore]
-"""Returns an empty store for the name of a service."""
 
 
 class RecoveryError(Exception):
@@ -202,7 +200,7 @@ class RecoveryResult:
     """The name of the subdirectory of the data directory that holds the previous data."""
 
 
-def inspect_data_dir(disk: Disk, create_store: StoreFactory) -> RecoverySource:
+def inspect_data_dir(disk: Disk) -> RecoverySource:
     """Load a survivor's data directory, with every entry of its log applied. Nothing is written.
 
     Raises `RecoveryError`, `CorruptWalError`, `CorruptSnapshotError`, `UnknownFormatError`, `UnfinishedRecoveryError`,
@@ -211,10 +209,11 @@ def inspect_data_dir(disk: Disk, create_store: StoreFactory) -> RecoverySource:
     source = _inspect_wal(disk)
     snapshots = SnapshotStore(disk)
     stores = {}
-    for service, group in SERVICE_GROUPS.items():
+    for service, spec in SERVICES.items():
+        group = spec.group_id
         if group not in source.groups and group not in source.members.groups:
             continue
-        store, time_ms = create_store(service), 0
+        store, time_ms = spec.create_store(), 0
         recovered, protocol = source.recovered.get(group, RecoveredState()), _group_protocol(source.protocol, group)
         check_log(service, recovered, protocol, store)
         if (info := _base_snapshot(snapshots, group, recovered)) is not None:
@@ -225,7 +224,7 @@ def inspect_data_dir(disk: Disk, create_store: StoreFactory) -> RecoverySource:
     return replace(source, stores=stores)
 
 
-def inspect_backup(path: Path, create_store: StoreFactory) -> RecoverySource:
+def inspect_backup(path: Path) -> RecoverySource:
     """Verify a backup and load its snapshots. Nothing is written.
 
     Raises `RecoveryError`, `CorruptBackupError`, `UnknownFormatError`, `OSError`.
@@ -240,8 +239,8 @@ def inspect_backup(path: Path, create_store: StoreFactory) -> RecoverySource:
             group, description = backup_group.group, f"the snapshot of {backup_group.service} in {path}"
             if group == CLUSTER_GROUP:
                 snapshot_header = load_snapshot(description, read_chunks(group), members)
-            elif SERVICE_GROUPS.get(backup_group.service) == group:
-                store = create_store(backup_group.service)
+            elif backup_group.service in SERVICES and SERVICES[backup_group.service].group_id == group:
+                store = SERVICES[backup_group.service].create_store()
                 snapshot_header = load_snapshot(description, read_chunks(group), store)
                 stores[group] = LoadedStore(backup_group.service, store, snapshot_header.time_ms)
             else:
@@ -303,7 +302,7 @@ async def restore_store(
             CLUSTER_GROUP, recovered, NO_CONFIGURATION, _group_protocol(protocol, CLUSTER_GROUP)
         )
     }
-    stores = {SERVICE_GROUPS[service]: LoadedStore(service, store, 0)}
+    stores = {SERVICES[service].group_id: LoadedStore(service, store, 0)}
     source = RecoverySource(
         options.cluster, "", protocol, None, groups, members, False, {}, {CLUSTER_GROUP: recovered}, stores
     )
@@ -321,7 +320,7 @@ def resume_recovery(disk: Disk) -> RecoveryResult | None:
         return None
     source = _inspect_wal(disk)
     assert source.node is not None, "a data directory always has a node ID"
-    services = tuple(service for service, group in SERVICE_GROUPS.items() if group in source.groups)
+    services = tuple(name for name, spec in SERVICES.items() if spec.group_id in source.groups)
     peer = _peer_address(source, source.node)
     return RecoveryResult(source.cluster, source.cluster_id, source.node, peer, source.protocol, services, archive_dir)
 
@@ -461,14 +460,14 @@ async def _rebuild_data_dir(
     )
     new_entries = _recovery_entries(source, options, node, peer)
     archive_dir = rebuild_data_dir(disk, recovered, new_entries, identity, reason, unpacked=(*staged, *prepared))
-    services = tuple(service for service, group in SERVICE_GROUPS.items() if group in new_entries)
+    services = tuple(name for name, spec in SERVICES.items() if spec.group_id in new_entries)
     return RecoveryResult(cluster, options.cluster_id, node, peer, identity.protocol, services, archive_dir)
 
 
 def _group_protocol(protocol_spec: str, group: int) -> ConsensusProtocol:
     service_names = {
         CLUSTER_GROUP: CLUSTER_SERVICE,
-        **{group_id: service for service, group_id in SERVICE_GROUPS.items()},
+        **{spec.group_id: spec.name for spec in SERVICES.values()},
     }
     try:
         [protocol] = parse_stored_protocols(strip_quorum_sizes(protocol_spec), [service_names.get(group, "")]).values()

@@ -10,10 +10,9 @@ import signal
 import sys
 import time
 from collections.abc import Iterator
-from functools import partial
 
 from quorate.node.config.address import wildcard_mismatch
-from quorate.node.config.config import SERVICE_GROUPS, NodeConfig
+from quorate.node.config.config import NodeConfig
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.fd_limit import fit_connections_to_fd_limit
 from quorate.node.host.gc_tuning import GcScheduler, tune_collector
@@ -21,12 +20,13 @@ from quorate.node.host.port_check import listener_problems
 from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.node import HostedService, Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, can_resync, start_node
-from quorate.node.security.bearer_tokens import TokenFile
+from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.context import SecurityContext
 from quorate.objects.protocol.messages import ObjectName
 from quorate.runtime.format_version import UnknownFormatError
 from quorate.runtime.log_config import configure_logging
-from quorate.services.api import RestorableStore, Service
+from quorate.services.config import ServiceContext
+from quorate.services.registry import SERVICES
 from quorate.storage.datadir.metadata import IdentityMismatchError
 from quorate.storage.disk.api import Disk
 from quorate.storage.disk.posix import DataDirInUseError, PosixDisk
@@ -106,7 +106,7 @@ async def run_until_stopped(
     )
     try:
         security = SecurityContext.from_config(config, environment.wall_ms)
-        services = build_services(config, security.authorizer.caller_tokens)
+        services = [build_service(name, config, security.authorizer) for name in config.services]
     except OSError as error:
         _log.error("cannot start: %s", error)
         return EXIT_BAD_CONFIG
@@ -157,31 +157,17 @@ def _log_reload_failure(task: asyncio.Task[None]) -> None:
         _log.error("certificates and tokens are no longer reloaded: restart this node", exc_info=task.exception())
 
 
-def build_services(config: NodeConfig, caller_tokens: TokenFile | None = None) -> list[HostedService]:
-    """Create the configured services, each with its group ID and listen address.
+def build_service(name: str, config: NodeConfig, authorizer: Authorizer | None = None) -> HostedService:
+    """Create a registered service with its founding group ID and its listen address.
 
-    `caller_tokens` holds the bearer tokens that authorize calls to objects. If it is None, calls need no token.
+    Without an `authorizer`, callers need no bearer token. Raises OSError, naming the setting, if a file is unusable.
     """
-    return [
-        HostedService(SERVICE_GROUPS[name], _create_service(name, config, caller_tokens), address.host, address.port)
-        for name, address in config.client_listeners().items()
-    ]
-
-
-def create_store(service: str) -> RestorableStore:
-    """Return an empty store of a service in `SERVICE_GROUPS`, for use outside a node."""
-    if service == "zookeeper":
-        from quorate.services.zookeeper.store.store import Store as ZooKeeperStore
-
-        return ZooKeeperStore()
-    if service == "objects":
-        from quorate.services.objects.store.store import Store as ObjectsStore
-
-        return ObjectsStore()
-    assert service == "etcd", service
-    from quorate.services.etcd.store.store import Store as EtcdStore
-
-    return EtcdStore()
+    tokens = authorizer.caller_tokens.get(name) if authorizer is not None else None
+    context = ServiceContext(config.node, config.log, tokens.authenticate if tokens is not None else None)
+    spec = SERVICES[name]
+    return HostedService(
+        spec.group_id, spec.create_service(config.service_configs[name], context), *config.listen[name]
+    )
 
 
 def read_stored_objects(disk: Disk) -> tuple[int, Iterator[tuple[ObjectName, bytes]]]:
@@ -193,54 +179,12 @@ def read_stored_objects(disk: Disk) -> tuple[int, Iterator[tuple[ObjectName, byt
     from quorate.services.objects.store.commands import parse_object_key
     from quorate.services.objects.store.store import Store
 
-    loaded = inspect_data_dir(disk, create_store).stores.get(SERVICE_GROUPS["objects"])
+    loaded = inspect_data_dir(disk).stores.get(SERVICES["objects"].group_id)
     store = Store() if loaded is None else loaded.store
     assert isinstance(store, Store)
     table = store.objects
     return store.revision, (
         (parse_object_key(key), row[1]) for key in table.keys(b"", None, len(table)) if (row := table.get(key))
-    )
-
-
-def _create_service(name: str, config: NodeConfig, caller_tokens: TokenFile | None) -> Service:
-    # Import a service only if it is enabled, because imports are slow. For example, etcd needs a protobuf library.
-    if name == "zookeeper":
-        from quorate.services.zookeeper.service import make_service as make_zookeeper
-        from quorate.services.zookeeper.store.session import SessionTimeouts
-
-        zookeeper = config.zookeeper
-        return make_zookeeper(SessionTimeouts(zookeeper.min_session_timeout_ms, zookeeper.max_session_timeout_ms))
-    if name == "objects":
-        from quorate.services.objects.execution.quota import OpaqueKeyLimits
-        from quorate.services.objects.http import HttpListener
-        from quorate.services.objects.service import make_service as make_objects
-        from quorate.services.objects.workers.pool import WorkerPair
-        from quorate.services.objects.workers.supervisor import WorkerOptions
-
-        objects = config.objects
-        assert objects.code is not None, "validation requires objects.code"
-        options = WorkerOptions(
-            objects.code, objects.call_timeout_ms / 1000, objects.max_memory_bytes, config.log, config.node
-        )
-        authenticate = None if caller_tokens is None else caller_tokens.authenticate
-        key_limits = OpaqueKeyLimits(objects.idempotency_retention_s * 1000, objects.idempotency_cache_bytes)
-        return make_objects(lambda: WorkerPair(options), partial(HttpListener, authenticate=authenticate), key_limits)
-    assert name == "etcd", name
-    from quorate.services.etcd.common.config import EtcdOptions
-    from quorate.services.etcd.service import make_service
-
-    etcd = config.etcd
-    return make_service(
-        EtcdOptions(
-            quota_bytes=etcd.quota_bytes,
-            history_retention_ms=etcd.auto_compaction_retention_s * 1_000,
-            max_txn_ops=etcd.max_txn_ops,
-            max_request_bytes=etcd.max_request_bytes,
-            watch_progress_interval_ms=etcd.watch_progress_interval_ms,
-            auth_token=etcd.auth_token,
-            bcrypt_cost=etcd.bcrypt_cost,
-            token_ttl_ms=etcd.auth_token_ttl_s * 1_000,
-        )
     )
 
 

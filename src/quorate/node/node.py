@@ -118,7 +118,7 @@ class Node:
 
     Example:
         ```python
-        node = Node(config, environment, build_services(config))
+        node = Node(config, environment, [build_service("etcd", config)])
         try:
             await node.start()
             error = await node.failed
@@ -310,11 +310,7 @@ class Node:
             host=hosted.host,
             port=hosted.port,
             admin_address=str(config.listen.admin),
-            max_request_bytes=config.limits.max_request_bytes,
-            max_connections=config.limits.max_connections,
-            max_requests_in_flight=config.limits.max_requests_in_flight,
-            max_output_buffer_bytes=config.limits.max_output_buffer_bytes,
-            quota_bytes=config.limits.quota_bytes,
+            limits=config.limits,
             lease_margin_ms=2 * config.timing.election_timeout_ms,
             cluster_id=self._identity.cluster_id,
             cluster=ClusterApi(self, hosted.service.name, self._security.authorizer),

@@ -27,6 +27,7 @@ from quorate.runtime.random_source import RandomSource
 from quorate.runtime.scheduler import Scheduler
 from quorate.security.principal import Principal
 from quorate.services.common.browse import DataBrowser
+from quorate.services.settings import ClientLimits
 
 LARGE_COMMAND_BYTES: Final = 32 << 10
 """Commands of at least this size are subject to backpressure. See `Group.followers_caught_up`."""
@@ -742,7 +743,7 @@ class FrontendConfig:
 
     Example:
         ```python
-        config = FrontendConfig(host="0.0.0.0", port=2379, max_connections=1_000)
+        config = FrontendConfig(host="0.0.0.0", port=2379, limits=ClientLimits(max_connections=1_000))
         ```
     """
 
@@ -750,10 +751,7 @@ class FrontendConfig:
     port: int
     admin_address: str = ""
     """The host:port of the node's admin listener, which the frontend reports to clients on request."""
-    max_request_bytes: int = 1 << 20
-    max_connections: int = 10_000
-    max_requests_in_flight: int = 1_000
-    """The number of outstanding requests on one connection at which the frontend stops reading from it."""
+    limits: ClientLimits = field(default_factory=ClientLimits)
     lease_margin_ms: int = 800
     """The safety margin for time-dependent decisions, such as renewing a lease or a session.
 
@@ -761,15 +759,6 @@ class FrontendConfig:
     time to all deadlines. It must exceed the heartbeat interval and the round-trip time, or a leader could never
     confirm anything.
     """
-    max_output_buffer_bytes: int = 4 << 20
-    """The amount of output that may accumulate for a client that has stopped reading, before the frontend closes the
-    connection.
-
-    Responses that the client requested before it stopped do not count, so a larger response still reaches a client that
-    reads it.
-    """
-    quota_bytes: int = 2 << 30
-    """While the store is at least this large, the frontend rejects writes that would increase its size."""
     cluster_id: str = ""
     """The unique ID of the cluster, which is the same on all of its nodes."""
     cluster: ClusterAdmin | None = None

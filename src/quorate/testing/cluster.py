@@ -94,7 +94,7 @@ class Cluster:
     @property
     def addresses(self) -> Sequence[str]:
         """Each node's address for `quorate.Client` and etcd clients, as "127.0.0.1:PORT"."""
-        return [str(node.config.listen.etcd) for node in self._nodes]
+        return [str(node.config.listen["etcd"]) for node in self._nodes]
 
     @property
     def address(self) -> str:
@@ -104,7 +104,7 @@ class Cluster:
     @property
     def zookeeper(self) -> str:
         """The nodes' addresses for ZooKeeper clients, separated by commas."""
-        return ",".join(str(node.config.listen.zookeeper) for node in self._nodes)
+        return ",".join(str(node.config.listen["zookeeper"]) for node in self._nodes)
 
     # --- Fault injection -------------------------------------------------------------------------------
 

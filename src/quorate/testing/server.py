@@ -14,9 +14,9 @@ from typing import Any, Final, Self
 from quorate.client.shared.session import mark_expired
 from quorate.errors import CannotStart, NodeStopped
 from quorate.node.config.address import NO_ADDRESS, Address
-from quorate.node.config.config import SERVICE_GROUPS, ListenConfig, NodeConfig, StorageConfig
+from quorate.node.config.config import ListenConfig, NodeConfig, StorageConfig
 from quorate.node.host.environment import NodeEnvironment
-from quorate.node.main import build_services
+from quorate.node.main import build_service
 from quorate.node.node import HostedService, Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, start_node
 from quorate.node.replication.group import ReplicatedGroup
@@ -29,6 +29,7 @@ from quorate.services.etcd.store.store import Store as EtcdStore
 from quorate.services.objects.frontend import ObjectsFrontend
 from quorate.services.objects.http import HttpListener
 from quorate.services.objects.service import make_service
+from quorate.services.registry import SERVICES
 from quorate.services.zookeeper.frontend import ZooKeeperFrontend
 from quorate.storage.datadir.metadata import IdentityMismatchError
 from quorate.storage.disk.memory import MemoryDisk
@@ -202,7 +203,7 @@ class Server:
                 owns_loop=True,
             )
             config = self._make_config()
-            services = [*build_services(config), *self._object_services()]
+            services = [*(build_service(name, config) for name in config.services), *self._object_services()]
             node = await start_node(config, self._disk, lambda settings: Node(settings, environment, services))
         except OSError as error:
             path_suffix = f" ({error.filename})" if error.filename else ""
@@ -225,10 +226,12 @@ class Server:
         if code is None:
             return []
         service = make_service(lambda: InlineWorker(code, real_environment()), HttpListener)
-        return [HostedService(SERVICE_GROUPS["objects"], service, *self._objects_address)]
+        return [HostedService(SERVICES["objects"].group_id, service, *self._objects_address)]
 
     def _make_config(self) -> NodeConfig:
-        listen = ListenConfig(NO_ADDRESS, NO_ADDRESS, self._zookeeper_address, self._etcd_address)
+        listen = ListenConfig(
+            NO_ADDRESS, NO_ADDRESS, {"zookeeper": self._zookeeper_address, "etcd": self._etcd_address}
+        )
         storage = StorageConfig()
         if self._data_dir is None:
             storage = StorageConfig(segment_bytes=1 << 20, snapshot_threshold_bytes=16 << 20)

@@ -14,10 +14,9 @@ from typing import Any
 import grpc
 import pytest
 
-from quorate.net.grpc.alpn import server_context
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.security.ca import CertificateAuthority
-from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.gateway.call import HttpCall
 from quorate.services.etcd.gateway.gateway import MAX_UNCHUNKED_BYTES
 from quorate.wire.etcd import etcd_pb2 as pb
@@ -28,6 +27,7 @@ from tests.support.etcd.json_client import fetch, read_results, send_request
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, require_etcd
 from tests.support.fixtures.client_servers import etcd_35
 from tests.support.gc_checks import count_instances, gc_disabled
+from tests.support.grpc_tls import server_context
 
 PUT, RANGE, TXN, WATCH = "/v3/kv/put", "/v3/kv/range", "/v3/kv/txn", "/v3/watch"
 IDENTITY_FIELDS = ("cluster_id", "member_id", "raft_term")
@@ -239,7 +239,7 @@ def test_large_response_is_chunked_and_complete(frontends: ClusterHarness) -> No
 
 
 def test_rejected_calls_report_the_reason() -> None:
-    with running_frontends(options=EtcdOptions(max_request_bytes=10_000)) as frontends:
+    with running_frontends(options=EtcdConfig(max_request_bytes=10_000)) as frontends:
         server = endpoint_of(frontends)
         status, payload = fetch(server, PUT, json.dumps({"key": "YQ==", "value": "AAAA" * 4_000}))
         assert (status, payload["message"]) == (400, "etcdserver: request is too large")
@@ -261,7 +261,7 @@ def test_rejected_calls_report_the_reason() -> None:
 
 
 def test_health_probes_report_failing_checks() -> None:
-    options = EtcdOptions(quota_bytes=4_000, max_request_bytes=4_000)
+    options = EtcdConfig(quota_bytes=4_000, max_request_bytes=4_000)
     with running_frontends(options=options) as frontends:
         server = endpoint_of(frontends)
         assert fetch(server, "/readyz?verbose")[1].splitlines()[-1] == "ok"

@@ -49,7 +49,7 @@ SECRET_COUNT, SECRET_BYTES = 400, 1_000_000
 
 
 def etcd_urls(cluster: Cluster) -> list[str]:
-    return [f"http://{node.config.listen.etcd}" for node in cluster.nodes]
+    return [f"http://{node.config.listen['etcd']}" for node in cluster.nodes]
 
 
 @pytest.fixture
@@ -151,7 +151,7 @@ def test_compaction_expires_old_versions_but_not_open_watches(cluster: Cluster, 
     with api.watch(CONFIG_MAPS, start) as events:
         create(api, CONFIG_MAPS, "before")
         eventually(has_expired, "the old resource version has expired", TIMEOUT_S, every_s=0.5)
-        _, error = fetch(str(cluster.leader().config.listen.etcd), "/v3/kv/range", old_range)
+        _, error = fetch(str(cluster.leader().config.listen["etcd"]), "/v3/kv/range", old_range)
         assert "compacted" in error["message"]
         create(api, CONFIG_MAPS, "after")
         assert take(events, 2) == [("ADDED", "before"), ("ADDED", "after")]

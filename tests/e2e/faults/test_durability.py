@@ -113,7 +113,7 @@ def test_node_sends_nothing_before_it_is_durable(
         # Verify the checker: it must report violations for the same trace without its syncs.
         unsynced = [line for line in lines if "fdatasync" not in line]
         assert len(check_node_trace(cluster, node.node, unsynced, zxids).violations) > len(zxids) // 4
-        late = check_node_trace(cluster, node.node, with_late_syncs(lines, node.config.listen.zookeeper.port), zxids)
+        late = check_node_trace(cluster, node.node, with_late_syncs(lines, node.config.listen["zookeeper"].port), zxids)
         assert late.violations, "the checker must also detect syncs that return slightly too late"
     print(f"{dict(checked)}, {threaded_sync_lines} lines of syncs in a thread")
     assert bool(threaded_sync_lines) >= any(slow_syncs_us), "slow disks must be synced in a thread"
@@ -125,7 +125,7 @@ def test_node_sends_nothing_before_it_is_durable(
 def check_node_trace(cluster: Cluster, node: int, lines: Sequence[str], zxids: dict[bytes, int]) -> DurabilityReport:
     config = cluster.nodes[node].config
     peer_ports = {address.port: peer for peer, address in config.members.items() if peer != node}
-    return check_trace(lines, node, config.listen.zookeeper.port, peer_ports, TrackedWrites(MARKER, zxids))
+    return check_trace(lines, node, config.listen["zookeeper"].port, peer_ports, TrackedWrites(MARKER, zxids))
 
 
 def with_late_syncs(lines: Sequence[str], zookeeper_port: int) -> list[str]:

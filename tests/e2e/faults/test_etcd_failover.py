@@ -37,7 +37,7 @@ class Client:
     def __init__(self, node: Node) -> None:
         # Shorten the backoff that a channel applies after a failed connection attempt.
         fast = [("grpc.initial_reconnect_backoff_ms", 50), ("grpc.max_reconnect_backoff_ms", 100)]
-        self.channel = grpc.insecure_channel(str(node.config.listen.etcd), options=fast)
+        self.channel = grpc.insecure_channel(str(node.config.listen["etcd"]), options=fast)
 
     def start_call(self, method: str, request: Message, response_type: type[M]) -> grpc.Future[M]:
         call: grpc.UnaryUnaryMultiCallable[Message, M] = self.channel.unary_unary(
@@ -139,7 +139,7 @@ def test_node_without_quorum_serves_only_serializable_reads(cluster: Cluster) ->
 
 
 def test_member_list_has_client_urls_of_all_members(cluster: Cluster) -> None:
-    expected_urls = {f"node-{node.node}": [f"http://{node.config.listen.etcd}"] for node in cluster.nodes}
+    expected_urls = {f"node-{node.node}": [f"http://{node.config.listen['etcd']}"] for node in cluster.nodes}
     clients = [Client(node) for node in cluster.nodes]
     for client in clients:
         eventually(lambda client=client: client.members() == expected_urls, "the node lists the URLs of all members")  # type: ignore[misc]

@@ -93,7 +93,7 @@ OVERSIZED_LENGTH = struct.pack(">i", MIB + 1)
 @pytest.mark.usefixtures("others_unaffected")
 def test_malformed_input_on_client_port_is_rejected_and_logged(cluster: Cluster) -> None:
     node = cluster.nodes[0]
-    address = node.config.listen.zookeeper
+    address = node.config.listen["zookeeper"]
     cases = [
         (b"GET / HTTP/1.1\r\n\r\n", "neither a connect request nor a supported four-letter command"),
         (b"\xff" * 64, "not a valid size for a connect request"),
@@ -116,7 +116,7 @@ def test_malformed_input_on_client_port_is_rejected_and_logged(cluster: Cluster)
 @pytest.mark.usefixtures("others_unaffected")
 def test_malformed_request_in_session_returns_error(cluster: Cluster) -> None:
     node = cluster.nodes[0]
-    with RawClient(node.config.listen.zookeeper) as client:
+    with RawClient(node.config.listen["zookeeper"]) as client:
         client.open_session(10_000)
         assert client.call(request_body(1, 4242, b"whatever"))[0] == UNIMPLEMENTED
         assert client.call(request_body(2, 4, b"\0\0\0\x09/a"))[0] == MARSHALLING_ERROR
@@ -135,10 +135,10 @@ def test_node_survives_random_bytes_on_every_port(cluster: Cluster) -> None:
     listen = node.config.listen
     for _ in range(40):
         noise = rng.randbytes(rng.randrange(1, 3000))
-        for address in (listen.zookeeper, listen.peer, listen.admin):
+        for address in (listen["zookeeper"], listen.peer, listen.admin):
             with socket.create_connection(address) as connection:
                 connection.sendall(noise)
-        with RawClient(listen.zookeeper) as client:
+        with RawClient(listen["zookeeper"]) as client:
             client.open_session(4_000)
             client.socket.sendall(frame(rng.randbytes(rng.randrange(8, 200))) + noise)
     assert node.is_running()
@@ -149,7 +149,7 @@ def test_node_survives_random_bytes_on_every_port(cluster: Cluster) -> None:
 def test_incomplete_connect_request_times_out(cluster: Cluster) -> None:
     """The node waits at most ten seconds for the rest of a connect request."""
     node = cluster.nodes[0]
-    with socket.create_connection(node.config.listen.zookeeper) as connection:
+    with socket.create_connection(node.config.listen["zookeeper"]) as connection:
         connection.sendall(frame(connect_body(10_000))[:20])
         assert read_until_closed(connection) == b""
     node.wait_for_log("did not open a session in time")
@@ -251,7 +251,7 @@ def test_two_thousand_idle_connections_use_bounded_memory(cluster: Cluster, with
     node = cluster.nodes[0]
     before_bytes = node.resident_bytes()
     with raised_file_limit(4096), ExitStack() as stack:
-        clients = [stack.enter_context(RawClient(node.config.listen.zookeeper)) for _ in range(2000)]
+        clients = [stack.enter_context(RawClient(node.config.listen["zookeeper"])) for _ in range(2000)]
         if with_session:
             for client in clients:
                 client.socket.sendall(frame(connect_body(40_000)))
@@ -279,17 +279,17 @@ def test_connections_over_the_limit_are_rejected(make_cluster: MakeCluster) -> N
     node = cluster.nodes[0]
     existing = cluster.client([node])
     with ExitStack() as stack:
-        clients = [stack.enter_context(RawClient(node.config.listen.zookeeper)) for _ in range(19)]
+        clients = [stack.enter_context(RawClient(node.config.listen["zookeeper"])) for _ in range(19)]
         for client in clients:
             client.open_session(10_000)
-        assert send_and_expect_close(node.config.listen.zookeeper, frame(connect_body(10_000))) == b""
+        assert send_and_expect_close(node.config.listen["zookeeper"], frame(connect_body(10_000))) == b""
         node.wait_for_log("exceeds the limit of 20 connections")
         assert existing.connected
     eventually(
         lambda: node.require_status().raw["groups"][0]["frontend"]["connections"] == 1,
         "the extra connections are closed",
     )
-    with RawClient(node.config.listen.zookeeper) as late:
+    with RawClient(node.config.listen["zookeeper"]) as late:
         assert late.open_session(10_000) == 10_000
 
 
@@ -304,7 +304,7 @@ def test_client_that_never_reads_uses_bounded_memory(cluster: Cluster) -> None:
     peak_bytes = [0]
     request = frame(get_data_body(1, "/large"))
 
-    with RawClient(node.config.listen.zookeeper, receive_buffer_bytes=4096) as stalled:
+    with RawClient(node.config.listen["zookeeper"], receive_buffer_bytes=4096) as stalled:
         assert stalled.open_session(2_000) == 2_000
         # Request 2,000 replies of 900 kB each, and read none of them.
         stalled.socket.settimeout(1)

@@ -169,7 +169,7 @@ def test_session_expires_on_time_after_leader_is_killed(cluster: Cluster) -> Non
     live_client.create("/living", b"", ephemeral=True)
     watcher = cluster.client(followers)
     expired = threading.Event()
-    with RawClient(followers[0].config.listen.zookeeper) as lost_client:
+    with RawClient(followers[0].config.listen["zookeeper"]) as lost_client:
         assert lost_client.open_session(3_000) == 3_000
         assert lost_client.call(create_body(1, "/dying", b"", EPHEMERAL))[0] == 0
         # Sync first, because a watch on a znode that this node does not have yet would fire on its creation.
@@ -189,14 +189,14 @@ def test_session_expires_on_time_after_leader_is_killed(cluster: Cluster) -> Non
     reader = cluster.client([leader])
     assert reader.exists("/dying") is None
     assert reader.exists("/living") is not None
-    with RawClient(leader.config.listen.zookeeper) as reconnected:
+    with RawClient(leader.config.listen["zookeeper"]) as reconnected:
         assert reconnected.open_session(3_000, lost_client.session, lost_client.password) == 0, (
             "a timeout of 0 means that the session has expired"
         )
 
 
 def test_session_moves_to_another_node_only_with_its_password(cluster: Cluster) -> None:
-    first, second, third = (node.config.listen.zookeeper for node in cluster.nodes)
+    first, second, third = (node.config.listen["zookeeper"] for node in cluster.nodes)
     with RawClient(first) as before, RawClient(second) as impostor, RawClient(third) as after:
         before.open_session(10_000)
         assert before.call(create_body(1, "/mine", b"", EPHEMERAL))[0] == 0

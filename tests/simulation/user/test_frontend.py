@@ -14,6 +14,7 @@ from quorate.consensus.api.replica import Leadership, Role
 from quorate.errors import OutcomeUnknown, Refused
 from quorate.runtime.random_source import RandomSource
 from quorate.services.api import FrontendConfig, RejectReason
+from quorate.services.settings import ClientLimits
 from quorate.simulation.harness.framed_wire import (
     REPLY_HEADER,
     REQUEST_HEADER,
@@ -146,7 +147,7 @@ def test_each_outcome_has_its_status() -> None:
 
 @pytest.mark.parametrize("frame", [encode_request(1, bytes(993)), b"\0\0\0\7", b"GET / HTTP/1.1\r\n\r\n"])
 def test_malformed_or_oversized_frame_closes_connection(frame: bytes) -> None:
-    harness = FrontendHarness(FrontendConfig(HOST, PORT, max_request_bytes=1000))
+    harness = FrontendHarness(FrontendConfig(HOST, PORT, limits=ClientLimits(max_request_bytes=1000)))
     raw, other = harness.connect(), harness.connect()
     raw.writer.write(encode_request(0, bytes(992)) + frame)
     harness.settle()
@@ -155,14 +156,14 @@ def test_malformed_or_oversized_frame_closes_connection(frame: bytes) -> None:
 
 
 def test_connection_over_limit_is_closed() -> None:
-    harness = FrontendHarness(FrontendConfig(HOST, PORT, max_connections=2))
+    harness = FrontendHarness(FrontendConfig(HOST, PORT, limits=ClientLimits(max_connections=2)))
     connections = [harness.connect() for _ in range(3)]
     harness.settle()
     assert [raw.closed for raw in connections] == [False, False, True]
 
 
 def test_requests_in_flight_are_bounded() -> None:
-    harness = FrontendHarness(FrontendConfig(HOST, PORT, max_requests_in_flight=2))
+    harness = FrontendHarness(FrontendConfig(HOST, PORT, limits=ClientLimits(max_requests_in_flight=2)))
     raw = harness.connect()
     raw.writer.write(b"".join(encode_request(number, b"%d" % number) for number in range(5)))
     harness.settle()
@@ -186,7 +187,7 @@ def test_overloaded_group_pauses_submission_until_drained() -> None:
 
 
 def test_output_limit_closes_stalled_client_but_allows_large_reply() -> None:
-    harness = FrontendHarness(FrontendConfig(HOST, PORT, max_output_buffer_bytes=1 << 20))
+    harness = FrontendHarness(FrontendConfig(HOST, PORT, limits=ClientLimits(max_output_buffer_bytes=1 << 20)))
     reading = harness.connect()
     reading.writer.write(encode_request(1, b"much"))
     harness.settle()

@@ -9,7 +9,7 @@ import pytest
 
 from quorate.checking.linearizability import Verdict, check
 from quorate.checking.models import KV
-from quorate.services.zookeeper.service import make_service
+from quorate.services.zookeeper.service import create_service
 from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host
 from quorate.simulation.runtime.plan import Plan
 from quorate.simulation.runtime.scheduler import Simulation
@@ -45,7 +45,7 @@ class WorkloadHarness:
 
     def __init__(self, seed: int, *, max_operations: int | None = None) -> None:
         self.simulation = Simulation(seed=seed)
-        self.cluster = SimulatedCluster(self.simulation, ClusterSettings(3, make_service(SESSION_TIMEOUTS)))
+        self.cluster = SimulatedCluster(self.simulation, ClusterSettings(3, create_service(SESSION_TIMEOUTS)))
         for node in self.cluster.initial_members:
             self.cluster.start(node)
         options = WorkloadOptions(seed, CLIENTS, max_operations=max_operations)
@@ -133,7 +133,7 @@ def test_clients_stop_at_max_operations_and_runs_are_deterministic() -> None:
 def test_simulated_workload_reports_progress_traces_and_violations() -> None:
     simulation = Simulation(seed=3)
     simulation.trace = Trace()
-    cluster = SimulatedCluster(simulation, ClusterSettings(3, make_service(SESSION_TIMEOUTS)))
+    cluster = SimulatedCluster(simulation, ClusterSettings(3, create_service(SESSION_TIMEOUTS)))
     for node in cluster.initial_members:
         cluster.start(node)
     plan = Plan(seed=3, clients=4, operations_per_s=40.0, client_numbers=(0, 3))

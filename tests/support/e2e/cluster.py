@@ -136,7 +136,7 @@ class Node:
 
     @property
     def address(self) -> str:
-        return str(self.config.listen.zookeeper)
+        return str(self.config.listen["zookeeper"])
 
     @property
     def peer(self) -> str:

@@ -21,9 +21,9 @@ from quorate.consensus.api.replica import Leadership, Role
 from quorate.runtime.random_source import RandomSource
 from quorate.security.principal import Principal
 from quorate.services.api import ClusterChangeError, FrontendConfig, Member, RejectReason
-from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.frontend import EtcdFrontend
-from quorate.services.etcd.service import make_service
+from quorate.services.etcd.service import create_service
 from quorate.services.etcd.store.store import Store
 from tests.support.e2e.cluster import eventually
 from tests.support.fake_groups import FakeGroupBase
@@ -144,8 +144,8 @@ class FakeClusterAdmin:
 class FrontendNode:
     """One node of a `FrontendCluster`, with its store, its frontend and their fakes."""
 
-    def __init__(self, cluster: FrontendCluster, node_id: int, config: FrontendConfig, options: EtcdOptions) -> None:
-        service = make_service(options)
+    def __init__(self, cluster: FrontendCluster, node_id: int, config: FrontendConfig, options: EtcdConfig) -> None:
+        service = create_service(options)
         self.store: Store = service.create_store()
         self.group = FakeGroup(cluster, node_id)
         self.cluster = FakeClusterAdmin(cluster, node_id)
@@ -158,7 +158,7 @@ class FrontendNode:
 class FrontendCluster:
     """A cluster of nodes 0, 1, ... in which node 0 is the initial leader. Use it only on its own event loop."""
 
-    def __init__(self, size: int, options: EtcdOptions, **config: Any) -> None:
+    def __init__(self, size: int, options: EtcdConfig, **config: Any) -> None:
         self.leader: int | None = 0
         self.term = 1
         self.applied_index = 0
@@ -353,14 +353,14 @@ class ClusterHarness:
 
 
 @contextmanager
-def running_frontends(size: int = 1, options: EtcdOptions | None = None, **config: Any) -> Iterator[ClusterHarness]:
+def running_frontends(size: int = 1, options: EtcdConfig | None = None, **config: Any) -> Iterator[ClusterHarness]:
     """Run a cluster of frontends for the duration of the block, and then assert that none raised an exception."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()
 
     async def start() -> FrontendCluster:
-        cluster = FrontendCluster(size, options or EtcdOptions(), **config)
+        cluster = FrontendCluster(size, options or EtcdConfig(), **config)
         await cluster.start()
         return cluster
 

@@ -107,7 +107,9 @@ def make_quorate_cluster(directory: Path) -> Quorate:
         node.config = dataclasses.replace(node.config, name=f"pifpaf{node.node}")
         node.config_path.write_text(render_config(node.config))
     first = peer.cluster.nodes[0]
-    listen = dataclasses.replace(first.config.listen, etcd=Address("127.0.0.1", CLIENT_PORT))
+    listen = dataclasses.replace(
+        first.config.listen, clients={**first.config.listen.clients, "etcd": Address("127.0.0.1", CLIENT_PORT)}
+    )
     first.config = dataclasses.replace(first.config, listen=listen)
     first.config_path.write_text(render_config(first.config))
     return peer

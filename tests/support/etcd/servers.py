@@ -123,7 +123,7 @@ class Quorate:
 
     @property
     def endpoints(self) -> list[str]:
-        return [str(node.config.listen.etcd) for node in self.cluster.nodes]
+        return [str(node.config.listen["etcd"]) for node in self.cluster.nodes]
 
     def __enter__(self) -> Quorate:
         try:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.store import commands
@@ -123,7 +123,7 @@ class WatchHarness:
         self._loop.set_exception_handler(lambda _, context: self.errors.append(context))
         self.store = CountingStore()
         self.manager = WatchManager(
-            self.store, HeaderWriter(1, 2), make_authenticator(self.store), EtcdOptions(**options)
+            self.store, HeaderWriter(1, 2), make_authenticator(self.store), EtcdConfig(**options)
         )
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:

@@ -16,11 +16,12 @@ from typing import Any, NamedTuple, TypeVar
 
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.runtime.random_source import RandomSource
-from quorate.services.api import FrontendConfig, RejectReason
+from quorate.services.api import AuditSink, FrontendConfig, RejectReason
+from quorate.services.settings import ClientLimits
+from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.frontend import ZooKeeperFrontend
 from quorate.services.zookeeper.server.pending_requests import PendingExpiry
 from quorate.services.zookeeper.store.commands import expire_session
-from quorate.services.zookeeper.store.session import SessionTimeouts
 from quorate.services.zookeeper.store.store import Store
 from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.fake_groups import FakeGroupBase
@@ -29,7 +30,7 @@ T = TypeVar("T")
 
 LOG = logging.getLogger("tests.zookeeper.harness")
 TICK_S = 0.05
-SESSION_TIMEOUTS = SessionTimeouts(min_ms=1_000)
+SESSION_TIMEOUTS = ZooKeeperConfig(min_session_timeout_ms=1_000)
 
 
 class Submission(NamedTuple):
@@ -106,7 +107,9 @@ class Cluster:
     Create it on the event loop that will run it. `async with` starts and stops the frontends.
     """
 
-    def __init__(self, size: int = 1, **limits: Any) -> None:
+    def __init__(
+        self, size: int = 1, *, audit: AuditSink | None = None, lease_margin_ms: int = 800, **limits: int
+    ) -> None:
         self.loop = asyncio.get_running_loop()
         self.leader: int | None = 1
         self.term = 1
@@ -123,7 +126,11 @@ class Cluster:
         self._hold_when: Callable[[], bool] = lambda: False
         self.nodes: dict[int, Node] = {}
         for node_id in range(1, size + 1):
-            self.nodes[node_id] = Node(self, node_id, FrontendConfig("127.0.0.1", 0, "127.0.0.1:9", **limits))
+            self.nodes[node_id] = Node(
+                self,
+                node_id,
+                FrontendConfig("127.0.0.1", 0, "127.0.0.1:9", ClientLimits(**limits), lease_margin_ms, audit=audit),
+            )
 
     async def __aenter__(self) -> Cluster:
         self.loop.set_exception_handler(self._record_error)

@@ -26,7 +26,6 @@ from quorate.node.disaster_recovery import (
     recover,
     restore_backup,
 )
-from quorate.node.main import create_store
 from quorate.node.replication.decode_check import load_snapshot
 from quorate.node.replication.messages import PayloadCodec
 from quorate.runtime.format_version import UnknownFormatError
@@ -61,7 +60,7 @@ def read_files(directory: Path) -> dict[str, bytes]:
 
 
 def recover_survivor(disk: PosixDisk, options: RecoveryOptions) -> RecoveryResult:
-    return asyncio.run(recover(disk, inspect_data_dir(disk, create_store), options, "test"))
+    return asyncio.run(recover(disk, inspect_data_dir(disk), options, "test"))
 
 
 def zookeeper_state(disk: PosixDisk) -> Store:
@@ -119,7 +118,7 @@ class RestartedNode:
 
 def test_inspection_reports_log_state_membership_and_warnings(disk: PosixDisk) -> None:
     write_data_dir(disk)
-    inspection = inspect_data_dir(disk, create_store)
+    inspection = inspect_data_dir(disk)
     assert (inspection.cluster, inspection.cluster_id, inspection.node) == ("lab", CLUSTER_ID, 1)
     assert inspection.groups[1].last_index == 4
     assert (inspection.groups[1].term, inspection.groups[1].hard_state_term) == (2, 3)
@@ -179,7 +178,7 @@ empty.
 
 def test_paxos_entries_after_a_gap_from_the_same_leader_are_void(disk: PosixDisk) -> None:
     write_data_dir(disk, protocol="paxos", service_log=LOG_WITH_GAPS)
-    inspection = inspect_data_dir(disk, create_store)
+    inspection = inspect_data_dir(disk)
     assert (inspection.groups[1].gaps, inspection.groups[1].last_index) == ((3, 5, 6), 8)
     assert [
         warning
@@ -200,12 +199,12 @@ def test_recovery_replaces_flexible_quorums_with_majorities(disk: PosixDisk) -> 
 def test_gap_in_a_raft_log_is_rejected(disk: PosixDisk) -> None:
     write_data_dir(disk, service_log=(SERVICE_LOG[0], SERVICE_LOG[2]))
     with pytest.raises(RecoveryError, match="the log of group 1 has no entry at index 2"):
-        inspect_data_dir(disk, create_store)
+        inspect_data_dir(disk)
 
 
 def test_recovery_reads_the_membership_from_a_snapshot(disk: PosixDisk) -> None:
     write_data_dir(disk, snapshot_at=2)
-    inspection = inspect_data_dir(disk, create_store)
+    inspection = inspect_data_dir(disk)
     assert (inspection.groups[0].snapshot_index, inspection.groups[0].last_index) == (2, 3)
     assert inspection.members.version == 2
     recover_survivor(disk, OPTIONS)
@@ -246,7 +245,7 @@ def test_inspection_warns_if_the_node_was_not_a_voter(disk: PosixDisk) -> None:
     log.close()
     assert [
         warning
-        for warning in inspect_data_dir(disk, create_store).data_loss_warnings()
+        for warning in inspect_data_dir(disk).data_loss_warnings()
         if "group 1: node 1 was not a voter" in warning
     ]
 
@@ -254,15 +253,15 @@ def test_inspection_warns_if_the_node_was_not_a_voter(disk: PosixDisk) -> None:
 def test_data_dir_without_identity_cluster_or_wal_is_rejected(tmp_path: Path) -> None:
     disk = PosixDisk(tmp_path / "empty")
     with pytest.raises(RecoveryError, match=r"no identity\.json"):
-        inspect_data_dir(disk, create_store)
+        inspect_data_dir(disk)
     disk = PosixDisk(tmp_path / "forming")
     Identity.create(disk, "lab", 1, INCARNATIONS[1], "raft")
     with pytest.raises(RecoveryError, match="never joined a cluster"):
-        inspect_data_dir(disk, create_store)
+        inspect_data_dir(disk)
     disk = PosixDisk(tmp_path / "without a log")
     Identity.create(disk, "lab", 1, INCARNATIONS[1], "raft", cluster_id=CLUSTER_ID)
     with pytest.raises(RecoveryError, match="the WAL is missing"):
-        inspect_data_dir(disk, create_store)
+        inspect_data_dir(disk)
 
 
 def test_gap_after_a_truncation_is_rejected(disk: PosixDisk) -> None:
@@ -271,7 +270,7 @@ def test_gap_after_a_truncation_is_rejected(disk: PosixDisk) -> None:
     log.append(1, [TruncateFrom(4), SaveEntry(Entry(6, 2, b""))])
     log.close()
     with pytest.raises(RecoveryError, match="the log of group 1 has no entry at index 4"):
-        inspect_data_dir(disk, create_store)
+        inspect_data_dir(disk)
 
 
 def test_missing_snapshot_is_rejected(disk: PosixDisk, tmp_path: Path) -> None:
@@ -279,7 +278,7 @@ def test_missing_snapshot_is_rejected(disk: PosixDisk, tmp_path: Path) -> None:
     for path in (tmp_path / "data" / "snapshots").iterdir():
         path.unlink()
     with pytest.raises(RecoveryError, match="starts after index 2, but the snapshot at that index is missing"):
-        inspect_data_dir(disk, create_store)
+        inspect_data_dir(disk)
 
 
 def test_hard_state_of_another_protocol_is_rejected(disk: PosixDisk) -> None:
@@ -288,7 +287,7 @@ def test_hard_state_of_another_protocol_is_rejected(disk: PosixDisk) -> None:
     log.append(1, [SaveState(b"?")])
     log.close()
     with pytest.raises(UnknownFormatError, match=r"hard state of group 1 .*Raft hard state"):
-        inspect_data_dir(disk, create_store)
+        inspect_data_dir(disk)
 
 
 def test_corrupt_wal_is_rejected_and_left_unchanged(disk: PosixDisk, tmp_path: Path) -> None:
@@ -299,7 +298,7 @@ def test_corrupt_wal_is_rejected_and_left_unchanged(disk: PosixDisk, tmp_path: P
     segment.write_bytes(content)
     before = read_files(tmp_path)
     with pytest.raises(CorruptWalError):
-        inspect_data_dir(disk, create_store)
+        inspect_data_dir(disk)
     assert read_files(tmp_path) == before
 
 
@@ -319,7 +318,7 @@ def save_backup(tmp_path: Path, **options: Any) -> Path:
 
 def restore(disk: PosixDisk, path: Path) -> RecoveryResult:
     options = RecoveryOptions("e" * 32, "f" * 32, 7, "127.0.0.1:9", revision_bump=1000)
-    return asyncio.run(restore_backup(disk, path, inspect_backup(path, create_store), options))
+    return asyncio.run(restore_backup(disk, path, inspect_backup(path), options))
 
 
 @pytest.mark.parametrize(("protocol", "term"), [*((name, 6) for name in PROTOCOLS), ("paxos", 0)])

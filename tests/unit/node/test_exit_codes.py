@@ -18,11 +18,12 @@ from quorate.consensus.api.records import SaveState
 from quorate.consensus.common.base_replica import BaseReplica
 from quorate.node import main
 from quorate.node.config.address import Address
-from quorate.node.config.config import SERVICE_GROUPS, ListenConfig, NodeConfig, StorageConfig, TlsConfig
+from quorate.node.config.config import ListenConfig, NodeConfig, StorageConfig, TlsConfig
 from quorate.node.main import EXIT_BAD_CONFIG, EXIT_CORRUPT_DATA, EXIT_FAILED, EXIT_OK
 from quorate.node.membership.peer_admission import SINGLE_NODE_WAIT_MS
 from quorate.node.security.tls_reloader import load_tls_files
 from quorate.runtime.format_version import NEWEST
+from quorate.services.registry import SERVICES
 from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.storage.datadir.metadata import Identity
@@ -54,7 +55,7 @@ def run_node(
     `while_serving` is called once the node serves clients. Two seconds later, the node is stopped as if by SIGTERM.
     """
     address = Address(HOST, 3181)
-    listen = ListenConfig(address, Address(HOST, 4181), Address(HOST, 2181), Address(HOST, 2379))
+    listen = ListenConfig(address, Address(HOST, 4181), {"zookeeper": Address(HOST, 2181), "etcd": Address(HOST, 2379)})
     storage = StorageConfig(segment_bytes=SEGMENT_BYTES)
     config = NodeConfig(
         "paris", 0, Path("unused"), {0: address}, listen, storage=storage, services=services, protocol=protocol
@@ -90,7 +91,7 @@ def initialize(disk: SimulatedDisk) -> SimulatedDisk:
 def unreadable_hard_state() -> SimulatedDisk:
     disk = initialize(SimulatedDisk())
     log, _ = WriteAheadLog.open(disk, segment_bytes=SEGMENT_BYTES)
-    log.append(SERVICE_GROUPS["zookeeper"], [SaveState(b"?")])
+    log.append(SERVICES["zookeeper"].group_id, [SaveState(b"?")])
     log.close()
     return disk
 
@@ -303,7 +304,7 @@ def test_services_are_inferred_from_the_wal_if_the_membership_is_unknown(caplog:
     identity = Identity.open(disk, "paris", 0, "0" * 32, "raft")
     identity.record_bootstrap("c" * 32, {0: "0" * 32})
     log, _ = WriteAheadLog.open(disk, segment_bytes=SEGMENT_BYTES)
-    log.append(SERVICE_GROUPS["etcd"], [SaveState(b"?")])
+    log.append(SERVICES["etcd"].group_id, [SaveState(b"?")])
     log.close()
     with caplog.at_level(logging.ERROR):
         assert run_node(disk, services=("zookeeper",)) == EXIT_BAD_CONFIG

@@ -9,7 +9,6 @@ import pytest
 
 from quorate.consensus.registry import PROTOCOLS
 from quorate.node.disaster_recovery import RecoveryOptions, inspect_data_dir, recover
-from quorate.node.main import create_store
 from quorate.runtime.format_version import NEWEST
 from quorate.services.api import RestorableStore
 from quorate.services.etcd.store.store import CompactedError
@@ -91,7 +90,7 @@ def test_recovered_cluster_never_reuses_a_zxid_and_grows(protocol: str) -> None:
     cluster.kill(2)
 
     disk = cluster.disks[0]
-    cluster.run(recover(disk, inspect_data_dir(disk, create_store), RecoveryOptions("e" * 32, "f" * 32), "test"))
+    cluster.run(recover(disk, inspect_data_dir(disk), RecoveryOptions("e" * 32, "f" * 32), "test"))
     cluster.start_and_wait(0)
     assert cluster.run(create("/new")) > max_lost_zxid
     cluster.start(3)

@@ -13,10 +13,11 @@ import pytest
 
 from quorate.consensus.api.membership import CONFIG_PREFIX
 from quorate.consensus.api.records import CompactedThrough, Entry, Record, SaveEntry, SaveState
-from quorate.node.config.config import SERVICE_GROUPS, load_config
+from quorate.node.config.config import load_config
 from quorate.node.main import EXIT_BAD_CONFIG, run_until_stopped
 from quorate.node.replication.snapshot_header import SnapshotHeader
 from quorate.runtime.format_version import NEWEST
+from quorate.services import registry
 from quorate.storage.datadir.atomic_rename import encode_with_checksum, replace_file
 from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, Identity
 from quorate.storage.disk.api import Disk
@@ -27,7 +28,7 @@ from tests.formats.service_samples import SERVICES
 from tests.support.node.data_dirs import CLUSTER_ID, INCARNATIONS, payload
 from tests.unit.node.test_disaster_recovery import read_files
 
-GROUPS = {"cluster": 0, **SERVICE_GROUPS}
+GROUPS = {"cluster": 0, **{name: spec.group_id for name, spec in registry.SERVICES.items()}}
 HEADER = msgspec.msgpack.encode(SnapshotHeader(0, b""))
 SETTINGS = """
 cluster = "lab"

@@ -17,7 +17,7 @@ from quorate.net.http1.client import HttpClient
 from quorate.net.http1.messages import Request, text_response
 from quorate.security.principal import AuthMethod, Principal
 from quorate.services.api import FrontendConfig
-from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.rpc.auth_interceptor import OPERATOR_REQUIRED_MESSAGE
 from quorate.services.objects.audit import with_audit_log
 from quorate.services.objects.http import HttpListener
@@ -105,7 +105,7 @@ def test_etcd_reads_and_writes_are_logged_as_configured(reads: bool, writes: boo
 
 def test_etcd_authentication_failures_are_always_logged() -> None:
     sink = RecordingAuditSink(reads=False, writes=False)
-    with running_frontends(1, EtcdOptions(bcrypt_cost=4), audit=sink) as frontends:
+    with running_frontends(1, EtcdConfig(bcrypt_cost=4), audit=sink) as frontends:
 
         def send(method: str, request: Any) -> None:
             frontends.start_call(f"/etcdserverpb.Auth/{method}", request, pb.AuthenticateResponse).exception()
@@ -145,7 +145,7 @@ def test_snapshots_alarms_users_and_roles_are_always_logged() -> None:
         ("Maintenance/Defragment", pb.DefragmentRequest(), None),
         ("Maintenance/Alarm", raise_alarm, {"action": "ACTIVATE", "alarm": "NOSPACE", "id": "ff"}),
     ]
-    with running_frontends(1, EtcdOptions(bcrypt_cost=4), audit=sink) as frontends:
+    with running_frontends(1, EtcdConfig(bcrypt_cost=4), audit=sink) as frontends:
         for name, request, _ in requests:
             frontends.call(f"/etcdserverpb.{name}", request, pb.AuthEnableResponse)
         frontends.call("/etcdserverpb.Maintenance/Alarm", pb.AlarmRequest(), pb.AlarmResponse)

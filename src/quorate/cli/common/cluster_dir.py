@@ -31,13 +31,13 @@ from pathlib import Path
 from quorate.cli.common.discovery import OBSERVERS_FILE, OPERATORS_FILE
 from quorate.cli.common.errors import CommandError
 from quorate.node.config.config import (
-    DEFAULT_SERVICES,
     MAX_MEMBERS,
     NodeConfig,
     parse_services,
     render_config,
 )
 from quorate.node.config.protocols import check_quorums, format_protocols, parse_protocols
+from quorate.services.registry import DEFAULT_SERVICES
 from quorate.storage.disk.fsync import create_private, sync, sync_directory
 
 FORMAT_VERSION = 3

@@ -84,7 +84,7 @@ def default_template(spec: NodeSpec) -> Settings:
     if not is_loopback(spec.peer.host):
         wildcard, defaults = "::" if ":" in spec.peer.host else "0.0.0.0", ListenConfig(spec.peer)
         for name in ("admin", *spec.services):
-            template["listen"][name] = str(Address(wildcard, getattr(defaults, name).port))
+            template["listen"][name] = str(Address(wildcard, defaults[name].port))
         file_stem = f"node-{spec.node}"
         template["tls"] = {"cert": f"{file_stem}.pem", "key": f"{file_stem}.key", "ca": "ca.pem", "client_ca": "ca.pem"}
     return template
@@ -158,7 +158,7 @@ def _listen_section(
     used_ports.add(peer.port)
     listen = {}
     for name in ("peer", "admin", *spec.services):
-        address: Address = parse_address(template_listen[name]) if name in template_listen else getattr(defaults, name)
+        address: Address = parse_address(template_listen[name]) if name in template_listen else defaults[name]
         is_portable = address.host in WILDCARD_HOSTS or (is_loopback(address.host) and address.host != old_peer.host)
         stays_local = is_loopback(address.host) and not is_loopback(peer.host)
         host = address.host if is_portable or stays_local or peer.host == old_peer.host else peer.host

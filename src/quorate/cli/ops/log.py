@@ -11,8 +11,8 @@ import click
 
 from quorate.cli.common.errors import EXIT_FAILURE, CommandError
 from quorate.cli.common.tables import format_bytes
-from quorate.node.config.config import SERVICE_GROUPS
 from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, parse_stored_protocols, strip_quorum_sizes
+from quorate.services.registry import SERVICES
 
 if TYPE_CHECKING:
     from quorate.storage.disk.posix import PosixDisk
@@ -135,7 +135,7 @@ def _load_term_formatters(disk: PosixDisk) -> dict[int, Callable[[int], str]]:
         identity = None
     if identity is None:
         return {}
-    services = {CLUSTER_GROUP: CLUSTER_SERVICE, **{group: service for service, group in SERVICE_GROUPS.items()}}
+    services = {CLUSTER_GROUP: CLUSTER_SERVICE, **{spec.group_id: spec.name for spec in SERVICES.values()}}
     protocols = parse_stored_protocols(strip_quorum_sizes(identity.protocol), services.values())
     return {
         group: PROTOCOLS[protocols[service]].describe_term

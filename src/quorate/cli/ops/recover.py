@@ -24,8 +24,9 @@ from quorate.cli.ops.snapshot import (
     run_restore,
 )
 from quorate.node.config.address import Address
-from quorate.node.config.config import SERVICE_GROUPS, NodeConfig
+from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.services.registry import SERVICES
 from quorate.storage.disk.fsync import restore_ownership
 
 if TYPE_CHECKING:
@@ -129,7 +130,6 @@ def _recover_from_backup(
 def _recover_from_directory(data: Path, options: RecoveryOptions, yes: bool, template: NodeConfig | None) -> None:
     from quorate.node.disaster_recovery import inspect_data_dir, resume_recovery
     from quorate.node.disaster_recovery import recover as recover_directory
-    from quorate.node.main import create_store
 
     directory = find_data_dir(data)
     if template is None and directory != data and (data / "node.toml").exists():
@@ -138,7 +138,7 @@ def _recover_from_directory(data: Path, options: RecoveryOptions, yes: bool, tem
         if (interrupted := resume_recovery(disk)) is not None:
             click.echo(describe_resumed_recovery(interrupted, directory, template))
             return
-        source = inspect_data_dir(disk, create_store)
+        source = inspect_data_dir(disk)
         click.echo(describe_source(source, directory))
         click.echo(f"\n{format_warning('that only the lost members had')}\n")
         if not yes:
@@ -204,7 +204,7 @@ def _open_disk(directory: Path) -> Iterator[PosixDisk]:
 
 def describe_source(source: RecoverySource, directory: Path) -> str:
     """Summarize a survivor's data, so that the operator can choose which node to recover."""
-    names = {CLUSTER_GROUP: "cluster", **{group: service for service, group in SERVICE_GROUPS.items()}}
+    names = {CLUSTER_GROUP: "cluster", **{spec.group_id: spec.name for spec in SERVICES.values()}}
     rows = [
         [
             names.get(group, f"group {group}"),

@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from quorate.node.config.config import DEFAULT_REVISION_BUMP
+from quorate.services.registry import SERVICES
 
 MAX_REVISION_BUMP = 10**15
 """Keeps revisions below 2**53, the largest integer that JavaScript clients read exactly."""
@@ -43,16 +44,11 @@ def revision_bump_options(command: Callable[..., None]) -> Callable[..., None]:
 
 def describe_bump(services: tuple[str, ...], revision_bump: int) -> str:
     """Return what the bump means for the clients of these services, as a paragraph followed by an empty line."""
-    effects = {
-        "etcd": "etcd: the revision is marked compacted, so a watch that resumes is cancelled and must list again",
-        "zookeeper": "ZooKeeper: all sessions have expired, and their ephemeral znodes are deleted",
-        "objects": "objects: every object has a new revision",
-    }
     if not services:
         return ""
     if not revision_bump:
         return "Revisions were not advanced. If a write was lost, fencing tokens repeat and clients stay stale.\n\n"
-    lines = "".join(f"- {effects[service]}\n" for service in services)
+    lines = "".join(f"- {SERVICES[name].title}: {SERVICES[name].restore_effect}\n" for name in services)
     return (
         f"Revisions were advanced by {revision_bump:,}, so fencing tokens keep growing.\n{lines}"
         "If clients have already used another copy made from this data or from newer data, tokens can still decrease.\n"

@@ -160,12 +160,11 @@ def load_backup(file: Path) -> tuple[BackupInfo, RecoverySource]:
         UnknownFormatError: This release does not support the file's format.
     """
     from quorate.node.disaster_recovery import RecoveryError, inspect_backup
-    from quorate.node.main import create_store
     from quorate.storage.backup import CorruptBackupError, inspect
 
     try:
         with spinner(sys.stderr, f"verifying {file} ..."):
-            return inspect(file), inspect_backup(file, create_store)
+            return inspect(file), inspect_backup(file)
     except RecoveryError as error:
         raise CommandError(f"{file}: {error}. It cannot be restored; use another backup.") from error
     except CorruptBackupError as error:

@@ -21,10 +21,11 @@ from quorate.cli.common.errors import EXIT_FAILURE, CommandError, InvalidConfigE
 from quorate.cli.common.ports import BasePorts, check_ports
 from quorate.cli.run.local_cluster import program_name, run_cluster, token_flag
 from quorate.cli.run.node import load_node_config, run_and_exit, watch_supervisor
-from quorate.node.config.config import DEFAULT_OBJECTS, MAX_MEMBERS, NodeConfig, SettingValue
+from quorate.node.config.config import MAX_MEMBERS, NodeConfig, SettingValue
 from quorate.objects.model.schema import Schema, has_type_changes, incompatible_changes, parse_schema
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.worker.compatibility import write_objects
+from quorate.services import registry
 
 DEFAULT_NODES = 3
 PEER_PORT_OFFSET = 1000
@@ -61,7 +62,7 @@ See docs/guides/objects.md for how to write FILE.
 @click.option(
     "--port",
     type=click.IntRange(1, 65535),
-    default=DEFAULT_OBJECTS.port,
+    default=registry.SERVICES["objects"].port,
     show_default=True,
     metavar="PORT",
     help="HTTP port of node 0. Node I uses PORT + I.",
@@ -270,7 +271,7 @@ def _newest_objects(data: Path) -> Iterator[tuple[ObjectName, bytes]] | None:
 
 def format_next_steps(schema: Schema, configs: Sequence[NodeConfig], leader_pid: int | None, data: Path) -> str:
     """Return the URLs and ready-to-run example commands that are printed after startup."""
-    address = configs[0].listen.objects
+    address = configs[0].listen["objects"]
     url = f"http://localhost:{address.port}"
     served_names = ", ".join([*(class_schema.name for class_schema in schema.classes.values()), *schema.transactions])
     example, kill_prefix = "", "Kill"

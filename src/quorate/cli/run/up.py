@@ -17,8 +17,9 @@ from quorate.cli.common.ports import BasePorts, check_ports
 from quorate.cli.run.local_cluster import build_node_config, program_name, run_cluster, token_flag
 from quorate.cli.run.node import parse_settings
 from quorate.node.config.address import Address
-from quorate.node.config.config import DEFAULT_SERVICES, MAX_MEMBERS, NodeConfig, SettingValue, parse_services
+from quorate.node.config.config import MAX_MEMBERS, NodeConfig, SettingValue, parse_services
 from quorate.node.config.protocols import PROTOCOL_NAMES, format_protocols, parse_protocols
+from quorate.services.registry import DEFAULT_SERVICES
 
 DEFAULT_NODES = 3
 DEFAULT_ZOOKEEPER_PORT = 2181

@@ -18,18 +18,17 @@ import difflib
 import json
 import re
 import tomllib
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, fields, is_dataclass, replace
+from dataclasses import dataclass, field, is_dataclass, replace
 from pathlib import Path
 from types import MappingProxyType, UnionType
-from typing import Any, TypeAlias, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
 
 from quorate.node.config.address import NO_ADDRESS, WILDCARD_HOSTS, Address, parse_address, unreachable_reason
-from quorate.node.config.log import read_log, render_log
-from quorate.node.config.objects import ObjectsConfig, read_objects, render_objects
+from quorate.node.config.log import read_log
 from quorate.node.config.protocols import EXAMPLE_SPEC, PROTOCOL_NAMES, check_quorums, format_protocols, parse_protocols
-from quorate.node.config.reader import RENAMED_KEYS, SettingsReader, toml_value
+from quorate.node.config.reader import RENAMED_KEYS, SettingsReader, keys_of, render_section, toml_value
 from quorate.node.config.security import (
     LISTENERS,
     AdminConfig,
@@ -44,20 +43,14 @@ from quorate.node.config.security import (
 )
 from quorate.node.config.security import TlsConfig as TlsConfig
 from quorate.runtime.log_config import LogConfig
+from quorate.services.config import ServiceConfig
+from quorate.services.registry import DEFAULT_SERVICES, SERVICES
+from quorate.services.settings import ClientLimits, int_setting
 
 SettingValue: TypeAlias = str | int
 
 DEFAULT_REVISION_BUMP = 1_000_000_000
 """How far a restore advances revisions. etcd's recovery guide uses this value: a week of 1,500 writes per second."""
-
-SERVICE_GROUPS: Mapping[str, int] = MappingProxyType({"zookeeper": 1, "etcd": 2, "objects": 3})
-"""Maps each valid value of the `services` setting to the ID of the group that replicates the service.
-
-The IDs are stored in the WAL, snapshots and messages, so they must never change. ID 0 is the cluster group.
-"""
-
-DEFAULT_SERVICES = ("zookeeper", "etcd")
-"""The objects service is off by default, because it needs the user's code."""
 
 MAX_MEMBERS = 9
 """Every write waits for a majority, so a larger cluster would be slower and hardly safer."""
@@ -78,14 +71,6 @@ class ConfigError(Exception):
 
 
 DEFAULT_ADMIN = Address("127.0.0.1", 4181)
-DEFAULT_ZOOKEEPER = Address("127.0.0.1", 2181)
-DEFAULT_ETCD = Address("127.0.0.1", 2379)
-DEFAULT_OBJECTS = Address("127.0.0.1", 8000)
-
-
-def _int_field(default: int, low: int, high: int) -> Any:
-    """Declare an integer setting with a valid range from `low` to `high`, inclusive."""
-    return field(default=default, metadata={"low": low, "high": high})
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,28 +84,32 @@ class ListenConfig:
     """The address for replication traffic from other nodes. Defaults to this node's address in `[members]`."""
     admin: Address = DEFAULT_ADMIN
     """The address of the admin HTTP API, which serves `quorate status`, health checks, metrics and the web console."""
-    zookeeper: Address = DEFAULT_ZOOKEEPER
-    """The address for ZooKeeper clients. Used only if `services` includes `zookeeper`."""
-    etcd: Address = DEFAULT_ETCD
-    """The address for etcd clients. Used only if `services` includes `etcd`."""
-    objects: Address = DEFAULT_OBJECTS
-    """The address of the HTTP API for calling objects. It may be set only if `services` includes `objects`."""
+    clients: Mapping[str, Address] = field(default_factory=dict, metadata={"is_key": False})
+    """The address of each service, by name. A service that is omitted gets its default port on 127.0.0.1."""
+
+    def __post_init__(self) -> None:
+        defaults = {name: Address("127.0.0.1", spec.port) for name, spec in SERVICES.items()}
+        object.__setattr__(self, "clients", MappingProxyType({**defaults, **self.clients}))
+
+    def __getitem__(self, listener: str) -> Address:
+        """Return the address of a listener in `LISTENERS`."""
+        return self.peer if listener == "peer" else self.admin if listener == "admin" else self.clients[listener]
 
 
 @dataclass(frozen=True, slots=True)
 class TimingConfig:
     """The `[timing]` section: election and heartbeat timing. Use the same values on every node."""
 
-    election_timeout_ms: int = _int_field(300, 50, 60_000)
+    election_timeout_ms: int = int_setting(300, 50, 60_000)
     """Milliseconds that a follower waits without hearing from its leader before it starts an election. The actual wait
     is randomized between this value and twice this value. A lower value gives faster failover but risks needless
     elections.
     """
-    max_election_timeout_ms: int = _int_field(0, 0, 600_000)
+    max_election_timeout_ms: int = int_setting(0, 0, 600_000)
     """The upper bound, in milliseconds, for the election timeout, which grows automatically when round trips are slow.
     0 means ten times `election_timeout_ms`.
     """
-    heartbeat_interval_ms: int = _int_field(80, 5, 20_000)
+    heartbeat_interval_ms: int = int_setting(80, 5, 20_000)
     """Milliseconds between a leader's heartbeats. It must be at most a third of `election_timeout_ms`, so that two lost
     heartbeats do not cause an election.
     """
@@ -131,46 +120,26 @@ class TimingConfig:
 
 
 @dataclass(frozen=True, slots=True)
-class LimitsConfig:
+class LimitsConfig(ClientLimits):
     """The `[limits]` section: resource limits at which a node applies backpressure or rejects requests."""
 
-    max_request_bytes: int = _int_field(1 << 20, 1 << 10, 64 << 20)
-    """The maximum size of a client request, in bytes. Larger requests are rejected. The etcd service uses
-    `etcd.max_request_bytes` instead.
-    """
-    max_connections: int = _int_field(10_000, 1, 1_000_000)
-    """The maximum number of client connections to each service on this node. It is lowered at startup, with a warning,
-    if the process's open file limit is too small.
-    """
-    max_requests_in_flight: int = _int_field(1_000, 1, 1_000_000)
-    """The maximum number of unanswered requests on one ZooKeeper connection. At the limit, the node stops reading from
-    the connection until responses have been sent.
-    """
-    max_output_buffer_bytes: int = _int_field(4 << 20, 64 << 10, 1 << 30)
-    """The maximum number of bytes of additional responses that may queue up for a client that has stopped reading.
-    Beyond it, the node closes the connection. It must be at least `max_request_bytes`.
-    """
-    quota_bytes: int = _int_field(2 << 30, 1 << 20, 1 << 40)
-    """The storage quota, in bytes, which applies separately to ZooKeeper's znodes and to objects. Once it is reached,
-    writes that add data are rejected. The etcd service uses `etcd.quota_bytes` instead.
-    """
-    max_in_flight_bytes: int = _int_field(16 << 20, 64 << 10, 128 << 20)
+    max_in_flight_bytes: int = int_setting(16 << 20, 64 << 10, 128 << 20)
     """The maximum number of bytes of log entries that a leader has sent to one peer without an acknowledgment. At the
     limit, replication to that peer pauses.
     """
-    max_message_bytes: int = _int_field(1 << 20, 4 << 10, 64 << 20)
+    max_message_bytes: int = int_setting(1 << 20, 4 << 10, 64 << 20)
     """The maximum number of bytes of log entries in one message to a peer. A larger entry is sent in a message of its
     own.
     """
-    max_uncommitted_bytes: int = _int_field(64 << 20, 64 << 10, 4 << 30)
+    max_uncommitted_bytes: int = int_setting(64 << 20, 64 << 10, 4 << 30)
     """The maximum number of bytes of uncommitted log entries on a leader. At the limit, the leader accepts no more
     writes until some are committed. It must be at least `max_request_bytes` and `etcd.max_request_bytes`.
     """
-    max_log_cache_bytes: int = _int_field(32 << 20, 64 << 10, 4 << 30)
+    max_log_cache_bytes: int = int_setting(32 << 20, 64 << 10, 4 << 30)
     """The maximum number of bytes of committed log entries that are kept in memory for lagging peers. A peer that falls
     further behind receives a snapshot instead.
     """
-    leader_wait_timeout_ms: int = _int_field(3_000, 0, 60_000)
+    leader_wait_timeout_ms: int = int_setting(3_000, 0, 60_000)
     """Milliseconds that a write waits for a leader to be elected before it is rejected."""
 
 
@@ -178,61 +147,11 @@ class LimitsConfig:
 class StorageConfig:
     """The `[storage]` section: the size of WAL segments and the frequency of snapshots."""
 
-    segment_bytes: int = _int_field(16 << 20, 1 << 16, 1 << 30)
+    segment_bytes: int = int_setting(16 << 20, 1 << 16, 1 << 30)
     """The size of each preallocated WAL segment file, in bytes. Disk space is reclaimed in whole segments."""
-    snapshot_threshold_bytes: int = _int_field(64 << 20, 1 << 17, 64 << 30)
+    snapshot_threshold_bytes: int = int_setting(64 << 20, 1 << 17, 64 << 30)
     """The number of bytes that the WAL may grow by before the next snapshot is taken. A higher value means fewer
     snapshots, but more disk usage and slower restarts. It must be at least twice `segment_bytes`.
-    """
-
-
-@dataclass(frozen=True, slots=True)
-class EtcdConfig:
-    """The `[etcd]` section: settings of the etcd service. Use the same values on every node.
-
-    The defaults match etcd's, except that automatic compaction is enabled.
-    """
-
-    quota_bytes: int = _int_field(2 << 30, 1 << 20, 1 << 40)
-    """The storage quota for keys, values and their history, in bytes. Once it is reached, writes are rejected until
-    space is freed (etcd's `--quota-backend-bytes`).
-    """
-    max_request_bytes: int = _int_field(3 << 19, 1 << 10, 64 << 20)
-    """The maximum size of an etcd request, in bytes. Larger requests are rejected (etcd's `--max-request-bytes`)."""
-    max_txn_ops: int = _int_field(128, 1, 1_000_000)
-    """The maximum number of operations in one branch of a transaction. Larger transactions are rejected (etcd's
-    `--max-txn-ops`).
-    """
-    watch_progress_interval_ms: int = _int_field(600_000, 100, 86_400_000)
-    """Milliseconds without events after which a watch that requested progress notifications receives one."""
-    auth_token: str = "simple"
-    """The type of auth token that users receive when they authenticate: `simple`, or `jwt,...` with the options of
-    etcd's `--auth-token`. Relative key paths are resolved against the configuration file's directory.
-    """
-    auth_token_ttl_s: int = _int_field(300, 1, 86_400 * 365)
-    """Seconds after its last use at which a simple auth token expires (etcd's `--auth-token-ttl`)."""
-    bcrypt_cost: int = _int_field(10, 4, 31)
-    """The bcrypt cost factor for hashing passwords. Each increment doubles the time that a hash or a login takes."""
-    auto_compaction_retention_s: int = _int_field(3_600, 0, 86_400 * 3_650)
-    """Seconds of key history to keep. Older revisions are compacted automatically and can no longer be read or watched.
-    0, which is etcd's default, keeps the history until a client compacts it.
-    """
-
-
-@dataclass(frozen=True, slots=True)
-class ZooKeeperConfig:
-    """The `[zookeeper]` section: settings of the ZooKeeper service. Use the same values on every node.
-
-    The defaults match ZooKeeper's.
-    """
-
-    min_session_timeout_ms: int = _int_field(4_000, 100, 86_400_000)
-    """The minimum session timeout, in milliseconds. A client that requests less gets this value (ZooKeeper's
-    `minSessionTimeout`).
-    """
-    max_session_timeout_ms: int = _int_field(40_000, 100, 86_400_000)
-    """The maximum session timeout, in milliseconds. A client that requests more gets this value (ZooKeeper's
-    `maxSessionTimeout`).
     """
 
 
@@ -285,7 +204,11 @@ class NodeConfig:
     """The services that the cluster provides: any of `zookeeper`, `etcd` and `objects`. The list must be the same on
     every node and cannot be changed after the cluster is bootstrapped.
     """
-    etcd: EtcdConfig = EtcdConfig()
+    service_configs: Mapping[str, ServiceConfig] = field(
+        default_factory=lambda: MappingProxyType({name: spec.config_type() for name, spec in SERVICES.items()}),
+        metadata={"is_key": False},
+    )
+    """The section of each registered service, whether or not the service is enabled."""
     tls: TlsConfig | None = None
     """The `[tls]` section, which applies to every listener that has no section of its own. If unset, those listeners
     use plaintext.
@@ -305,12 +228,10 @@ class NodeConfig:
     admin: AdminConfig = field(default_factory=AdminConfig)
     audit: AuditConfig = field(default_factory=AuditConfig)
     log: LogConfig = field(default_factory=LogConfig)
-    objects: ObjectsConfig = field(default_factory=ObjectsConfig)
     name: str = ""
     """The member name that etcd clients see for this node. Defaults to `node-N`, where N is the node's ID."""
     requested_limits: LimitsConfig | None = field(default=None, kw_only=True, compare=False, metadata={"is_key": False})
     """The configured limits, if `limits` had to be lowered to fit this machine. This is not a setting."""
-    zookeeper: ZooKeeperConfig = ZooKeeperConfig()
 
     def display_name(self) -> str:
         return self.name or f"node-{self.node}"
@@ -328,7 +249,11 @@ class NodeConfig:
 
     def client_listeners(self) -> dict[str, Address]:
         """Return the listen address of each enabled service."""
-        return {service: getattr(self.listen, service) for service in self.services}
+        return {service: self.listen[service] for service in self.services}
+
+    def listeners(self) -> dict[str, Address]:
+        """Return the addresses of the peer listener, the admin listener and each enabled service."""
+        return {"peer": self.listen.peer, "admin": self.listen.admin, **self.client_listeners()}
 
     def tls_for(self, listener: str) -> TlsConfig | None:
         """Return a listener's TLS settings, or None if it uses plaintext.
@@ -342,11 +267,7 @@ class NodeConfig:
 def check_exposed_listeners(config: NodeConfig, source: str) -> None:
     """Raise ConfigError if a listener is open to other machines without protection and is not listed in `insecure`."""
     problems = []
-    for name, address in {
-        "peer": config.listen.peer,
-        "admin": config.listen.admin,
-        **config.client_listeners(),
-    }.items():
+    for name, address in config.listeners().items():
         if not is_loopback(address.host) and name not in config.insecure:
             problem = exposure_problem(name, config.tls_for(name), config.admin)
             problems += [f'listen.{name} = "{address}": {problem}'] if problem else []
@@ -361,11 +282,7 @@ def listener_protections(config: NodeConfig) -> dict[str, list[str]]:
     are required: "certificate", "secret", "token", or for the admin listener "login" (a certificate or a token).
     """
     result = {}
-    for name, address in {
-        "peer": config.listen.peer,
-        "admin": config.listen.admin,
-        **config.client_listeners(),
-    }.items():
+    for name, address in config.listeners().items():
         if address == NO_ADDRESS:
             continue
         tls = config.tls_for(name)
@@ -377,7 +294,7 @@ def listener_protections(config: NodeConfig) -> dict[str, list[str]]:
             applies |= {"certificate": needs_tls, "secret": config.secret_file is not None}
         else:
             applies["certificate"] = needs_tls and tls is not None and tls.client_ca is not None
-            applies["token"] = name == "objects" and config.objects.token_file is not None
+            applies["token"] = name in SERVICES and config.service_configs[name].caller_token_file() is not None
         result[name] = [protection for protection, is_set in applies.items() if is_set]
     return result
 
@@ -451,8 +368,9 @@ def _parse_override(dotted_key: str, text: str) -> object:
 
     Text that does not convert is returned unchanged, so that the reader reports it with the allowed values.
     """
-    declared: Any = NodeConfig
-    for name in dotted_key.split("."):
+    section, *names = dotted_key.split(".")
+    declared: Any = SERVICES[section].config_type if section in SERVICES else get_type_hints(NodeConfig).get(section)
+    for name in names:
         declared = get_type_hints(declared).get(name) if is_dataclass(declared) else None
     types = get_args(declared) if isinstance(declared, UnionType) else (declared,)
     if text in ("true", "false") and (bool in types or dotted_key == "insecure"):
@@ -489,57 +407,48 @@ def render_config(config: NodeConfig) -> str:
         "",
         "[listen]",
         *(
-            f'{setting.name} = "{getattr(config.listen, setting.name)}"'
-            for setting in fields(ListenConfig)
-            if _is_listener_enabled(setting.name, config.services)
-            or getattr(config.listen, setting.name) != setting.default
+            f'{name} = "{config.listen[name]}"'
+            for name in LISTENERS
+            if name in config.listeners() or config.listen[name] != ListenConfig(NO_ADDRESS)[name]
         ),
     ]
-    for name in _SCALAR_SECTIONS:
-        section = getattr(config, name)
-        changed = [
-            setting_field.name
-            for setting_field in fields(section)
-            if getattr(section, setting_field.name) != setting_field.default
-        ]
-        if changed:
-            lines += ["", f"[{name}]", *(f"{setting} = {toml_value(getattr(section, setting))}" for setting in changed)]
-    lines += render_objects(config.objects)
-    lines += render_log(config.log)
+    sections = {name: getattr(config, name) for name in _NODE_SECTIONS} | dict(config.service_configs)
+    for name, section in sections.items():
+        lines += render_section(name, section, type(section)())
+    lines += render_section("log", config.log, LogConfig())
     lines += render_security(config.tls, config.tls_overrides, config.admin, config.audit)
     return "\n".join(lines) + "\n"
 
 
-_SCALAR_SECTIONS = MappingProxyType(
+_NODE_SECTIONS = MappingProxyType({"timing": TimingConfig, "limits": LimitsConfig, "storage": StorageConfig})
+_SECTION_TYPES: Mapping[str, type] = MappingProxyType(
     {
-        "timing": TimingConfig,
-        "limits": LimitsConfig,
-        "storage": StorageConfig,
-        "etcd": EtcdConfig,
-        "zookeeper": ZooKeeperConfig,
+        **_NODE_SECTIONS,
+        **{name: spec.config_type for name, spec in SERVICES.items()},
+        **dict.fromkeys(("tls", *(f"tls.{listener}" for listener in LISTENERS)), TlsConfig),
+        "admin": AdminConfig,
+        "audit": AuditConfig,
+        "log": LogConfig,
     }
 )
-_LISTENERS = tuple(setting.name for setting in fields(ListenConfig))
 _KNOWN_KEYS = (
-    *("cluster", "node", "name", "data", "protocol", "services", "join", "secret_file", "insecure"),
-    *("members", "listen", "tls", "admin", "audit", "log", "objects"),
-    *(f"listen.{name}" for name in _LISTENERS),
-    *_SCALAR_SECTIONS,
     *(
-        f"{section}.{setting_field.name}"
-        for section, section_type in _SCALAR_SECTIONS.items()
-        for setting_field in fields(section_type)
+        "cluster",
+        "node",
+        "name",
+        "data",
+        "protocol",
+        "services",
+        "join",
+        "secret_file",
+        "insecure",
+        "members",
+        "listen",
     ),
-    *(f"tls.{setting_field.name}" for setting_field in fields(TlsConfig)),
-    *(f"tls.{listener}" for listener in LISTENERS),
-    *(f"tls.{listener}.{setting_field.name}" for listener in LISTENERS for setting_field in fields(TlsConfig)),
-    *(f"admin.{setting_field.name}" for setting_field in fields(AdminConfig)),
-    *(f"audit.{setting_field.name}" for setting_field in fields(AuditConfig)),
-    *(f"log.{setting_field.name}" for setting_field in fields(LogConfig)),
-    *(f"objects.{setting_field.name}" for setting_field in fields(ObjectsConfig)),
+    *(f"listen.{name}" for name in LISTENERS),
+    *(f"{section}.{key.name}" for section, section_type in _SECTION_TYPES.items() for key in keys_of(section_type)),
+    *_SECTION_TYPES,
 )
-
-_Section = TypeVar("_Section")
 
 
 class _NodeConfigReader(SettingsReader):
@@ -554,14 +463,12 @@ class _NodeConfigReader(SettingsReader):
         data = self._read_data_dir()
         join = self._read_join()
         services = self._read_services()
-        objects = read_objects(self, "objects" in (services or ()))
-        protocol = self._read_protocol(services or tuple(SERVICE_GROUPS), 0 if join else len(members))
+        protocol = self._read_protocol(services or tuple(SERVICES), 0 if join else len(members))
         listen = self._read_listen(members.get(node) if node is not None else None, services or ())
-        timing = self._read_section("timing", TimingConfig)
-        limits = self._read_section("limits", LimitsConfig)
-        storage = self._read_section("storage", StorageConfig)
-        etcd = self._read_section("etcd", EtcdConfig)
-        zookeeper = self._read_section("zookeeper", ZooKeeperConfig)
+        timing = self.read_fields("timing", TimingConfig)
+        limits = self.read_fields("limits", LimitsConfig)
+        storage = self.read_fields("storage", StorageConfig)
+        service_configs = self._read_service_configs(services or (), limits)
         tls, tls_overrides = read_tls(self)
         secret_file = (
             self.read_path("secret_file", self.tree["secret_file"], "file") if "secret_file" in self.tree else None
@@ -570,11 +477,9 @@ class _NodeConfigReader(SettingsReader):
         if timing is not None:
             self._check_timing(timing)
         if limits is not None:
-            self._check_limits(limits, etcd)
+            self._check_limits(limits)
         if storage is not None:
             self._check_storage(storage)
-        if zookeeper is not None:
-            self._check_zookeeper(zookeeper)
         if (
             cluster is None
             or node is None
@@ -584,8 +489,6 @@ class _NodeConfigReader(SettingsReader):
             or limits is None
             or storage is None
             or services is None
-            or etcd is None
-            or zookeeper is None
         ):
             return None
         return NodeConfig(
@@ -600,7 +503,7 @@ class _NodeConfigReader(SettingsReader):
             limits,
             storage,
             services,
-            etcd,
+            service_configs,
             tls,
             tls_overrides,
             secret_file,
@@ -608,9 +511,7 @@ class _NodeConfigReader(SettingsReader):
             admin,
             audit,
             log,
-            objects,
             name,
-            zookeeper,
         )
 
     def _check_unknown_keys(self, section: Mapping[str, Any], prefix: str = "") -> None:
@@ -753,27 +654,16 @@ class _NodeConfigReader(SettingsReader):
             return None
         # Without a valid [members] entry, the peer address has no default. That problem is reported elsewhere, so use a
         # placeholder and still check the other listeners.
-        addresses = {"peer": member_address or Address("127.0.0.1", 3181)}
-        addresses |= {
-            setting_field.name: setting_field.default
-            for setting_field in fields(ListenConfig)
-            if isinstance(setting_field.default, Address)
-        }
-        for name in _LISTENERS:
-            if name in section:
-                address = self._read_address(f"listen.{name}", section[name])
-                if address is None:
-                    return None
-                addresses[name] = address
-        if services and "objects" in section and "objects" not in services:
-            # Otherwise the cluster would be bootstrapped without objects, and its services cannot be changed later.
-            advice = 'run `quorate serve FILE`, or set services = ["objects"]'
-            self.report_invalid(
-                "listen.objects", str(addresses["objects"]), f"is set, but the objects service is not enabled: {advice}"
-            )
+        defaults = ListenConfig(member_address or Address("127.0.0.1", 3181))
+        addresses = {}
+        for name in LISTENERS:
+            address = self._read_address(f"listen.{name}", section[name]) if name in section else defaults[name]
+            if address is None:
+                return None
+            addresses[name] = address
         in_use: dict[str, Address] = {}
         for name, address in addresses.items():
-            if not _is_listener_enabled(name, services):
+            if name in SERVICES and name not in services:
                 continue
             for other, other_address in in_use.items():
                 if _addresses_conflict(address, other_address):
@@ -781,40 +671,30 @@ class _NodeConfigReader(SettingsReader):
                         f"listen.{name}", str(address), f"conflicts with listen.{other} ({other_address})"
                     )
             in_use[name] = address
-        return ListenConfig(**addresses)
+        return ListenConfig(addresses.pop("peer"), addresses.pop("admin"), addresses)
 
-    def _read_section(self, name: str, section_type: Callable[..., _Section]) -> _Section | None:
-        section = self.read_section(name)
-        if section is None:
-            return None
-        values: dict[str, SettingValue] = {}
-        is_valid = True
-        for setting in fields(section_type):  # type: ignore[arg-type]
-            value = section.get(setting.name, setting.default)
-            if isinstance(setting.default, str):
-                if isinstance(value, str):
-                    values[setting.name] = self._resolve_key_paths(value)
-                else:
-                    self.report_invalid(f"{name}.{setting.name}", value, "must be a string")
-                    is_valid = False
+    def _read_service_configs(
+        self, enabled: Collection[str], limits: LimitsConfig | None
+    ) -> Mapping[str, ServiceConfig]:
+        configs, listen = {}, self.tree.get("listen")
+        for name, spec in SERVICES.items():
+            config = self.read_fields(name, spec.config_type)
+            if config is None:
                 continue
-            low, high = setting.metadata["low"], setting.metadata["high"]
-            if not isinstance(value, int) or isinstance(value, bool) or not low <= value <= high:
-                self.report_invalid(f"{name}.{setting.name}", value, f"must be an integer from {low} to {high}")
-                is_valid = False
-            else:
-                values[setting.name] = value
-        return section_type(**values) if is_valid else None
-
-    def _resolve_key_paths(self, token: str) -> str:
-        """Resolve the key file paths in `etcd.auth_token` against the configuration file's directory."""
-        parts = [part.partition("=") for part in token.split(",")]
-        return ",".join(
-            f"{name}={(self._directory / value).absolute()}"
-            if name in ("priv-key", "pub-key")
-            else name + equals + value
-            for name, equals, value in parts
-        )
+            configs[name] = config.resolve_paths(self.directory)
+            for problem in config.problems((limits or LimitsConfig()).max_uncommitted_bytes):
+                self.report_invalid(*problem)
+            missing = config.missing_settings()
+            if name in enabled:
+                for key, hint in missing.items():
+                    self.report_missing(f"{name}.{key}", hint)
+            elif enabled and missing and isinstance(listen, dict) and name in listen:
+                # The file was written for the service's launcher, which supplies the missing settings.
+                advice = f"run `{spec.launcher}`, or " * bool(spec.launcher) + f'set services = ["{name}"]'
+                self.report_invalid(
+                    f"listen.{name}", listen[name], f"is set, but the {name} service is not enabled: {advice}"
+                )
+        return MappingProxyType(configs)
 
     def _check_timing(self, timing: TimingConfig) -> None:
         if timing.heartbeat_interval_ms * 3 > timing.election_timeout_ms:
@@ -831,7 +711,7 @@ class _NodeConfigReader(SettingsReader):
                 f"must be at least timing.election_timeout_ms ({timing.election_timeout_ms}), or 0",
             )
 
-    def _check_limits(self, limits: LimitsConfig, etcd: EtcdConfig | None) -> None:
+    def _check_limits(self, limits: LimitsConfig) -> None:
         for name in ("max_uncommitted_bytes", "max_output_buffer_bytes"):
             if getattr(limits, name) < limits.max_request_bytes:
                 self.report_invalid(
@@ -840,20 +720,6 @@ class _NodeConfigReader(SettingsReader):
                     f"must be at least limits.max_request_bytes ({limits.max_request_bytes}), so that the largest "
                     "request fits",
                 )
-        if etcd is not None and limits.max_uncommitted_bytes < etcd.max_request_bytes:
-            self.report_invalid(
-                "limits.max_uncommitted_bytes",
-                limits.max_uncommitted_bytes,
-                f"must be at least etcd.max_request_bytes ({etcd.max_request_bytes}), so that the largest request fits",
-            )
-
-    def _check_zookeeper(self, zookeeper: ZooKeeperConfig) -> None:
-        if zookeeper.max_session_timeout_ms < zookeeper.min_session_timeout_ms:
-            self.report_invalid(
-                "zookeeper.max_session_timeout_ms",
-                zookeeper.max_session_timeout_ms,
-                f"must be at least zookeeper.min_session_timeout_ms ({zookeeper.min_session_timeout_ms})",
-            )
 
     def _check_storage(self, storage: StorageConfig) -> None:
         if storage.snapshot_threshold_bytes < 2 * storage.segment_bytes:
@@ -866,19 +732,14 @@ class _NodeConfigReader(SettingsReader):
 
 
 def parse_services(names: object) -> tuple[str, ...]:
-    """Validate a list of service names and return them in the order of `SERVICE_GROUPS`. Raises ValueError."""
-    available = ", ".join(SERVICE_GROUPS)
+    """Validate a list of service names and return them in the order of `SERVICES`. Raises ValueError."""
+    available = ", ".join(SERVICES)
     if not isinstance(names, list) or not names:
         raise ValueError(f"must be a list of at least one of: {available}")
     for name in names:
-        if not isinstance(name, str) or name not in SERVICE_GROUPS:
+        if not isinstance(name, str) or name not in SERVICES:
             raise ValueError(f"unknown service {json.dumps(name, default=str)}: expected one of {available}")
-    return tuple(name for name in SERVICE_GROUPS if name in names)
-
-
-def _is_listener_enabled(listener: str, services: Collection[str]) -> bool:
-    """Return False for the listener of a service that is not enabled."""
-    return listener not in SERVICE_GROUPS or listener in services
+    return tuple(name for name in SERVICES if name in names)
 
 
 def _addresses_conflict(first: Address, second: Address) -> bool:

@@ -16,10 +16,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from types import MappingProxyType
 from typing import Final
 
 from quorate.consensus.api.quorums import FlexibleQuorum, Majority, Quorum, ThresholdQuorum
+from quorate.services.registry import SERVICES
 
 PROTOCOL_NAMES: Final = ("raft", "paxos", "zab")
 _FLEXIBLE_PAXOS_PATTERN: Final = re.compile(r"paxos:([1-9])\+([1-9])")
@@ -30,13 +30,10 @@ CLUSTER_GROUP: Final = 0
 CLUSTER_SERVICE: Final = "cluster"
 """The service name of the cluster group, which replicates the membership."""
 
-DEFAULT_PROTOCOLS: Final[Mapping[str, str]] = MappingProxyType(
-    {CLUSTER_SERVICE: "raft", "etcd": "raft", "zookeeper": "zab", "objects": "raft"}
-)
-"""The default protocol of each service. etcd and ZooKeeper use the same protocol as the original system."""
 
-DEFAULT_PROTOCOL: Final = "raft"
-"""The default for services that are not in `DEFAULT_PROTOCOLS`."""
+def default_protocol(service: str) -> str:
+    """Return a registered service's default protocol. The cluster group and embedded state machines use Raft."""
+    return SERVICES[service].protocol if service in SERVICES else "raft"
 
 
 def parse_protocols(spec: str | None, services: Iterable[str]) -> dict[str, str]:
@@ -47,7 +44,7 @@ def parse_protocols(spec: str | None, services: Iterable[str]) -> dict[str, str]
     """
     groups = sorted({*services, CLUSTER_SERVICE})
     if spec is None:
-        return {service: DEFAULT_PROTOCOLS.get(service, DEFAULT_PROTOCOL) for service in groups}
+        return {service: default_protocol(service) for service in groups}
     if "=" not in spec:
         return dict.fromkeys(groups, _validate_name(spec.strip()))
     explicit: dict[str, str] = {}
@@ -60,7 +57,7 @@ def parse_protocols(spec: str | None, services: Iterable[str]) -> dict[str, str]
         if service in explicit:
             raise ValueError(f"{service} is listed twice")
         explicit[service] = _validate_name(name)
-    return {service: explicit.get(service) or DEFAULT_PROTOCOLS.get(service, DEFAULT_PROTOCOL) for service in groups}
+    return {service: explicit.get(service) or default_protocol(service) for service in groups}
 
 
 def parse_stored_protocols(spec: str, services: Iterable[str]) -> dict[str, str]:

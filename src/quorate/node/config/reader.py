@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import Field, fields
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any
+from typing import Any, TypeVar
 
 RENAMED_KEYS: Mapping[str, str] = MappingProxyType(
     {
@@ -29,6 +30,9 @@ RENAMED_KEYS: Mapping[str, str] = MappingProxyType(
 """Maps each former configuration key to its current name. A former key is rejected with an error that names both."""
 
 
+_Section = TypeVar("_Section")
+
+
 class SettingsReader:
     """Reads settings from a node's parsed TOML file, and collects all validation errors instead of raising."""
 
@@ -36,7 +40,7 @@ class SettingsReader:
         """Create a reader that resolves relative paths against `directory`."""
         self.tree = tree
         self.problems: list[str] = []
-        self._directory = directory
+        self.directory = directory
 
     def report_invalid(self, name: str, value: object, requirement: str) -> None:
         """Record that the value of a setting does not meet `requirement`."""
@@ -55,12 +59,46 @@ class SettingsReader:
             return None
         return section
 
+    def read_fields(self, name: str, section_type: type[_Section]) -> _Section | None:
+        """Read a section that is declared with the functions of `services.settings`. Return None if it is invalid."""
+        section, problem_count = self.read_section(name) or {}, len(self.problems)
+        values: dict[str, object] = {}
+        for setting in keys_of(section_type):
+            if setting.name not in section:
+                continue
+            key, value, declared = f"{name}.{setting.name}", section[setting.name], setting.metadata
+            if "path" in declared:
+                value = self.read_path(key, value, declared["path"])
+            elif "low" in declared:
+                if type(value) is not int or not declared["low"] <= value <= declared["high"]:
+                    self.report_invalid(key, value, f"must be an integer from {declared['low']} to {declared['high']}")
+            elif not isinstance(value, str):
+                self.report_invalid(key, value, "must be a string")
+            values[setting.name] = value
+        return section_type(**values) if len(self.problems) == problem_count else None
+
     def read_path(self, name: str, value: object, description: str) -> Path | None:
         """Return `value` as an absolute path. Report a problem and return None if it is not a valid path."""
         if not isinstance(value, str) or not value or "\0" in value:
             self.report_invalid(name, value, f"must be the path of a {description}")
             return None
-        return (self._directory / value).absolute()
+        return (self.directory / value).absolute()
+
+
+def keys_of(section_type: Any) -> list[Field[Any]]:
+    """Return the fields of a section's dataclass that are keys of the configuration file."""
+    return [setting for setting in fields(section_type) if setting.metadata.get("is_key", True)]
+
+
+def render_section(name: str, section: Any, defaults: Any) -> Iterator[str]:
+    """Yield the TOML lines of one section, omitting the values that equal those in `defaults`."""
+    if section is None or section == defaults:
+        return
+    yield from ("", f"[{name}]")
+    for setting in keys_of(section):
+        value = getattr(section, setting.name)
+        if value is not None and value != getattr(defaults, setting.name, None):
+            yield f"{setting.name} = {toml_value(value)}"
 
 
 def toml_value(value: int | str | Path | Collection[str]) -> str:

@@ -22,9 +22,10 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final
 
-from quorate.node.config.reader import SettingsReader, toml_value
+from quorate.node.config.reader import SettingsReader, render_section
+from quorate.services.registry import SERVICES
 
-LISTENERS: Final = ("peer", "admin", "zookeeper", "etcd", "objects")
+LISTENERS: Final = ("peer", "admin", *SERVICES)
 """The listener names, which are the keys of `[listen]`."""
 AUDIT_REQUEST_TYPES: Final = ("reads", "writes")
 
@@ -190,19 +191,8 @@ def render_security(
     audit: AuditConfig,
 ) -> Iterator[str]:
     """Yield the TOML lines of the `[tls]`, `[admin]` and `[audit]` sections."""
-    yield from _render_section("tls", tls, None)
+    yield from render_section("tls", tls, None)
     for listener, listener_settings in overrides.items():
-        yield from _render_section(f"tls.{listener}", listener_settings, tls)
-    yield from _render_section("admin", admin, AdminConfig())
-    yield from _render_section("audit", audit, AuditConfig())
-
-
-def _render_section(name: str, section: Any, defaults: Any) -> Iterator[str]:
-    """Yield the TOML lines of one section, omitting the values that equal those in `defaults`."""
-    if section is None or section == defaults:
-        return
-    yield from ("", f"[{name}]")
-    for setting in fields(section):
-        value = getattr(section, setting.name)
-        if value is not None and value != getattr(defaults, setting.name, None):
-            yield f"{setting.name} = {toml_value(value)}"
+        yield from render_section(f"tls.{listener}", listener_settings, tls)
+    yield from render_section("admin", admin, AdminConfig())
+    yield from render_section("audit", audit, AuditConfig())

@@ -14,8 +14,7 @@ _IN_USE: Final = "is in use by another program"
 
 def listener_problems(config: NodeConfig) -> list[str]:
     """Return an error message, which names the setting, for each listen address that cannot be bound."""
-    listen = config.listen
-    listeners = {"peer": listen.peer, "admin": listen.admin, **config.client_listeners()}
+    listeners = config.listeners()
     problems = {name: address_problem(address) for name, address in listeners.items() if address != NO_ADDRESS}
     return [f"listen.{name} = {listeners[name]} {problem}" for name, problem in problems.items() if problem]
 

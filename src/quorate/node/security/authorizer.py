@@ -70,11 +70,12 @@ class Authorizer:
             kind: TokenFile(f"admin.{kind}_token_file", kind, path) for kind, path in files.items() if path is not None
         }
         self.browser_sessions = BrowserSessionSigner(self._tokens)
-        caller_token_file = config.objects.token_file
-        self.caller_tokens = (
-            None if caller_token_file is None else TokenFile("objects.token_file", "caller", caller_token_file)
-        )
-        """The bearer tokens that authorize calls to objects. If None, any client that can connect may call objects."""
+        self.caller_tokens = {
+            name: TokenFile(f"{name}.token_file", "caller", path)
+            for name, service_config in config.service_configs.items()
+            if (path := service_config.caller_token_file()) is not None
+        }
+        """The bearer tokens of the services that require one from their callers."""
         self._cluster = config.cluster
         self._is_open = not self._tokens and (tls is None or tls.ca is None)
         """True if no authentication is configured, so that every caller is an operator. Such a listener is open to
@@ -95,7 +96,7 @@ class Authorizer:
 
     def refresh(self) -> None:
         """Reload the token files and the certificate's host names."""
-        for tokens in [*self._tokens.values(), *([self.caller_tokens] if self.caller_tokens is not None else [])]:
+        for tokens in [*self._tokens.values(), *self.caller_tokens.values()]:
             tokens.refresh()
         try:
             self._cert_hosts = self._read_cert_hosts()

@@ -10,12 +10,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from quorate.net.grpc.alpn import ALPN_PROTOCOLS
 from quorate.net.tls.contexts import EncryptedKeyError, peer_client_context, server_context
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.security import TlsConfig, is_loopback
 from quorate.security.certificate_identity import CertificateIdentity
+from quorate.services.registry import SERVICES
 
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
@@ -50,7 +50,7 @@ def load_tls_files(config: NodeConfig) -> dict[str, TlsFiles]:
             # Loopback traffic cannot be intercepted, and admin callers must authenticate anyway, so plaintext is
             # allowed.
             is_local_admin = listener == "admin" and is_loopback(config.listen.admin.host)
-            protocols = ALPN_PROTOCOLS if listener == "etcd" else ()
+            protocols = SERVICES[listener].alpn if listener in SERVICES else ()
             allows_plaintext = is_local_admin or listener in config.insecure
             identity = (
                 CertificateIdentity(config.cluster, "node", str(config.node))

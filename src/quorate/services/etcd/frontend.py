@@ -25,7 +25,7 @@ from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.auth.passwords import PasswordHasher
 from quorate.services.etcd.auth.tokens import TokenProvider
 from quorate.services.etcd.browse import EtcdBrowser
-from quorate.services.etcd.common.config import ADMIN_METHOD, EtcdOptions
+from quorate.services.etcd.common.config import ADMIN_METHOD, EtcdConfig
 from quorate.services.etcd.common.response_header import HeaderWriter, etcd_cluster_id, etcd_member_id
 from quorate.services.etcd.gateway.gateway import Gateway
 from quorate.services.etcd.gateway.http_endpoints import HttpEndpoints
@@ -82,7 +82,7 @@ class EtcdFrontend:
     """
 
     def __init__(
-        self, store: Store, group: Group, config: FrontendConfig, options: EtcdOptions, tokens: TokenProvider
+        self, store: Store, group: Group, config: FrontendConfig, options: EtcdConfig, tokens: TokenProvider
     ) -> None:
         self._store = store
         self._config = config
@@ -121,7 +121,7 @@ class EtcdFrontend:
             timeout_ms,
         )
         self._auto_compactor = AutoCompactor(
-            store, group, self._write_queue, options.history_retention_ms, options.max_request_bytes
+            store, group, self._write_queue, options.auto_compaction_retention_s * 1_000, options.max_request_bytes
         )
         self._revision_times = RevisionTimes()
         self._browser = EtcdBrowser(store, self._revision_times, self._watch_manager, self._write_queue.propose)
@@ -140,7 +140,7 @@ class EtcdFrontend:
         )
         gateway = Gateway(methods, endpoints.handlers(), max_message_bytes, options.max_txn_ops)
         http_options = HttpOptions(
-            max_connections=config.max_connections,
+            max_connections=config.limits.max_connections,
             max_body_bytes=2 * max_message_bytes,  # allows for base64 and field names
             keep_alive_s=HTTP_KEEP_ALIVE_S,
             request_timeout_s=HTTP_REQUEST_TIMEOUT_S,
@@ -152,9 +152,9 @@ class EtcdFrontend:
             methods,
             ServerOptions(
                 max_message_bytes=max_message_bytes,
-                max_connections=config.max_connections,
+                max_connections=config.limits.max_connections,
                 max_streams=MAX_STREAMS,
-                max_unread_bytes=config.max_output_buffer_bytes,
+                max_unread_bytes=config.limits.max_output_buffer_bytes,
                 drain_timeout_s=DRAIN_TIMEOUT_S,
             ),
             config.input_scheduler,

@@ -7,19 +7,21 @@ from functools import partial
 from typing import TypeAlias
 
 from quorate.services.api import FrontendConfig, Group, Service
+from quorate.services.config import ServiceContext
 from quorate.services.etcd.auth.tokens import SimpleTokens, TokenProvider
-from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.frontend import EtcdFrontend
 from quorate.services.etcd.store.store import Store
 
 TokenProviderFactory: TypeAlias = Callable[[Store, Group], TokenProvider]
 
 
-def make_service(options: EtcdOptions) -> Service:
+def create_service(options: EtcdConfig, context: ServiceContext | None = None) -> Service:
     """Return the etcd service for one node.
 
     Args:
         options: The etcd settings, which should be the same on all nodes of a cluster.
+        context: Unused.
 
     Raises:
         OSError: `options.auth_token` is invalid, or its key files cannot be read.
@@ -32,9 +34,13 @@ def make_service(options: EtcdOptions) -> Service:
     return Service("etcd", partial(Store, options.quota_bytes), create_frontend)
 
 
-def _token_provider_factory(options: EtcdOptions) -> TokenProviderFactory:
+def create_store() -> Store:
+    return Store()
+
+
+def _token_provider_factory(options: EtcdConfig) -> TokenProviderFactory:
     if options.auth_token == "simple":
-        return lambda store, _: SimpleTokens(store.auth_store, options.token_ttl_ms)
+        return lambda store, _: SimpleTokens(store.auth_store, options.auth_token_ttl_s * 1_000)
     # Imported here so that the JWT dependencies are only required when JWT tokens are configured.
     from quorate.services.etcd.auth.jwt_tokens import JwtTokens, load_jwt_config
 

@@ -23,10 +23,11 @@ from quorate.objects.protocol.messages import Call, Catalogue, ObjectName
 from quorate.objects.protocol.worker_api import Worker
 from quorate.services.api import FrontendConfig, Group, ReadInfo, ReadOptions, RejectReason
 from quorate.services.objects.browse import ObjectsBrowser
+from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.call_queues import CallQueues, QueuedCall
 from quorate.services.objects.execution.leader_forwarder import MAX_ID_ATTEMPTS, LeaderForwarder
 from quorate.services.objects.execution.messages import ForwardRequest, PeerMessenger
-from quorate.services.objects.execution.quota import OpaqueKeyLimits, Quota
+from quorate.services.objects.execution.quota import Quota, opaque_key_bytes
 from quorate.services.objects.execution.read_only_calls import READ_RETRY_DELAY_S, ReadOnlyCalls
 from quorate.services.objects.execution.result import (
     KeyPage,
@@ -86,14 +87,14 @@ class ObjectsFrontend:
         config: FrontendConfig,
         worker: Worker,
         create_listener: Callable[[ObjectsFrontend, FrontendConfig], Listener],
-        key_limits: OpaqueKeyLimits,
+        settings: ObjectsConfig,
     ) -> None:
         self._store: Final = store
         self._group: Final = group
         self._worker: Final = WorkerClient(worker, group.format)
         self._messenger: Final = PeerMessenger(group)
         self._throttle: Final = WriteThrottle(group, self.on_drain)
-        speculative, quota = SpeculativeState(store), Quota(store, config.quota_bytes)
+        speculative, quota = SpeculativeState(store), Quota(store, config.limits.quota_bytes)
         self._quota: Final = quota
         self._call_queues: Final = CallQueues(store, group, self._throttle, self._worker, speculative, quota)
         self._read_only_calls: Final = ReadOnlyCalls(store, group, self._worker)
@@ -102,8 +103,10 @@ class ObjectsFrontend:
             store, group, self._throttle, self._worker, speculative, self._call_queues, self._forwarder, quota
         )
         self._scheduler: Final = TaskScheduler(store, group, self._worker, self._call_queues, self._run_task)
-        self._key_limits: Final = key_limits
-        self._sweeper: Final = Sweeper(store, group, self._call_queues.is_leader, key_limits.retention_ms)
+        self._idempotency_cache_bytes: Final = settings.idempotency_cache_bytes
+        self._sweeper: Final = Sweeper(
+            store, group, self._call_queues.is_leader, settings.idempotency_retention_s * 1_000
+        )
         self._transfer_at_ms = 0
         """The time at which this node transfers its leadership if calls are waiting and its code is still not
         loaded.
@@ -203,7 +206,7 @@ class ObjectsFrontend:
 
     def _is_cache_full_for(self, request_id: str) -> bool:
         """Return whether the id is opaque and new while the cache is full, according to this node's store."""
-        if not len(self._store.opaque_index) or not self._key_limits.is_full(self._store):
+        if not len(self._store.opaque_index) or opaque_key_bytes(self._store) < self._idempotency_cache_bytes:
             return False
         key = make_result_key(request_id)
         return key >= OPAQUE_PREFIX and self._store.results.get(key) is None

@@ -164,7 +164,9 @@ class HttpListener:
         self._authenticate = authenticate
         self._config = config
         self._is_loopback_only = config.host in LOOPBACK_HOSTS
-        options = HttpOptions(config.max_connections, config.max_request_bytes, KEEP_ALIVE_S, response_timeout_s=None)
+        options = HttpOptions(
+            config.limits.max_connections, config.limits.max_request_bytes, KEEP_ALIVE_S, response_timeout_s=None
+        )
         self._server = HttpServer(
             with_audit_log(self._handle_request, config.audit, self._principal_of), options, config.input_scheduler
         )

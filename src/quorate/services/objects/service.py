@@ -3,28 +3,48 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from quorate.objects.protocol.worker_api import Worker
 from quorate.services.api import FrontendConfig, Group, Service
-from quorate.services.objects.execution.quota import OpaqueKeyLimits
+from quorate.services.config import ServiceContext
+from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.frontend import Listener, ObjectsFrontend
 from quorate.services.objects.store.store import Store
+
+
+def create_service(config: ObjectsConfig, context: ServiceContext) -> Service:
+    """Return the objects service for one node, which serves HTTP and runs the user's code in worker processes."""
+    # The simulator and `quorate.Server` use `make_service`, and need not import the code that manages processes.
+    from quorate.services.objects.http import HttpListener
+    from quorate.services.objects.workers.pool import WorkerPair
+    from quorate.services.objects.workers.supervisor import WorkerOptions
+
+    assert config.code is not None, "the node checks `missing_settings` first"
+    options = WorkerOptions(
+        config.code, config.call_timeout_ms / 1000, config.max_memory_bytes, context.log, context.node
+    )
+    return make_service(lambda: WorkerPair(options), partial(HttpListener, authenticate=context.authenticate), config)
+
+
+def create_store() -> Store:
+    return Store()
 
 
 def make_service(
     create_worker: Callable[[], Worker],
     create_listener: Callable[[ObjectsFrontend, FrontendConfig], Listener],
-    key_limits: OpaqueKeyLimits | None = None,
+    settings: ObjectsConfig | None = None,
 ) -> Service:
-    """Return the objects service for one node.
+    """Return the objects service with the given kind of worker and listener.
 
     Args:
         create_worker: Creates the worker that runs user code.
         create_listener: Creates the listener that accepts client requests.
-        key_limits: Limits on the cached results of opaque idempotency keys. `None` uses the defaults.
+        settings: The `[objects]` section. `None` uses the defaults.
     """
 
     def create_frontend(store: Store, group: Group, config: FrontendConfig) -> ObjectsFrontend:
-        return ObjectsFrontend(store, group, config, create_worker(), create_listener, key_limits or OpaqueKeyLimits())
+        return ObjectsFrontend(store, group, config, create_worker(), create_listener, settings or ObjectsConfig())
 
     return Service("objects", Store, create_frontend)

@@ -31,6 +31,7 @@ from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.zookeeper.admin import four_letter
 from quorate.services.zookeeper.admin.browse import ZnodeBrowser
 from quorate.services.zookeeper.audit import AuditProtocol
+from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.server import quota
 from quorate.services.zookeeper.server.connection import (
     REPLY_FRAME_HEADER,
@@ -48,7 +49,6 @@ from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.server.session_manager import SessionManager
 from quorate.services.zookeeper.server.submitter import CommandSubmitter
 from quorate.services.zookeeper.store import commands
-from quorate.services.zookeeper.store.session import SessionTimeouts
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.tree import EventItem, Result
 from quorate.wire.zookeeper.errors import ErrorCode
@@ -74,7 +74,7 @@ class ZooKeeperFrontend:
     It implements `quorate.services.api.Frontend` for the node, and `ConnectionHost` for the connections.
     """
 
-    def __init__(self, store: Store, group: Group, config: FrontendConfig, session_timeouts: SessionTimeouts) -> None:
+    def __init__(self, store: Store, group: Group, config: FrontendConfig, session_timeouts: ZooKeeperConfig) -> None:
         self.store = store
         store.on_events = self._on_events
         self.group = group
@@ -147,7 +147,7 @@ class ZooKeeperFrontend:
             "in_flight": self.connections.outstanding(),
             "watches": self.watches.count(),
             "events": self.counters.events,
-            "alarm": int(quota.is_exceeded(self.store.tree, self.config.quota_bytes)),
+            "alarm": int(quota.is_exceeded(self.store.tree, self.config.limits.quota_bytes)),
         }
 
     def data_browser(self) -> ZnodeBrowser:

@@ -6,15 +6,20 @@ from functools import partial
 from typing import Final
 
 from quorate.services.api import Service
+from quorate.services.config import ServiceContext
+from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.frontend import ZooKeeperFrontend
-from quorate.services.zookeeper.store.session import SessionTimeouts
 from quorate.services.zookeeper.store.store import Store
 
 
-def make_service(session_timeouts: SessionTimeouts) -> Service:
-    """Return the ZooKeeper service, which grants session timeouts in this range."""
-    return Service("zookeeper", Store, partial(ZooKeeperFrontend, session_timeouts=session_timeouts))
+def create_service(config: ZooKeeperConfig, context: ServiceContext | None = None) -> Service:
+    """Return the ZooKeeper service for one node."""
+    return Service("zookeeper", Store, partial(ZooKeeperFrontend, session_timeouts=config))
 
 
-ZOOKEEPER: Final = make_service(SessionTimeouts())
+def create_store() -> Store:
+    return Store()
+
+
+ZOOKEEPER: Final = create_service(ZooKeeperConfig())
 """The service with default settings."""

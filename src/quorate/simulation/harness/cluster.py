@@ -106,7 +106,9 @@ class SimulatedCluster:
         host = node_host(node)
         member_ids = sorted({*self.initial_members, node})
         members = {member: Address(node_host(member), PEER_PORT) for member in member_ids}
-        listen = ListenConfig(Address(host, PEER_PORT), Address(host, ADMIN_PORT), Address(host, CLIENT_PORT))
+        listen = ListenConfig(
+            Address(host, PEER_PORT), Address(host, ADMIN_PORT), {"zookeeper": Address(host, CLIENT_PORT)}
+        )
         return NodeConfig(
             "simulated",
             node,

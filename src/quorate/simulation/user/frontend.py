@@ -123,8 +123,8 @@ class StateMachineFrontend:
 
     def connection_made(self, connection: Connection) -> None:
         self._connections[connection] = None
-        if len(self._connections) > self.config.max_connections:
-            connection.abort(f"exceeded the limit of {self.config.max_connections} connections")
+        if len(self._connections) > self.config.limits.max_connections:
+            connection.abort(f"exceeded the limit of {self.config.limits.max_connections} connections")
 
     def connection_lost(self, connection: Connection) -> None:
         self._connections.pop(connection, None)
@@ -183,7 +183,7 @@ class Connection(asyncio.Protocol):
         self.in_flight = 0
         """The number of commands that were accepted and have no reply yet."""
         self.is_open = True
-        self._frames = FrameDecoder(REQUEST_HEADER, frontend.config.max_request_bytes)
+        self._frames = FrameDecoder(REQUEST_HEADER, frontend.config.limits.max_request_bytes)
         self._pending_replies: list[bytes] = []
         self._is_reading = True
         self._is_writing_paused = False
@@ -233,7 +233,7 @@ class Connection(asyncio.Protocol):
             self.is_open
             and not self.frontend.is_overloaded
             and not self._is_writing_paused
-            and self.in_flight < self.frontend.config.max_requests_in_flight
+            and self.in_flight < self.frontend.config.limits.max_requests_in_flight
         )
 
     def update_reading(self) -> None:
@@ -259,7 +259,7 @@ class Connection(asyncio.Protocol):
             return
         self._write()
         growth_bytes = self.transport.get_write_buffer_size() - self._buffered_bytes_at_pause
-        if self._is_writing_paused and growth_bytes > self.frontend.config.max_output_buffer_bytes:
+        if self._is_writing_paused and growth_bytes > self.frontend.config.limits.max_output_buffer_bytes:
             self.abort(f"is not reading its replies ({growth_bytes} more bytes were buffered since it stopped)")
         else:
             self.process_input()

@@ -85,7 +85,7 @@ def test_a_new_node_copies_every_setting_that_is_not_specific_to_a_node() -> Non
     old = production_config()
     new = config_for_new_node(old, "10.0.0.4:3181")
     assert (new.node, new.name, new.join) == (3, "", True)
-    assert new.listen == replace(old.listen, etcd=parse_address("10.0.0.4:2379"))
+    assert new.listen == replace(old.listen, clients={**old.listen.clients, "etcd": parse_address("10.0.0.4:2379")})
     assert old.tls is not None
     assert new.tls == replace(old.tls, cert=Path("/etc/q/node-3.pem"), key=Path("/etc/q/node-3.key"))
     specific = ("node", "name", "join", "data", "members", "listen", "tls")

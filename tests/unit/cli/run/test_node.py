@@ -81,7 +81,7 @@ def test_flags_override_config_file(tmp_path: Path, started_configs: list[NodeCo
     (config,) = started_configs
     assert config.node == 1
     assert config.data == Path.cwd() / "elsewhere"
-    assert config.listen.zookeeper == Address("0.0.0.0", 1)
+    assert config.listen["zookeeper"] == Address("0.0.0.0", 1)
     assert config.listen.admin == Address("::1", 2)
     assert config.listen.peer == Address("0.0.0.0", 3)
     assert config.timing.election_timeout_ms == 900

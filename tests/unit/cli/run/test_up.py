@@ -180,8 +180,8 @@ def test_each_node_gets_its_own_ports_and_data_directory(tmp_path: Path) -> None
     configs = [build_node_config(tmp_path, metadata, PORTS, node) for node in range(3)]
     for node, config in enumerate(configs):
         assert load_config(write_node_config(tmp_path, config)) == config
-        assert config.listen.zookeeper == Address("127.0.0.1", 2181 + node)
-        assert config.listen.etcd == Address("127.0.0.1", 2379 + node)
+        assert config.listen["zookeeper"] == Address("127.0.0.1", 2181 + node)
+        assert config.listen["etcd"] == Address("127.0.0.1", 2379 + node)
         assert config.services == BOTH_SERVICES
         assert config.listen.peer == config.members[node] == Address("127.0.0.1", 3181 + node)
         assert config.listen.admin == Address("127.0.0.1", 4181 + node)

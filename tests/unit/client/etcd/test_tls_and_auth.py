@@ -58,7 +58,7 @@ def secure_address(
         cluster = Cluster(directory, 1, {"tls": tls}, services=["etcd"])
         try:
             cluster.start()
-            yield str(cluster.nodes[0].config.listen.etcd)
+            yield str(cluster.nodes[0].config.listen["etcd"])
         finally:
             cluster.close()
         return

@@ -14,9 +14,7 @@ from hypothesis import strategies as st
 
 from quorate.node.config.address import Address, parse_address
 from quorate.node.config.config import (
-    SERVICE_GROUPS,
     ConfigError,
-    EtcdConfig,
     LimitsConfig,
     ListenConfig,
     NodeConfig,
@@ -27,8 +25,11 @@ from quorate.node.config.config import (
     make_config,
     render_config,
 )
-from quorate.node.config.objects import ObjectsConfig
 from quorate.node.config.reader import RENAMED_KEYS
+from quorate.services.etcd.common.config import EtcdConfig
+from quorate.services.objects.config import ObjectsConfig
+from quorate.services.registry import SERVICES
+from quorate.services.zookeeper.config import ZooKeeperConfig
 
 MINIMAL = """
 cluster = "lab"
@@ -61,11 +62,11 @@ def test_minimal_file_gets_the_defaults(tmp_path: Path) -> None:
     assert config.protocol is None
     assert config.members == {node: Address(f"10.0.0.{node + 1}", 3181) for node in range(3)}
     assert config.listen.peer == Address("10.0.0.2", 3181)
-    assert config.listen.zookeeper == Address("127.0.0.1", 2181)
-    assert config.listen.etcd == Address("127.0.0.1", 2379)
+    assert config.listen["zookeeper"] == Address("127.0.0.1", 2181)
+    assert config.listen["etcd"] == Address("127.0.0.1", 2379)
     assert config.listen.admin == Address("127.0.0.1", 4181)
     assert config.services == ("zookeeper", "etcd")
-    assert config.etcd == EtcdConfig(2 << 30, 3 << 19, 128, 600_000)
+    assert config.service_configs["etcd"] == EtcdConfig(2 << 30, 3 << 19, 128, 600_000)
     assert config.tls is None
     assert (config.timing, config.limits, config.storage) == (TimingConfig(), LimitsConfig(), StorageConfig())
     assert config.limits.max_request_bytes == 1 << 20
@@ -78,7 +79,7 @@ def test_overrides_take_precedence_over_the_file(tmp_path: Path) -> None:
     config = load_config(file, {"node": 2, "listen.zookeeper": "[::1]:99", "timing.election_timeout_ms": 1000})
     assert config.node == 2
     assert config.listen.peer == Address("10.0.0.3", 3181)
-    assert config.listen.zookeeper == Address("::1", 99)
+    assert config.listen["zookeeper"] == Address("::1", 99)
     assert config.timing.election_timeout_ms == 1000
 
 
@@ -180,10 +181,8 @@ def test_error_names_the_invalid_setting_and_its_allowed_values(changes: dict[st
 
 
 def test_session_timeout_range_is_configurable_and_validated() -> None:
-    assert make_config(minimal()).zookeeper.min_session_timeout_ms == 4_000
-    assert (
-        make_config(minimal(), {"zookeeper.max_session_timeout_ms": 90_000}).zookeeper.max_session_timeout_ms == 90_000
-    )
+    config = make_config(minimal(), {"zookeeper.max_session_timeout_ms": 90_000})
+    assert config.service_configs["zookeeper"] == ZooKeeperConfig(4_000, 90_000)
     assert config_problems(minimal(zookeeper={"max_session_timeout_ms": 3_000})) == (
         "zookeeper.max_session_timeout_ms = 3000: must be at least zookeeper.min_session_timeout_ms (4000)",
     )
@@ -203,8 +202,8 @@ def test_only_listeners_of_enabled_services_can_conflict() -> None:
 
 
 def test_each_service_has_its_own_group_and_listener() -> None:
-    assert len({0, *SERVICE_GROUPS.values()}) == len(SERVICE_GROUPS) + 1
-    assert {f"listen.{service}" for service in SERVICE_GROUPS} <= {f"listen.{s.name}" for s in fields(ListenConfig)}
+    assert len({0, *(spec.group_id for spec in SERVICES.values())}) == len(SERVICES) + 1
+    assert ListenConfig(Address("h", 1)).clients.keys() == SERVICES.keys()
 
 
 def test_tls_paths_are_relative_to_the_config_file(tmp_path: Path) -> None:
@@ -219,7 +218,7 @@ def test_jwt_key_paths_are_relative_to_the_config_file(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(MINIMAL + '[etcd]\nauth_token = "jwt,sign-method=RS256,priv-key=jwt.key,pub-key=/etc/jwt.pem"\n')
     expected = f"jwt,sign-method=RS256,priv-key={tmp_path}/jwt.key,pub-key=/etc/jwt.pem"
-    assert load_config(file).etcd.auth_token == expected
+    assert load_config(file).service_configs["etcd"] == EtcdConfig(auth_token=expected)
 
 
 @pytest.mark.parametrize("missing", ["cluster", "node", "data"])
@@ -232,7 +231,7 @@ def test_error_names_the_missing_setting(missing: str) -> None:
 
 def test_two_hosts_may_use_the_same_port() -> None:
     config = make_config(minimal(listen={"zookeeper": "10.0.0.2:2181", "admin": "127.0.0.1:2181"}))
-    assert config.listen.admin.port == config.listen.zookeeper.port
+    assert config.listen.admin.port == config.listen["zookeeper"].port
 
 
 @pytest.mark.parametrize(
@@ -274,7 +273,7 @@ def configs(draw: st.DrawFn) -> NodeConfig:
             "data": "/" + draw(st.text(st.characters(exclude_characters="\0", codec="utf-8"), max_size=20)),
             "members": {str(node): f"10.0.0.{node}:{draw(st.integers(1, 1000))}" for node in ids},
             "listen": {"zookeeper": "[::1]:2000", "admin": "0.0.0.0:2001", "etcd": "10.1.1.1:2379"},
-            "services": draw(st.lists(st.sampled_from([*SERVICE_GROUPS]), min_size=1)),
+            "services": draw(st.lists(st.sampled_from([*SERVICES]), min_size=1)),
             "etcd": section(EtcdConfig, "quota_bytes", "max_txn_ops"),
             "objects": {"code": "shop.py", **section(ObjectsConfig, "call_timeout_ms", "max_memory_bytes")},
             **draw(

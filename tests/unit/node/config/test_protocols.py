@@ -5,7 +5,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.consensus.registry import PROTOCOLS
-from quorate.node.config.config import DEFAULT_SERVICES
 from quorate.node.config.protocols import (
     CLUSTER_SERVICE,
     PROTOCOL_NAMES,
@@ -16,6 +15,7 @@ from quorate.node.config.protocols import (
     parse_stored_protocols,
     strip_quorum_sizes,
 )
+from quorate.services.registry import DEFAULT_SERVICES
 
 BOTH = DEFAULT_SERVICES
 

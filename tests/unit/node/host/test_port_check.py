@@ -6,7 +6,6 @@ import asyncio
 import socket
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -29,8 +28,8 @@ def used_address() -> Iterator[Address]:
 
 
 def config(data_dir: Path, **listen: Address) -> NodeConfig:
-    defaults = ListenConfig(ANY_PORT, ANY_PORT, ANY_PORT, ANY_PORT)
-    return NodeConfig("lab", 0, data_dir, {0: ANY_PORT}, replace(defaults, **listen), services=("etcd",))
+    addresses = ListenConfig(listen.pop("peer", ANY_PORT), listen.pop("admin", ANY_PORT), {"etcd": ANY_PORT, **listen})
+    return NodeConfig("lab", 0, data_dir, {0: ANY_PORT}, addresses, services=("etcd",))
 
 
 @pytest.mark.parametrize("listener", ["peer", "admin", "etcd"])

@@ -154,7 +154,7 @@ class AdmissionHarness:
         self.now_ms = 0
         self.store = ClusterStore()
         addresses = {node: Address("10.0.0.9", int(port)) for node, port in members.items()}
-        listen = ListenConfig(addresses[0], Address("10.0.0.9", 1), Address("10.0.0.9", 2))
+        listen = ListenConfig(addresses[0], Address("10.0.0.9", 1), {"zookeeper": Address("10.0.0.9", 2)})
         config = NodeConfig("paris", 0, Path("unused"), addresses, listen)
         identity = Identity.open(SimulatedDisk(), "paris", 0, "0" * 32, "raft")
         identity.record_join("c" * 32)

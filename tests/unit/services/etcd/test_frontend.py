@@ -12,7 +12,7 @@ import pytest
 
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.services.api import RejectReason
-from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.common.response_header import etcd_cluster_id, etcd_member_id
 from quorate.services.etcd.frontend import COMPACTION_BATCH_SIZE
 from quorate.wire.etcd import etcd_pb2 as pb
@@ -36,7 +36,7 @@ def shared_cluster() -> Iterator[ClusterHarness]:
 
 @pytest.fixture
 def frontends() -> Iterator[ClusterHarness]:
-    with running_frontends(options=EtcdOptions(request_timeout_ms=300), lease_margin_ms=100) as frontends:
+    with running_frontends(options=EtcdConfig(request_timeout_ms=300), lease_margin_ms=100) as frontends:
         yield frontends
 
 

@@ -14,7 +14,7 @@ from google.protobuf import json_format
 
 from quorate.net.grpc.chunked_message import CHUNK_BYTES, ChunkedMessage
 from quorate.net.grpc.status import GrpcError
-from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.gateway.json_encode import MessageWindow, to_json_chunks
 from quorate.services.etcd.gateway.routes import make_routes
 from quorate.services.etcd.mvcc import response_parts
@@ -115,7 +115,7 @@ def frontends() -> Iterator[ClusterHarness]:
         for number in range(10):
             put(cluster.nodes[0].store, b"k%d" % number, VALUE)
 
-    with running_frontends(1, EtcdOptions(max_txn_ops=10_000)) as frontends:
+    with running_frontends(1, EtcdConfig(max_txn_ops=10_000)) as frontends:
         frontends.run_on_loop(fill, frontends.cluster)
         yield frontends
 

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from quorate.objects.protocol.request_id import request_timestamp_ms
-from quorate.services.objects.execution.quota import OpaqueKeyLimits
+from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.result import RequestResult
 from quorate.services.objects.store.commands import Commit, Sweep, make_result_key
 from quorate.services.objects.store.store import MAX_CLOCK_SKEW_MS, RESULT_RETENTION_MS, Store
@@ -26,7 +26,7 @@ UUID = "8e03978e-40d5-43e8-bc93-6894a57f9324"
 
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
-    cluster = Cluster(key_limits=OpaqueKeyLimits(retention_ms=8_000, cache_bytes=1_000))
+    cluster = Cluster(settings=ObjectsConfig(idempotency_retention_s=8, idempotency_cache_bytes=1_000))
     yield cluster
     vars(cluster).clear()
     with warnings.catch_warnings():

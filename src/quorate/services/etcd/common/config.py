@@ -1,9 +1,14 @@
-"""Configuration options of the etcd service. Options that etcd also has use etcd's defaults."""
+"""The configuration of the etcd service."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Final
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final, Self
+
+from quorate.services.config import ServiceConfig
+from quorate.services.settings import int_setting, internal
 
 ADMIN_METHOD: Final = "/quorate.Node/Admin"
 """A Quorate extension that returns the `host:port` of the node's admin listener as text, so that tools can find the
@@ -12,44 +17,68 @@ cluster through the etcd port.
 
 
 @dataclass(frozen=True, slots=True)
-class EtcdOptions:
-    """Limits, timeouts, authentication settings and watch pacing for the etcd service."""
+class EtcdConfig(ServiceConfig):
+    """The `[etcd]` section: settings of the etcd service. Use the same values on every node.
 
-    quota_bytes: int = 2 << 30
-    """Writes are rejected with NOSPACE once the keys and values, including their history, exceed this size."""
-    max_txn_ops: int = 128
-    """The maximum number of operations in one branch of a transaction, including nested operations."""
-    max_request_bytes: int = 3 << 19
-    """The maximum size of a command, 1.5 MiB by default."""
-    request_timeout_ms: int = 5_000
-    """A request times out after this long plus two election timeouts."""
-    watch_progress_interval_ms: int = 600_000
-    """A watch with `progress_notify` receives a progress notification after this long without events."""
+    The defaults match etcd's, except that automatic compaction is enabled.
+    """
+
+    quota_bytes: int = int_setting(2 << 30, 1 << 20, 1 << 40)
+    """The storage quota for keys, values and their history, in bytes. Once it is reached, writes are rejected until
+    space is freed (etcd's `--quota-backend-bytes`).
+    """
+    max_request_bytes: int = int_setting(3 << 19, 1 << 10, 64 << 20)
+    """The maximum size of an etcd request, in bytes. Larger requests are rejected (etcd's `--max-request-bytes`)."""
+    max_txn_ops: int = int_setting(128, 1, 1_000_000)
+    """The maximum number of operations in one branch of a transaction. Larger transactions are rejected (etcd's
+    `--max-txn-ops`).
+    """
+    watch_progress_interval_ms: int = int_setting(600_000, 100, 86_400_000)
+    """Milliseconds without events after which a watch that requested progress notifications receives one."""
     auth_token: str = "simple"
-    """The type of auth token to issue, in the syntax of etcd's `--auth-token` (see `auth.jwt_tokens`)."""
-    bcrypt_cost: int = 10
-    """The bcrypt cost for password hashes. Each increment doubles the hashing time."""
-    token_ttl_ms: int = 300_000
-    """A simple token expires after this long without use."""
-    watch_step: int = 2_000
+    """The type of auth token that users receive when they authenticate: `simple`, or `jwt,...` with the options of
+    etcd's `--auth-token`. Relative key paths are resolved against the configuration file's directory.
+    """
+    auth_token_ttl_s: int = int_setting(300, 1, 86_400 * 365)
+    """Seconds after its last use at which a simple auth token expires (etcd's `--auth-token-ttl`)."""
+    bcrypt_cost: int = int_setting(10, 4, 31)
+    """The bcrypt cost factor for hashing passwords. Each increment doubles the time that a hash or a login takes."""
+    auto_compaction_retention_s: int = int_setting(3_600, 0, 86_400 * 3_650)
+    """Seconds of key history to keep. Older revisions are compacted automatically and can no longer be read or watched.
+    0, which is etcd's default, keeps the history until a client compacts it.
+    """
+    request_timeout_ms: int = internal(5_000)
+    """A request times out after this long plus two election timeouts."""
+    watch_step: int = internal(2_000)
     """The work budget of one step of watch catch-up, counted in changes visited and events delivered. A step takes
     about a millisecond.
     """
-    watch_step_delay_ms: int = 0
+    watch_step_delay_ms: int = internal(0)
     """The delay before each step. The simulator sets it because code takes no virtual time, so without a delay no
     request could arrive between two steps.
     """
-    watch_round_bytes: int = 256 << 10
+    watch_round_bytes: int = internal(256 << 10)
     """The bytes of events that one stream may be sent per round (see `watch.sender`). This is enough for one event to
     each of a thousand watches.
     """
-    watch_response_bytes: int = 1 << 20
+    watch_response_bytes: int = internal(1 << 20)
     """Limits the events in a response that spans several revisions. gRPC clients accept 4 MiB by default."""
-    watch_rounds: int = 50
+    watch_rounds: int = internal(50)
     """The number of rounds for which a bulk fan-out waits for its clients to read. Watchers that are still waiting then
     catch up separately.
     """
-    history_retention_ms: int = 0
-    """How long old versions of keys are retained (see `rpc.auto_compaction`). With 0, they stay until a client compacts
-    them.
-    """
+
+    def problems(self, max_command_bytes: int) -> Iterator[tuple[str, object, str]]:
+        if max_command_bytes < self.max_request_bytes:
+            yield (
+                "limits.max_uncommitted_bytes",
+                max_command_bytes,
+                f"must be at least etcd.max_request_bytes ({self.max_request_bytes}), so that the largest request fits",
+            )
+
+    def resolve_paths(self, directory: Path) -> Self:
+        options = (
+            f"{name}={(directory / value).absolute()}" if name in ("priv-key", "pub-key") else name + equals + value
+            for name, equals, value in (part.partition("=") for part in self.auth_token.split(","))
+        )
+        return replace(self, auth_token=",".join(options))

@@ -15,7 +15,7 @@ from operator import attrgetter, le
 from typing import Final
 
 from quorate.net.grpc.chunked_message import CHUNK_BYTES, DeferredPart
-from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.pipeline.read_scheduler import MAX_BODY_BYTES
@@ -113,7 +113,7 @@ class BulkFanout:
         store: Store,
         header: HeaderWriter,
         sender: WatchSender,
-        options: EtcdOptions,
+        options: EtcdConfig,
         block: Callable[[Watcher, int], None],
         cancel_oversized: Callable[[Watcher], None],
     ) -> None:

@@ -41,7 +41,7 @@ from typing import Final
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
 from quorate.services.etcd.auth.authenticator import Authenticator
-from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.pipeline.unsent_responses import UnsentResponses
 from quorate.services.etcd.store.store import Store
@@ -68,7 +68,7 @@ TOO_LARGE_MESSAGE: Final = (
 class WatchManager:
     """Manages one node's etcd watchers: sends new events to the synced ones, and catches up the unsynced ones."""
 
-    def __init__(self, store: Store, header: HeaderWriter, authenticator: Authenticator, options: EtcdOptions) -> None:
+    def __init__(self, store: Store, header: HeaderWriter, authenticator: Authenticator, options: EtcdConfig) -> None:
         self._store = store
         self._authenticator = authenticator
         self._auth_store = store.auth_store

@@ -1,7 +1,7 @@
 """Sends encoded events to watchers within a byte budget per stream, and skips streams whose client is not reading.
 
 Sending happens in rounds, and each batch of events starts a new round. A stream with more than `LOW_WATER_BYTES` unsent
-at the start of a round gets no events in it. Any other stream gets at most `EtcdOptions.watch_round_bytes`, plus one
+at the start of a round gets no events in it. Any other stream gets at most `EtcdConfig.watch_round_bytes`, plus one
 response.
 """
 

@@ -6,7 +6,6 @@ differ between nodes.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Final
 
 import msgspec
@@ -19,19 +18,9 @@ ROW_OVERHEAD_BYTES: Final = 300
 """The approximate memory that a row uses in addition to its key and data."""
 
 
-@dataclass(frozen=True, slots=True)
-class OpaqueKeyLimits:
-    """Limits on the cached results of requests with opaque idempotency keys."""
-
-    retention_ms: int = 86_400_000
-    cache_bytes: int = 256 << 20
-
-    def is_full(self, store: Store) -> bool:
-        """Return whether new opaque keys must be rejected. Each key has a row in two tables."""
-        opaque_index = store.opaque_index
-        return (
-            ROW_OVERHEAD_BYTES * len(opaque_index) + 2 * opaque_index.key_bytes + store.opaque_bytes >= self.cache_bytes
-        )
+def opaque_key_bytes(store: Store) -> int:
+    """Return the memory that the cached results of opaque idempotency keys use. Each key has a row in two tables."""
+    return ROW_OVERHEAD_BYTES * len(store.opaque_index) + 2 * store.opaque_index.key_bytes + store.opaque_bytes
 
 
 class Quota:

@@ -22,11 +22,11 @@ from typing import Final
 
 from quorate._version import __version__
 from quorate.services.api import FrontendConfig, Group
+from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.services.zookeeper.server.connection_registry import ConnectionRegistry
 from quorate.services.zookeeper.server.stats import ServerStats
 from quorate.services.zookeeper.server.watches import WatchManager
-from quorate.services.zookeeper.store.session import SessionTimeouts
 from quorate.services.zookeeper.store.store import Store
 
 PROTOCOL_VERSION: Final = "3.8.0"
@@ -47,7 +47,7 @@ class ServerView:
     watches: WatchManager[Connection]
     counters: ServerStats
     connections: ConnectionRegistry
-    session_timeouts: SessionTimeouts
+    session_timeouts: ZooKeeperConfig
     opened_ms: int
     """When the frontend began to accept connections."""
 
@@ -165,14 +165,14 @@ def _conf(server: ServerView) -> str:
     settings = {
         "clientPort": config.port,
         "clientPortAddress": config.host,
-        "maxClientCnxns": config.max_connections,
-        "minSessionTimeout": server.session_timeouts.min_ms,
-        "maxSessionTimeout": server.session_timeouts.max_ms,
+        "maxClientCnxns": config.limits.max_connections,
+        "minSessionTimeout": server.session_timeouts.min_session_timeout_ms,
+        "maxSessionTimeout": server.session_timeouts.max_session_timeout_ms,
         "serverId": server.group.node_id,
         "adminEndpoint": config.admin_address,
-        "jute.maxbuffer": config.max_request_bytes,
-        "maxRequestsInFlight": config.max_requests_in_flight,
-        "maxUnreadBytes": config.max_output_buffer_bytes,
+        "jute.maxbuffer": config.limits.max_request_bytes,
+        "maxRequestsInFlight": config.limits.max_requests_in_flight,
+        "maxUnreadBytes": config.limits.max_output_buffer_bytes,
     }
     return "".join(f"{name}={value}\n" for name, value in settings.items())
 

@@ -340,7 +340,7 @@ class Connection(asyncio.Protocol):
         zxid = context.store.zxid
         in_flight, pipeline = self.in_flight, context.pipeline
         append_output = self.output.append
-        max_frame_bytes = context.config.max_request_bytes
+        max_frame_bytes = context.config.limits.max_request_bytes
         unpack_header = FRAME_HEADER.unpack_from
         unpack_header_and_length = FRAME_HEADER_AND_PATH_LENGTH.unpack_from
         size = len(data)
@@ -428,7 +428,7 @@ class Connection(asyncio.Protocol):
     def _ping(self) -> None:
         self.pending_pings += 1
         self.context.keepalives.record_ping(self.session)
-        if self.pending_pings > self.context.config.max_requests_in_flight:
+        if self.pending_pings > self.context.config.limits.max_requests_in_flight:
             self.pause_reasons |= PauseReason.CLOSING
             self.fail("pings", f"has {self.pending_pings} unanswered pings, which is too many")
 
@@ -440,9 +440,10 @@ class Connection(asyncio.Protocol):
         length = int.from_bytes(data[offset : offset + 4], "big", signed=True)
         if length < 8:
             self.fail("frame", f"sent a frame of {length} bytes, but the minimum is 8")
-        elif length > self.context.config.max_request_bytes:
+        elif length > self.context.config.limits.max_request_bytes:
             self.fail(
-                "frame", f"sent a frame of {length} bytes, but the limit is {self.context.config.max_request_bytes}"
+                "frame",
+                f"sent a frame of {length} bytes, but the limit is {self.context.config.limits.max_request_bytes}",
             )
         else:
             self.needed_bytes = 4 + length
@@ -694,7 +695,7 @@ class Connection(asyncio.Protocol):
             if self.pause_reasons & PauseReason.SLOW_CLIENT:
                 buffered_bytes = transport.get_write_buffer_size()
                 self._update_buffered_bytes(buffered_bytes, self.held_input_bytes)
-                if buffered_bytes - self.unsent_baseline_bytes > self.context.config.max_output_buffer_bytes:
+                if buffered_bytes - self.unsent_baseline_bytes > self.context.config.limits.max_output_buffer_bytes:
                     self.fail("unread", f"has not read {buffered_bytes} bytes of replies")
         if self.state is ConnectionState.CLOSING:
             self.transport.close()

@@ -35,7 +35,7 @@ class ConnectionRegistry:
     def add(self, connection: Connection) -> None:
         """Register a new connection, and abort it if it exceeds the connection limit."""
         self._connections[connection] = None
-        limit = self._context.config.max_connections
+        limit = self._context.config.limits.max_connections
         if len(self._connections) > limit:
             connection.fail("connections", f"exceeds the limit of {limit} connections")
             return

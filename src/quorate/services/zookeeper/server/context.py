@@ -35,7 +35,7 @@ class ServerContext(Generic[C]):
         self.watches: WatchManager[C] = WatchManager()
         self.keepalives = keepalive_batches.KeepAliveBatcher()
         self.counters = ServerStats()
-        self.pipeline = WritePipeline(group, self.counters, config.max_requests_in_flight)
+        self.pipeline = WritePipeline(group, self.counters, config.limits.max_requests_in_flight)
         self.output_budget = BufferBudget()
         self.child_lists = ChildListCache()
         self._log_limiter = LogLimiter()

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 from quorate.services.common.expiry import ExpiryManager
+from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.server.connection import Connection, ConnectionState
 from quorate.services.zookeeper.server.connection_registry import ConnectionRegistry
 from quorate.services.zookeeper.server.context import ServerContext
@@ -19,7 +20,6 @@ from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.server.session_limit import SessionLimit
 from quorate.services.zookeeper.server.submitter import CommandSubmitter
 from quorate.services.zookeeper.store import commands
-from quorate.services.zookeeper.store.session import SessionTimeouts
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.protocol import PASSWORD_BYTES, ConnectRequest
 
@@ -38,7 +38,7 @@ class SessionManager:
         connections: ConnectionRegistry,
         scheduler: ConnectionScheduler,
         submitter: CommandSubmitter,
-        timeouts: SessionTimeouts,
+        timeouts: ZooKeeperConfig,
     ) -> None:
         self.timeouts = timeouts
         self.expiry = ExpiryManager(
@@ -54,7 +54,7 @@ class SessionManager:
         self._submitter = submitter
         self._by_session: dict[int, Connection] = {}
         self._next_check_ms = 0
-        self._session_limit = SessionLimit(context.store, context.group.node_id, context.config.max_connections)
+        self._session_limit = SessionLimit(context.store, context.group.node_id, context.config.limits.max_connections)
 
     def check_limits(self, now_ms: int) -> None:
         """Close connections with unconfirmed sessions and recount the sessions, at most once per interval."""
@@ -94,7 +94,7 @@ class SessionManager:
             self._propose_session(connection, request)
 
     def _propose_session(self, connection: Connection, request: ConnectRequest) -> None:
-        timeout_ms = self.timeouts.negotiate(request.timeout_ms)
+        timeout_ms = self.timeouts.negotiate_timeout(request.timeout_ms)
         session, password, node = request.session_id, request.password, self._group.node_id
         if session == 0 and not self._session_limit.can_open(connection.peer):
             connection.fail("sessions", "requested a new session, but this node has reached its session limit")

@@ -86,7 +86,7 @@ class CommandSubmitter:
             self._drop_later_writes()
         if self.large_writes:
             self.large_writes.release_batch(pipeline.commands, pipeline.waiters)
-        if pipeline.commands and quota.is_exceeded(context.store.tree, context.config.quota_bytes):
+        if pipeline.commands and quota.is_exceeded(context.store.tree, context.config.limits.quota_bytes):
             context.log_throttled("quota", "the znodes have reached limits.quota_bytes; only deletions are accepted")
             pipeline.commands, pipeline.waiters = quota.reject_growing_writes(pipeline.commands, pipeline.waiters)
         if not pipeline.commands:

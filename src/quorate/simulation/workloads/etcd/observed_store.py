@@ -23,8 +23,8 @@ from zlib import crc32
 
 from quorate.consensus.api.replica import NodeId
 from quorate.services.api import Service, SnapshotChunks, SnapshotLoader
-from quorate.services.etcd.common.config import EtcdOptions
-from quorate.services.etcd.service import make_service
+from quorate.services.etcd.common.config import EtcdConfig
+from quorate.services.etcd.service import create_service
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.snapshot import LoadedState, SnapshotWriter
 from quorate.services.etcd.store.store import Store
@@ -35,7 +35,7 @@ VERSIONS_PER_CHUNK: Final = 8
 """Simulated stores are small. Small chunks make a snapshot take many steps, so that writes can interleave with it."""
 DELETE_BATCH_SIZE: Final = 20
 """Small enough that deleting hundreds of keys takes several steps."""
-OPTIONS: Final = EtcdOptions(
+OPTIONS: Final = EtcdConfig(
     watch_progress_interval_ms=1_000,
     watch_step=5,
     watch_step_delay_ms=1,
@@ -53,7 +53,7 @@ _RANGE_ALL: Final = pb.RangeRequest(key=b"\0", range_end=b"\0")
 
 def make_observed_etcd(checker: StateHashChecker, node: NodeId) -> Service:
     """Return the etcd service for one node, with a store that reports to the group's state hash checker."""
-    service = make_service(OPTIONS)
+    service = create_service(OPTIONS)
     return replace(service, create_store=lambda: ObservedStore(checker, node))
 
 

@@ -22,9 +22,9 @@ import msgspec
 
 from quorate.consensus.api.replica import NodeId
 from quorate.services.api import FrontendConfig, Group, Service
+from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.frontend import ZooKeeperFrontend
 from quorate.services.zookeeper.service import ZOOKEEPER
-from quorate.services.zookeeper.store.session import SessionTimeouts
 from quorate.services.zookeeper.store.snapshot import LoadedState, SnapshotWriter
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.tree import Result
@@ -39,7 +39,7 @@ WORK_PER_APPLY: Final = 1
 """The smallest possible budget, so that even the workload's small commands take several steps to apply."""
 CONTAINER_SCAN_INTERVAL_MS: Final = 500
 """Simulated runs are short, so empty containers must be deleted quickly."""
-SESSION_TIMEOUTS: Final = SessionTimeouts(min_ms=1_000)
+SESSION_TIMEOUTS: Final = ZooKeeperConfig(min_session_timeout_ms=1_000)
 """Short sessions are allowed, so that many expire during a run."""
 MAX_EXPIRIES_PER_TICK: Final = 1
 """Sessions that time out together wait in the leader's queue, as thousands do in production."""

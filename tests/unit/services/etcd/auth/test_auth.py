@@ -15,7 +15,7 @@ from quorate.net.tls.contexts import server_context
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.security.ca import CertificateAuthority
 from quorate.security.principal import ANONYMOUS, AuthMethod, Principal
-from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.common.config import EtcdConfig
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd.auth_client import ALL_KEYS, READ, READWRITE, WRITE, AuthClient, response_or_error
@@ -23,7 +23,7 @@ from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontend
 from tests.unit.services.etcd.lease.test_leases import KeepAliveStream, leader_isolated, wait_some_ticks
 from tests.unit.services.etcd.watch.test_grpc_watch import WatchCall
 
-OPTIONS = EtcdOptions(bcrypt_cost=4)
+OPTIONS = EtcdConfig(bcrypt_cost=4)
 PREFIX_A = (b"a/", b"a0")
 """The range of all keys with the prefix `a/`."""
 
@@ -187,7 +187,7 @@ def test_a_keep_alive_stream_outlives_its_jwt_but_not_its_user(tmp_path: Path, c
     key = tmp_path / "jwt.key"
     key.write_bytes(b"k" * 32)
     with running_frontends(
-        2, EtcdOptions(bcrypt_cost=4, auth_token=f"jwt,sign-method=HS256,priv-key={key},ttl=10m")
+        2, EtcdConfig(bcrypt_cost=4, auth_token=f"jwt,sign-method=HS256,priv-key={key},ttl=10m")
     ) as frontends:
         anonymous = AuthClient(frontends)
         anonymous.add_user("ann", (READWRITE, *PREFIX_A))
@@ -228,7 +228,7 @@ def test_keep_alives_extend_a_simple_token(frontends: ClusterHarness, anonymous:
     for _ in range(2):
         stream.send(7)
         assert stream.next_response() == (7, 6_000)
-        skipped_ms[0] += OPTIONS.token_ttl_ms * 2 // 3
+        skipped_ms[0] += OPTIONS.auth_token_ttl_s * 1_000 * 2 // 3
         wait_some_ticks(frontends)
     root.call_all(pb.RangeRequest(key=b"a"))
 

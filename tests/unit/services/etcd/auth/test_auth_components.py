@@ -21,9 +21,9 @@ from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.auth.jwt_tokens import JwtTokens, load_jwt_config
 from quorate.services.etcd.auth.passwords import PasswordHasher
 from quorate.services.etcd.auth.tokens import SimpleTokens
-from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.rpc import auth_interceptor
-from quorate.services.etcd.service import make_service
+from quorate.services.etcd.service import create_service
 from quorate.services.etcd.store import auth_store, commands
 from quorate.services.etcd.store.key_ranges import NO_END, KeyRangeSet
 from quorate.services.etcd.store.store import Store
@@ -243,7 +243,7 @@ def test_jwt_is_invalidated_by_expiry_and_by_any_auth_change(tmp_path: Path) -> 
 )
 def test_invalid_auth_token_setting_is_rejected(setting: str, problem: str) -> None:
     with pytest.raises(OSError, match=problem):
-        make_service(EtcdOptions(auth_token=setting))
+        create_service(EtcdConfig(auth_token=setting))
 
 
 # --- passwords -----------------------------------------------------------------------------------------

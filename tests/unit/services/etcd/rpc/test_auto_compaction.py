@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from quorate.consensus.api.replica import Leadership, Role
-from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.pipeline.proposer import Proposal, Waiter
 from quorate.services.etcd.rpc.auto_compaction import AutoCompactor
 from quorate.services.etcd.store.store import Store
@@ -109,7 +109,7 @@ def test_lost_compaction_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_auto_compaction_reaches_all_nodes_with_auth_enabled() -> None:
-    with running_frontends(2, EtcdOptions(bcrypt_cost=4, history_retention_ms=100)) as frontends:
+    with running_frontends(2, EtcdConfig(bcrypt_cost=4, auto_compaction_retention_s=1)) as frontends:
         root = AuthClient(frontends).enable_auth()
         first = root.call(pb.PutRequest(key=b"a")).header.revision
         root.call_all(pb.PutRequest(key=b"a"))

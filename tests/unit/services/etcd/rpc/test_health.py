@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.common.config import EtcdConfig
 from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.frontend_cluster import running_frontends
 from tests.support.etcd.servers import EtcdApiCluster
@@ -47,7 +47,7 @@ def test_health_watch_reports_status_immediately(etcd: EtcdApiCluster, quorate: 
 
 
 def test_nospace_alarm_is_raised_when_quota_is_nearly_used() -> None:
-    options = EtcdOptions(quota_bytes=8_000, max_request_bytes=4_000)
+    options = EtcdConfig(quota_bytes=8_000, max_request_bytes=4_000)
     with running_frontends(options=options) as frontends:
         assert not frontends.call(ALARM, b"", pb.AlarmResponse).alarms
         for key in (b"a", b"b"):

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from quorate.net.grpc.client.channel import Channel
-from quorate.services.etcd.common.config import EtcdOptions
+from quorate.services.etcd.common.config import EtcdConfig
 from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.frontend_cluster import ClusterHarness, running_frontends
 from tests.support.etcd.watch_harness import create_request, events_of
@@ -142,7 +142,7 @@ def test_watch_catches_up_on_history_during_writes(frontends: ClusterHarness) ->
 
 
 def test_periodic_progress_notification_is_sent() -> None:
-    with running_frontends(1, EtcdOptions(watch_progress_interval_ms=200)) as frontends:
+    with running_frontends(1, EtcdConfig(watch_progress_interval_ms=200)) as frontends:
         call = WatchCall(frontends)
         call.create(b"a", progress_notify=True)
         put(frontends, b"b")

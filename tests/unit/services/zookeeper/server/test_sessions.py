@@ -27,7 +27,8 @@ async def ping(raw: RawClient) -> None:
 
 
 @pytest.mark.parametrize(
-    ("requested_ms", "granted_ms"), [(1, SESSION_TIMEOUTS.min_ms), (5_000, 5_000), (10**9, SESSION_TIMEOUTS.max_ms)]
+    ("requested_ms", "granted_ms"),
+    [(1, SESSION_TIMEOUTS.min_session_timeout_ms), (5_000, 5_000), (10**9, SESSION_TIMEOUTS.max_session_timeout_ms)],
 )
 def test_the_timeout_is_negotiated(requested_ms: int, granted_ms: int) -> None:
     async def work() -> None:

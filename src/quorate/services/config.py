@@ -1,0 +1,55 @@
+"""The base class of a service's configuration section, and the other inputs of a service's factory.
+
+Reading a configuration file imports this module, so it must not import any store, frontend or network code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, fields
+from pathlib import Path
+from typing import Self
+
+from quorate.runtime.log_config import LogConfig
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceConfig:
+    """The base class of a service's section in the configuration file.
+
+    The field names are the TOML keys, and the field docstrings are the configuration reference. A field is a string
+    with a default, or is declared with `int_setting`, `path_setting` or `internal`.
+    """
+
+    def problems(self, max_command_bytes: int) -> Iterator[tuple[str, object, str]]:
+        """Yield the dotted key, value and requirement of each setting that contradicts another one.
+
+        `max_command_bytes` is the size of the largest command that the node can replicate.
+        """
+        return iter(())
+
+    def missing_settings(self) -> dict[str, str]:
+        """Return the unset keys without which the service cannot run, each with a hint."""
+        return {
+            setting.name: setting.metadata["required"]
+            for setting in fields(self)
+            if setting.metadata.get("required") and getattr(self, setting.name) is None
+        }
+
+    def resolve_paths(self, directory: Path) -> Self:
+        """Return the section with the relative paths inside its string settings resolved against `directory`."""
+        return self
+
+    def caller_token_file(self) -> Path | None:
+        """Return the file of bearer tokens that the node loads for `ServiceContext.authenticate`, if there is one."""
+        return None
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceContext:
+    """The facts about a node that a service's factory may need in addition to its own section."""
+
+    node: int = 0
+    log: LogConfig = field(default_factory=LogConfig)
+    authenticate: Callable[[str], str | None] | None = None
+    """Returns the owner of a bearer token, or None for an unknown token. It is None if callers need no token."""

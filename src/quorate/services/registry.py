@@ -1,0 +1,107 @@
+"""The list of services that a cluster can provide. The node, the CLI and the documentation derive from it.
+
+To add a service, write its package and add one entry here (docs/internals/add-a-service.md).
+"""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Final
+
+from quorate.services.config import ServiceConfig, ServiceContext
+from quorate.services.etcd.common.config import EtcdConfig
+from quorate.services.objects.config import ObjectsConfig
+from quorate.services.zookeeper.config import ZooKeeperConfig
+
+if TYPE_CHECKING:
+    from quorate.services.api import RestorableStore, Service
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceSpec:
+    """Everything that the node and the tools know about a service without importing its code."""
+
+    name: str
+    """Names the service's listener, its configuration section and its `[tls.NAME]` section."""
+    title: str
+    """The name in sentences, as in "ZooKeeper clients"."""
+    group_id: int
+    """The ID of the service's group in a cluster that is bootstrapped with it.
+
+    It is stored in the WAL, snapshots and messages, so it must never change. ID 0 is the cluster group.
+    """
+    port: int
+    """The default client port."""
+    module: str
+    """The module that defines `create_service(config, context)` and `create_store()`.
+
+    It is imported on first use, because imports are slow. For example, etcd needs a protobuf library.
+    """
+    config_type: type[ServiceConfig] = ServiceConfig
+    protocol: str = "raft"
+    """The default consensus protocol."""
+    alpn: tuple[str, ...] = ()
+    """The application protocols that the listener offers in a TLS handshake."""
+    is_default: bool = False
+    """Whether a cluster is bootstrapped with this service if `services` is not set."""
+    launcher: str = ""
+    """The command that starts the service, if it needs arguments that `quorate up` does not take."""
+    restore_effect: str = ""
+    """Tells the operator what the clients observe after a restore that advances the revision."""
+
+    def create_service(self, config: ServiceConfig, context: ServiceContext) -> Service:
+        """Return the service for one node. Raises OSError, naming the setting, if a file is unusable."""
+        service: Service = importlib.import_module(self.module).create_service(config, context)
+        return service
+
+    def create_store(self) -> RestorableStore:
+        """Return an empty store, for use outside a node."""
+        store: RestorableStore = importlib.import_module(self.module).create_store()
+        return store
+
+
+_SPECS: Final = (
+    ServiceSpec(
+        name="zookeeper",
+        title="ZooKeeper",
+        group_id=1,
+        port=2181,
+        module="quorate.services.zookeeper.service",
+        config_type=ZooKeeperConfig,
+        protocol="zab",
+        is_default=True,
+        restore_effect="all sessions have expired, and their ephemeral znodes are deleted",
+    ),
+    ServiceSpec(
+        name="etcd",
+        title="etcd",
+        group_id=2,
+        port=2379,
+        module="quorate.services.etcd.service",
+        config_type=EtcdConfig,
+        # HTTP/1.1 comes last, because some gRPC clients advertise both protocols and fail if it is selected.
+        alpn=("h2", "http/1.1"),
+        is_default=True,
+        restore_effect="the revision is marked compacted, so a watch that resumes is cancelled and must list again",
+    ),
+    ServiceSpec(
+        name="objects",
+        title="objects",
+        group_id=3,
+        port=8000,
+        module="quorate.services.objects.service",
+        config_type=ObjectsConfig,
+        launcher="quorate serve FILE",
+        restore_effect="every object has a new revision",
+    ),
+)
+
+SERVICES: Final[Mapping[str, ServiceSpec]] = MappingProxyType({spec.name: spec for spec in _SPECS})
+"""The services by name, in the order of their group IDs. The cluster group is not listed, because it has no clients."""
+
+DEFAULT_SERVICES: Final = tuple(spec.name for spec in _SPECS if spec.is_default)
+
+assert len({0, *(spec.group_id for spec in _SPECS)}) == len(SERVICES) + 1, "names and group IDs must be unique"

@@ -1,0 +1,50 @@
+"""Functions that declare the fields of a configuration section, and the limits that all frontends share."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+
+def int_setting(default: int, low: int, high: int) -> Any:
+    """Declare an integer setting with a valid range from `low` to `high`, inclusive."""
+    return field(default=default, metadata={"low": low, "high": high})
+
+
+def path_setting(description: str, *, required: str = "") -> Any:
+    """Declare a setting that holds the path of a `description`.
+
+    If `required` is given, the service cannot run without the setting, and the text tells the operator what to set.
+    """
+    return field(default=None, metadata={"path": description, "required": required})
+
+
+def internal(default: int) -> Any:
+    """Declare a field that only tests and the simulator change. It is not a key of the configuration file."""
+    return field(default=default, metadata={"is_key": False})
+
+
+@dataclass(frozen=True, slots=True)
+class ClientLimits:
+    """The keys of the `[limits]` section that frontends enforce."""
+
+    max_request_bytes: int = int_setting(1 << 20, 1 << 10, 64 << 20)
+    """The maximum size of a client request, in bytes. Larger requests are rejected. The etcd service uses
+    `etcd.max_request_bytes` instead.
+    """
+    max_connections: int = int_setting(10_000, 1, 1_000_000)
+    """The maximum number of client connections to each service on this node. It is lowered at startup, with a warning,
+    if the process's open file limit is too small.
+    """
+    max_requests_in_flight: int = int_setting(1_000, 1, 1_000_000)
+    """The maximum number of unanswered requests on one ZooKeeper connection. At the limit, the node stops reading from
+    the connection until responses have been sent.
+    """
+    max_output_buffer_bytes: int = int_setting(4 << 20, 64 << 10, 1 << 30)
+    """The maximum number of bytes of additional responses that may queue up for a client that has stopped reading.
+    Beyond it, the node closes the connection. It must be at least `max_request_bytes`.
+    """
+    quota_bytes: int = int_setting(2 << 30, 1 << 20, 1 << 40)
+    """The storage quota, in bytes, which applies separately to ZooKeeper's znodes and to objects. Once it is reached,
+    writes that add data are rejected. The etcd service uses `etcd.quota_bytes` instead.
+    """
