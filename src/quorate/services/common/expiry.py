@@ -20,13 +20,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Final, Protocol
 
 from quorate.consensus.api.replica import Leadership, NodeId
+from quorate.runtime.scheduler import TURN_WORK, Priority, Scheduler
 from quorate.runtime.steps import Steps, batches
-from quorate.services.api import Group
 from quorate.services.common import keepalive_batches
 from quorate.services.common.expiry_queue import ExpiryQueue
 from quorate.services.common.keepalive_batches import KeepAliveBatcher
@@ -37,8 +37,18 @@ TICK_MS: Final = 50
 """The interval at which the node calls `Frontend.tick`. A gap of more than two intervals counts as a stall."""
 STALL_WARNING_MS: Final = 1_000
 EXPIRY_RETRY_MS: Final = 1_000
-LOAD_BATCH_SIZE: Final = 2_000
-"""Ids that a new leader adds to its expiry queue in one step."""
+
+
+class ExpiryGroup(Protocol):
+    """The part of `quorate.services.api.Group` that an `ExpiryManager` uses."""
+
+    node_id: NodeId
+    leadership: Leadership
+
+    def read_index(self, callback: Callable[[bool], None]) -> None: ...
+    def send_message(self, node: NodeId, message: bytes) -> None: ...
+    def quorum_contact_ms(self) -> int | None: ...
+    def now_ms(self) -> int: ...
 
 
 class ExpiryHost(Protocol):
@@ -71,7 +81,13 @@ class ExpiryManager:
     """
 
     def __init__(
-        self, host: ExpiryHost, group: Group, keepalives: KeepAliveBatcher, margin_ms: int, max_expiries_per_tick: int
+        self,
+        host: ExpiryHost,
+        group: ExpiryGroup,
+        scheduler: Scheduler,
+        keepalives: KeepAliveBatcher,
+        margin_ms: int,
+        max_expiries_per_tick: int,
     ) -> None:
         self.max_expiries_per_tick = max_expiries_per_tick
         """Lets other writes interleave when many ids expire at the same time."""
@@ -79,6 +95,7 @@ class ExpiryManager:
         """The time of the oldest keep-alive report that no leader has confirmed."""
         self._host = host
         self._group = group
+        self._scheduler = scheduler
         self._keepalives = keepalives
         self._margin_ms = margin_ms
         self._leader_term: int | None = None
@@ -168,20 +185,18 @@ class ExpiryManager:
     def _start_loading(self) -> None:
         self._queue, self._loading_queue = None, ExpiryQueue()
         self._timed_out.clear()
-        self._advance(self._load(self._loading_queue))
-
-    def _advance(self, steps: Steps[None]) -> None:
-        if next(steps, None) is not None:
-            asyncio.get_running_loop().call_soon(self._advance, steps)
+        steps = self._load(self._loading_queue)
+        if next(steps, None) is not None:  # A few ids are loaded at once.
+            self._scheduler.spawn(steps, Priority.CONTROL)
 
     def _load(self, queue: ExpiryQueue) -> Steps[None]:
         """Add the existing ids to `queue`. Their timeouts start at the end, because none can be renewed until then."""
         start_ms = self._group.now_ms()
-        for batch in batches([*self._host.expirable_ids()], LOAD_BATCH_SIZE):
+        for batch in batches([*self._host.expirable_ids()], TURN_WORK):
             for id_ in batch:
                 if (timeout_ms := self._host.timeout_ms(id_)) is not None:
                     queue.add(id_, timeout_ms, start_ms + self._margin_ms)
-            if len(batch) == LOAD_BATCH_SIZE:
+            if len(batch) == TURN_WORK:
                 yield len(batch)
                 if queue is not self._loading_queue:
                     return

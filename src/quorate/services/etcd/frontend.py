@@ -119,6 +119,7 @@ class EtcdFrontend:
             self._authenticator,
             config.lease_margin_ms,
             timeout_ms,
+            config.scheduler,
         )
         self._auto_compactor = AutoCompactor(
             store, group, self._write_queue, options.auto_compaction_retention_s * 1_000, options.max_request_bytes

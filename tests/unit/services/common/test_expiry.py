@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
-from typing import cast
 
 import pytest
 
 from quorate.consensus.api.replica import Leadership, NodeId, Role
-from quorate.services.api import Group
+from quorate.runtime.scheduler import Scheduler
 from quorate.services.common import expiry, expiry_queue
 from quorate.services.common.expiry import EXPIRY_RETRY_MS, TICK_MS, ExpiryManager
 from quorate.services.common.keepalive_batches import KeepAliveBatcher, decode, encode_confirmation, encode_report
@@ -33,7 +32,7 @@ class Harness:
         self.proposed: list[int] = []
         self.confirmed: list[int] = []
         self.keepalives = KeepAliveBatcher()
-        self.manager = ExpiryManager(self, cast(Group, self), self.keepalives, MARGIN_MS, max_expiries_per_tick)
+        self.manager = ExpiryManager(self, self, Scheduler(), self.keepalives, MARGIN_MS, max_expiries_per_tick)
 
     def now_ms(self) -> int:
         return self.time_ms
@@ -99,7 +98,7 @@ def test_renewal_does_not_cancel_the_margin() -> None:
 
 @pytest.mark.parametrize("is_deposed", [False, True])
 def test_deadlines_load_incrementally_and_start_at_the_end(monkeypatch: pytest.MonkeyPatch, is_deposed: bool) -> None:
-    monkeypatch.setattr(expiry, "LOAD_BATCH_SIZE", 2)
+    monkeypatch.setattr(expiry, "TURN_WORK", 2)
 
     async def run() -> None:
         harness = Harness(5).elect(1)

@@ -15,6 +15,7 @@ from typing import Final
 
 from quorate.consensus.api.replica import NodeId
 from quorate.net.grpc.api import Call, StreamHandler
+from quorate.runtime.scheduler import Scheduler
 from quorate.runtime.steps import Steps, batches
 from quorate.services.api import Group
 from quorate.services.common.expiry import ExpiryManager
@@ -78,6 +79,7 @@ class Lessor:
         authenticator: Authenticator,
         margin_ms: int,
         timeout_ms: int,
+        scheduler: Scheduler,
     ) -> None:
         self._store = store
         self._group = group
@@ -85,7 +87,7 @@ class Lessor:
         self._read_queue = read_queue
         self._authenticator = authenticator
         batcher = KeepAliveBatcher()
-        self.expiry = ExpiryManager(self, group, batcher, margin_ms, MAX_EXPIRIES_PER_TICK)
+        self.expiry = ExpiryManager(self, group, scheduler, batcher, margin_ms, MAX_EXPIRIES_PER_TICK)
         self._keepalives = KeepAliveManager(
             store, group, header, authenticator, timeout_ms, batcher, self.expiry.schedule_report
         )

@@ -42,7 +42,12 @@ class SessionManager:
     ) -> None:
         self.timeouts = timeouts
         self.expiry = ExpiryManager(
-            self, context.group, context.keepalives, context.config.lease_margin_ms, MAX_EXPIRIES_PER_TICK
+            self,
+            context.group,
+            context.config.scheduler,
+            context.keepalives,
+            context.config.lease_margin_ms,
+            MAX_EXPIRIES_PER_TICK,
         )
         self._context = context
         self._store = context.store

@@ -10,6 +10,7 @@ import pytest
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.net.grpc.api import StreamHandler
 from quorate.net.grpc.status import Code
+from quorate.runtime.scheduler import Scheduler
 from quorate.security.principal import AuthMethod, Principal
 from quorate.services.common import expiry, expiry_queue, keepalive_batches
 from quorate.services.etcd.common.response_header import HeaderWriter
@@ -48,6 +49,7 @@ class LessorHarness:
             make_authenticator(self.store),
             100,
             5_000,
+            Scheduler(),
         )
         self.store.apply([commands.grant(lease, 60) for lease in range(1, LEASE_COUNT + 1)], 0)
         self.lessor.on_applied()
@@ -129,13 +131,13 @@ async def growth_per_iteration(count: int, measure: Callable[[], int]) -> list[i
 
 
 def test_new_leader_initializes_lease_deadlines_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(expiry, "LOAD_BATCH_SIZE", 10)
+    monkeypatch.setattr(expiry, "TURN_WORK", 10)
 
     async def run() -> None:
         harness = LessorHarness()
         call, _ = harness.keep_alive(1)
-        await asyncio.sleep(0)
-        assert harness.lessor.expiry.tracked_count() == 0
+        harness.lessor.tick(harness.pipeline.time_ms)
+        assert (harness.lessor.expiry.tracked_count(), call.sent) == (0, [])
         harness.store.apply([commands.revoke(LEASE_COUNT), commands.grant(7_000, 60)], 0)
         harness.lessor.on_applied()
         await growth_per_iteration(20, lambda: 0)
