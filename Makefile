@@ -86,6 +86,7 @@ mutants: $(VENV)/.stamp-dev
 .PHONY: campaigns
 campaigns: $(VENV)/.stamp-dev
 	$(BIN)/quorate simulate --seeds 60 --keep-going $(ARGS)
+	$(BIN)/quorate simulate --service all --clients 18 --rate 180 --seeds 40 --keep-going $(ARGS)
 	for protocol in $(SOAK_PROTOCOLS); do for service in zookeeper etcd; do \
 		$(BIN)/quorate simulate --protocol $$protocol --service $$service --seeds 30 --keep-going $(ARGS) || exit; \
 	done; done
@@ -99,6 +100,10 @@ soak: $(VENV)/.stamp-dev
 	$(BIN)/quorate simulate --service etcd --seed $(SOAK_SEED) --seeds $(SOAK_SEEDS) --keep-going $(ARGS)
 	$(BIN)/quorate simulate --service etcd --nodes 5 --seed $(SOAK_SEED) --seeds $$(( $(SOAK_SEEDS) * 3 / 10 )) \
 		--keep-going $(ARGS)
+	$(BIN)/quorate simulate --service etcd,zookeeper --seed $(SOAK_SEED) --seeds $$(( $(SOAK_SEEDS) * 3 / 10 )) \
+		--keep-going $(ARGS)
+	$(BIN)/quorate simulate --service all --clients 18 --rate 180 --nodes 5 --seed $(SOAK_SEED) \
+		--seeds $$(( $(SOAK_SEEDS) * 3 / 10 )) --keep-going $(ARGS)
 	@# Cover non-default combinations: each protocol with each service, and with the cluster's membership group.
 	for protocol in $(SOAK_PROTOCOLS); do for service in zookeeper etcd; do \
 		$(BIN)/quorate simulate --protocol $$protocol --service $$service --seed $(SOAK_SEED) \

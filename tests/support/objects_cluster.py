@@ -124,7 +124,7 @@ class Cluster:
 
         service = replace(service, create_frontend=with_quota)
         self.simulation = Simulation(seed)
-        self.nodes = SimulatedCluster(self.simulation, ClusterSettings(3, service))
+        self.nodes = SimulatedCluster(self.simulation, ClusterSettings(3, [service]))
         for node in range(3):
             self.nodes.start(node)
         self.simulation.step_while(lambda: self.nodes.leader() is None)

@@ -82,7 +82,7 @@ class ClusterTestbed:
             self.simulation,
             ClusterSettings(
                 config.nodes,
-                create_service(EtcdConfig()),
+                [create_service(EtcdConfig())],
                 config.variant.protocol,
                 limits=LimitsConfig(),
                 storage=StorageConfig(segment_bytes=1 << 20),

@@ -42,7 +42,7 @@ from quorate.wire.zookeeper.protocol import PASSWORD_BYTES, Create, Op
 NODES = 3
 SETTINGS = ClusterSettings(
     NODES,
-    ZOOKEEPER,
+    [ZOOKEEPER],
     limits=LimitsConfig(max_log_cache_bytes=64 << 10, max_message_bytes=16 << 10),
     storage=StorageConfig(segment_bytes=1 << 16, snapshot_threshold_bytes=1 << 17),
 )
@@ -62,10 +62,12 @@ class ClusterRun:
         self.observer = InvariantObserver(range(NODES), self.violations.append, self.message_faults, record_event)
         self.hash_checker = StateHashChecker(self.observer.report_violation)
         if observed:
-            self.cluster = SimulatedCluster(self.simulation, SETTINGS, protocols=self._protocols, service=self._service)
+            self.cluster = SimulatedCluster(
+                self.simulation, SETTINGS, protocols=self._protocols, services=lambda node: [self._service(node)]
+            )
         else:
             unobserved = replace(ZOOKEEPER, create_store=SmallChunkStore)
-            self.cluster = SimulatedCluster(self.simulation, SETTINGS, service=lambda _: unobserved)
+            self.cluster = SimulatedCluster(self.simulation, SETTINGS, services=lambda _: [unobserved])
         self.cluster.on_exit = lambda node, error, served: self.violations.append(Violation("end", repr(error)))
         for node in range(NODES):
             self.cluster.start(node)

@@ -20,7 +20,7 @@ from quorate.simulation.faults import MEMBERSHIP_CHANGING_FAULTS
 from quorate.simulation.runner.campaign import run_and_summarize
 from quorate.simulation.runner.report import render_violation
 from quorate.simulation.runner.run import PlanOptions, generate_plan, required_coverage, run, run_seed
-from quorate.simulation.runtime.plan import Plan
+from quorate.simulation.runtime.plan import Injection, Plan
 from quorate.simulation.workloads.registry import SERVICES
 from tests.support.marks import thorough
 
@@ -168,3 +168,14 @@ def test_injections_lie_within_the_safety_phase() -> None:
         assert all(
             injection.at_s > 0 and injection.at_s + injection.for_s <= plan.duration_s for injection in plan.injections
         )
+
+
+def test_all_services_run_together_with_their_own_groups_clients_and_protocols() -> None:
+    injections = (Injection("power-loss", 1.5, 0.5, "leader"),)
+    result = run(Plan(seed=1, service="all", clients=6, duration_s=3.0, injections=injections), record=True)
+    assert result.violation is None, result.violation
+    assert all(result.coverage[name] for name in ("sessions opened", "Put", "calls completed", "power losses"))
+    assert result.trace is not None
+    roles = [event.text for event in result.trace.events if event.kind == "role"]
+    assert {text.partition(":")[0] for text in roles} == {f"group {group_id}" for group_id in range(4)}
+    assert {text.partition(":")[0] for text in roles if "epoch" in text} == {"group 1"}  # ZooKeeper runs on ZAB.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 
 import msgspec
 import pytest
@@ -12,10 +13,11 @@ from quorate.checking.etcd.records import Call
 from quorate.checking.linearizability import Verdict, check
 from quorate.checking.models import KV
 from quorate.simulation.faults import FAULTS
+from quorate.simulation.harness.workload import Scenario, Workload
 from quorate.simulation.runner.run import run
-from quorate.simulation.runtime.plan import Injection, Plan
-from quorate.simulation.workloads.etcd.workload import SimulatedEtcdWorkload
-from quorate.simulation.workloads.registry import EtcdUnderTest
+from quorate.simulation.runtime.plan import Injection, Plan, RunResult
+from quorate.simulation.workloads.etcd.workload import EtcdClients
+from quorate.simulation.workloads.registry import SERVICES
 from quorate.wire.etcd import etcd_pb2 as pb
 
 EXPECTED_COVERAGE = (
@@ -33,46 +35,42 @@ INJECTIONS = (
 PLAN = Plan(seed=3, service="etcd", duration_s=16.0, faults=tuple(FAULTS), injections=INJECTIONS)
 
 
-class CapturingEtcd(EtcdUnderTest):
-    """An etcd service that exposes the workloads it creates."""
+def run_and_keep_clients(plan: Plan) -> tuple[RunResult, EtcdClients]:
+    created: list[EtcdClients] = []
 
-    workloads: list[SimulatedEtcdWorkload]
+    def create_scenario(workload: Workload) -> Scenario:
+        created.append(EtcdClients(workload))
+        return created[0].scenario()
 
-    def __init__(self) -> None:
-        self.workloads = []
-
-    def workload(self, *arguments: object) -> SimulatedEtcdWorkload:
-        self.workloads.append(super().workload(*arguments))  # type: ignore[arg-type]
-        return self.workloads[-1]
+    return run(plan, service=replace(SERVICES["etcd"], create_scenario=create_scenario)), created[0]
 
 
 @pytest.fixture(scope="module")
-def faulty_run() -> tuple[SimulatedEtcdWorkload, Counter[str], str]:
+def faulty_run() -> tuple[EtcdClients, Counter[str], str]:
     """Return the workload, coverage and digest of a run in which leaders crash and are partitioned."""
-    service = CapturingEtcd()
-    result = run(PLAN, service=service)
+    result, workload = run_and_keep_clients(PLAN)
     assert result.violation is None, result.violation
-    return service.workloads[0], result.coverage, result.digest
+    return workload, result.coverage, result.digest
 
 
 def test_run_with_faults_is_linearizable_and_reaches_coverage(
-    faulty_run: tuple[SimulatedEtcdWorkload, Counter[str], str],
+    faulty_run: tuple[EtcdClients, Counter[str], str],
 ) -> None:
     workload, coverage, _ = faulty_run
     assert [key for key in EXPECTED_COVERAGE if not coverage[key]] == []
-    result = check(to_kv_operations(workload.history), KV)
+    result = check(to_kv_operations(workload.recorder.history), KV)
     assert (result.verdict, result.keys) == (Verdict.VALID, 5)
     assert result.operations > 300
 
 
-def test_tampered_history_is_detected(faulty_run: tuple[SimulatedEtcdWorkload, Counter[str], str]) -> None:
+def test_tampered_history_is_detected(faulty_run: tuple[EtcdClients, Counter[str], str]) -> None:
     workload, _, _ = faulty_run
 
     def is_read(call: Call) -> bool:
         response = call.response
         return bool(call.process) and isinstance(response, pb.RangeResponse) and len(response.kvs) == 1
 
-    read = next(call for call in workload.history.calls if is_read(call))
+    read = next(call for call in workload.recorder.history.calls if is_read(call))
     assert isinstance(read.response, pb.RangeResponse)
     value, read.response.kvs[0].value = read.response.kvs[0].value, b"what nobody wrote"
     try:
@@ -83,7 +81,7 @@ def test_tampered_history_is_detected(faulty_run: tuple[SimulatedEtcdWorkload, C
 
 @pytest.mark.thorough
 def test_recording_does_not_change_the_run(
-    faulty_run: tuple[SimulatedEtcdWorkload, Counter[str], str],
+    faulty_run: tuple[EtcdClients, Counter[str], str],
 ) -> None:
     result = run(PLAN, record=True)
     assert (result.violation, result.digest) == (None, faulty_run[2])
@@ -96,10 +94,9 @@ def test_recording_does_not_change_the_run(
 def test_run_works_with_few_clients_and_operations() -> None:
     """As in a shrunk plan, one of the remaining clients must act as the history watcher."""
     plan = msgspec.structs.replace(PLAN, duration_s=10.0, injections=(), client_numbers=(4, 7), max_operations=40)
-    service = CapturingEtcd()
-    result = run(plan, service=service)
+    result, workload = run_and_keep_clients(plan)
     assert result.violation is None, result.violation
-    clients = {call.client for call in service.workloads[0].history.calls}
+    clients = {call.client for call in workload.recorder.history.calls}
     assert clients == {"client-4", "client-7", "client-10"}
     assert 60 < result.coverage["operations"] < 200
 

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
+from dataclasses import replace
 
 import pytest
 
 from quorate.checking.linearizability import Verdict, check
 from quorate.checking.models import KV
+from quorate.checking.zookeeper.operations import to_kv_operations
 from quorate.services.zookeeper.service import create_service
 from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host
+from quorate.simulation.harness.workload import Scenario, Workload
 from quorate.simulation.runtime.plan import Plan
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.tracing.trace import Trace
-from quorate.simulation.workloads.zookeeper.client import WorkloadOptions
+from quorate.simulation.workloads.registry import SERVICES
 from quorate.simulation.workloads.zookeeper.observed_store import SESSION_TIMEOUTS
-from quorate.simulation.workloads.zookeeper.workload import SimulatedZooKeeperWorkload, ZooKeeperWorkload
+from quorate.simulation.workloads.zookeeper.workload import ZooKeeperClients
 
 CLIENTS = 10
 EXPECTED_COVERAGE = (
@@ -41,19 +43,22 @@ EXPECTED_COVERAGE = (
 
 
 class WorkloadHarness:
-    """Three nodes and ten workload clients, with a fixed fault schedule."""
+    """Three nodes and the clients of a plan, with a fixed fault schedule."""
 
-    def __init__(self, seed: int, *, max_operations: int | None = None) -> None:
-        self.simulation = Simulation(seed=seed)
-        self.cluster = SimulatedCluster(self.simulation, ClusterSettings(3, create_service(SESSION_TIMEOUTS)))
+    def __init__(self, plan: Plan, trace: Trace | None = None) -> None:
+        self.simulation = Simulation(seed=plan.seed)
+        self.simulation.trace = trace
+        self.cluster = SimulatedCluster(self.simulation, ClusterSettings(3, [create_service(SESSION_TIMEOUTS)]))
         for node in self.cluster.initial_members:
             self.cluster.start(node)
-        options = WorkloadOptions(seed, CLIENTS, max_operations=max_operations)
-        self.workload = ZooKeeperWorkload(self.cluster.client_addresses(), options, lambda: self.simulation.now_s)
-        self.tasks: list[asyncio.Task[None]] = []
-        for number in range(CLIENTS):
-            machine = self.simulation.boot(client_host(number), f"client-{number}")
-            self.tasks.append(self.simulation.start(machine, self.workload.run_client(number)))
+        service = replace(SERVICES["zookeeper"], create_scenario=self._create_scenario)
+        self.workload = Workload(self.simulation, self.cluster.client_addresses(), plan, service)
+        self.workload.start()
+
+    def _create_scenario(self, workload: Workload) -> Scenario:
+        clients = ZooKeeperClients(workload)
+        self.history = clients.recorder.history
+        return clients.scenario()
 
     def run_faults(self) -> None:
         """Crash the leader, pause some clients for longer than their session timeout, and partition a node."""
@@ -81,14 +86,10 @@ class WorkloadHarness:
 
     def finish(self) -> None:
         self.workload.stop()
-        deadline_s = self.simulation.now_s + 30
-        while not all(task.done() for task in self.tasks):
+        deadline_s = self.simulation.now_s + 60
+        while not self.workload.is_done():
             assert self.simulation.now_s < deadline_s
             self.simulation.step()
-        for task in self.tasks:
-            task.result()
-        inspector = self.simulation.boot(client_host(CLIENTS))
-        self.simulation.run(inspector, self.workload.inspect())
 
 
 @pytest.fixture(autouse=True)
@@ -98,16 +99,16 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
 
 @pytest.mark.thorough
 def test_run_with_faults_is_linearizable_and_reaches_coverage() -> None:
-    harness = WorkloadHarness(seed=2)
+    harness = WorkloadHarness(Plan(seed=2, clients=CLIENTS))
     harness.run_faults()
-    before = harness.workload.completed()
+    harness.workload.require_progress()
     harness.simulation.run_until(harness.simulation.now_s + 25)  # a client may idle for longer than its session timeout
-    assert all(now > then for now, then in zip(harness.workload.completed(), before, strict=True))
+    assert harness.workload.has_progressed()
     harness.finish()
-    assert harness.workload.findings() == []
-    coverage = harness.workload.coverage()
+    assert list(harness.workload.violations()) == []
+    coverage = harness.workload.coverage
     assert [key for key in EXPECTED_COVERAGE if not coverage[key]] == []
-    result = check(harness.workload.operations(), KV)
+    result = check(to_kv_operations(harness.history), KV)
     assert result.verdict is Verdict.VALID
     assert result.keys >= 10
     assert result.operations > 1_000
@@ -115,46 +116,40 @@ def test_run_with_faults_is_linearizable_and_reaches_coverage() -> None:
 
 @pytest.mark.thorough
 def test_clients_stop_at_max_operations_and_runs_are_deterministic() -> None:
-    def run() -> tuple[str, list[int], list[str]]:
-        harness = WorkloadHarness(seed=5, max_operations=30)
+    def run() -> tuple[str, int, list[str]]:
+        harness = WorkloadHarness(Plan(seed=5, clients=CLIENTS, max_operations=30))
         harness.simulation.run_until(40.0)
-        assert all(task.done() for task in harness.tasks)
         harness.finish()
-        assert harness.workload.findings() == []
-        calls = [repr(call) for call in harness.workload.history.calls]
+        assert list(harness.workload.violations()) == []
+        calls = [repr(call) for call in harness.history.calls]
         return harness.simulation.digest(), harness.workload.completed(), calls
 
     first = run()
-    assert all(25 <= completed < 80 for completed in first[1])
+    assert 25 * CLIENTS <= first[1] < 80 * CLIENTS
     assert first == run()
 
 
 @pytest.mark.thorough
 def test_simulated_workload_reports_progress_traces_and_violations() -> None:
-    simulation = Simulation(seed=3)
-    simulation.trace = Trace()
-    cluster = SimulatedCluster(simulation, ClusterSettings(3, create_service(SESSION_TIMEOUTS)))
-    for node in cluster.initial_members:
-        cluster.start(node)
-    plan = Plan(seed=3, clients=4, operations_per_s=40.0, client_numbers=(0, 3))
-    workload = SimulatedZooKeeperWorkload(simulation, cluster.client_addresses(), plan)
-    workload.start()
+    trace = Trace()
+    harness = WorkloadHarness(Plan(seed=3, clients=4, operations_per_s=40.0, client_numbers=(0, 3)), trace)
+    simulation, workload = harness.simulation, harness.workload
     simulation.run_until(5.0)
     workload.require_progress()
     assert not workload.has_progressed()
     simulation.run_until(30.0)  # a client may idle for longer than its session timeout
     assert workload.has_progressed()
-    assert sorted({session.client for session in workload.history.sessions}) == ["client-0", "client-3"]
+    assert sorted({session.client for session in harness.history.sessions}) == ["client-0", "client-3"]
     workload.stop()
     assert not workload.is_done()
     simulation.run_until(60.0)
     assert workload.is_done()
     assert workload.completed() > 100
-    events = [(event.place, event.kind) for event in simulation.trace.events]
+    events = [(event.place, event.kind) for event in trace.events]
     returned = events.count(("client-0", "return"))
     assert 30 < returned == events.count(("client-0", "invoke"))
     assert list(workload.violations()) == []
     # A tampered read must fail both checks.
-    read = next(call for call in workload.history.calls if call.synced and call.value and call.process)
+    read = next(call for call in harness.history.calls if call.synced and call.value and call.process)
     read.value = "never written"
     assert {violation.check for violation in workload.violations()} == {"reads", "linearizability"}

@@ -45,8 +45,8 @@ class ZooKeeperCluster(SimulatedCluster):
         limits: LimitsConfig | None = None,
         protocol: str = PROTOCOL,
     ) -> None:
-        settings = ClusterSettings(count, ZOOKEEPER, protocol, spares, limits or LimitsConfig())
-        super().__init__(Simulation(seed), settings, service=self._create_service)
+        settings = ClusterSettings(count, [ZOOKEEPER], protocol, spares, limits or LimitsConfig())
+        super().__init__(Simulation(seed), settings, services=lambda node: [self._create_service(node)])
         self.random = Random(seed)
         self.stores: dict[int, Store] = {}
         self.exit_errors: dict[int, BaseException] = {}

@@ -29,7 +29,7 @@ class FaultHarness:
         self.violations: list[Violation] = []
         self.message_faults = MessageFaults(Random(f"{seed}/mailbox"))
         self.observer = InvariantObserver(range(nodes), self.violations.append, self.message_faults)
-        settings = ClusterSettings(nodes, ZOOKEEPER, spares=spares)
+        settings = ClusterSettings(nodes, [ZOOKEEPER], spares=spares)
         self.cluster = SimulatedCluster(self.simulation, settings, protocols=self._protocols)
         self.world = World(
             self.simulation,

@@ -50,6 +50,7 @@ from quorate.simulation.runtime.plan import (
     Plan,
     find_plan_error,
     read_plan,
+    service_names,
     write_plan,
 )
 
@@ -71,6 +72,7 @@ EPILOG = """\b
 Examples:
   quorate simulate                              one run with seed 0, all faults and 60 simulated seconds
   quorate simulate --seeds 1000                 a campaign on all cores that stops at the first violation
+  quorate simulate --service all --seeds 100    all services together, on one WAL
   quorate simulate --seeds 300 --nodes 5 --keep-going
   quorate simulate --seed 17 --trace run.jsonl --diagram run.html
   quorate simulate --faults crash,power-loss --duration 20
@@ -168,8 +170,9 @@ class FiniteRange(click.FloatRange):
     "--service",
     default="zookeeper",
     show_default=True,
-    metavar="NAME",
-    help="Workload: zookeeper, etcd, objects, or recipes (quorate.AsyncClient on the etcd service).",
+    metavar="LIST",
+    help="Comma-separated services that the cluster hosts together: zookeeper, etcd, objects, or recipes "
+    "(quorate.AsyncClient on the etcd service). `all` selects every service.",
 )
 @click.option(
     "--nodes", type=click.IntRange(1, MAX_MEMBERS), default=3, show_default=True, metavar="N", help="Number of nodes."
@@ -180,7 +183,7 @@ class FiniteRange(click.FloatRange):
     default=10,
     show_default=True,
     metavar="N",
-    help="Number of concurrent clients.",
+    help="Number of concurrent clients, over all services.",
 )
 @click.option(
     "--rate",
@@ -370,8 +373,12 @@ def _read_plan(file: Path, simulator: SimulatorApi) -> Plan:
 
 def _validate_plan(plan: Plan, simulator: SimulatorApi) -> str:
     """Return the reason why the plan cannot be run, or "" if it is valid."""
-    if plan.service not in simulator.services:
-        return f"unknown service {plan.service!r}; expected one of: {', '.join(simulator.services)}"
+    services = service_names(plan.service)
+    for name in services:
+        if name not in simulator.services:
+            return f"unknown service {name!r}; expected one of: {', '.join(simulator.services)}"
+    if {"etcd", "recipes"} <= set(services):
+        return "the etcd and recipes workloads cannot run together, because each needs its own etcd service"
     for name in plan.faults:
         if name not in simulator.faults:
             return f"faults: unknown fault {name!r}; expected one of: {', '.join(simulator.faults)}"

@@ -35,13 +35,13 @@ class LeaderChurn:
         """Depose each new leader within `amount` seconds."""
         if _max_deposed(world) == 0:
             return None
-        random = world.random_for(injection)
+        random, group_id = world.random_for(injection), world.target_group(injection)
         deposed: deque[Undo] = deque()
         latest_term = [0]
         active = [True]
 
         def poll() -> None:
-            term, node = _latest_leader(world)
+            term, node = _latest_leader(world, group_id)
             if term > latest_term[0]:
                 latest_term[0] = term
                 world.simulation.after(random.uniform(0.0, injection.amount), depose_leader, node)
@@ -70,7 +70,7 @@ def _max_deposed(world: World) -> int:
     return (len(world.in_service) - 1) // 2
 
 
-def _latest_leader(world: World) -> tuple[int, int]:
+def _latest_leader(world: World, group_id: int) -> tuple[int, int]:
     """Return the highest term in which a node considers itself the leader, and that node.
 
     The term is 0 if there is none.
@@ -78,7 +78,7 @@ def _latest_leader(world: World) -> tuple[int, int]:
     latest = (0, 0)
     for node in world.cluster.nodes:
         # This runs every few milliseconds. Building each node's full status would take a quarter of the run time.
-        group = world.cluster.group(node)
+        group = world.cluster.group(node, group_id)
         if group is not None and group.leadership.role is Role.LEADER:
             latest = max(latest, (group.leadership.term, node))
     return latest

@@ -12,7 +12,7 @@ from quorate.consensus.api.membership import Configuration
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.services.membership.commands import Add, Promote, Remove
 from quorate.simulation.faults.base import FaultContext, combine_undos, repeat
-from quorate.simulation.harness.cluster import SERVICE_GROUP, node_host
+from quorate.simulation.harness.cluster import node_host
 from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.world import World
 from quorate.simulation.runtime.plan import Injection
@@ -24,7 +24,7 @@ PROMOTED, FORCED, WITH_POWER_LOSS = 1.0, 1.0, 1.0
 
 
 class LeaderTransfer:
-    """A simulator fault that repeatedly transfers the leadership of the service group, the cluster group or both."""
+    """A simulator fault that repeatedly transfers the leadership of the services' groups, the cluster group or all."""
 
     name = "leader-transfer"
     description = "leaders transfer leadership to any voter, or to the one that is furthest behind"
@@ -37,9 +37,10 @@ class LeaderTransfer:
     def inject(self, world: World, injection: Injection) -> Undo | None:
         """Start a transfer about every `amount` seconds."""
         random, operator = world.random_for(injection), world.operator
+        groups = [*world.cluster.service_groups, CLUSTER_GROUP]
 
         def attempt() -> None:
-            for group in random.choice([(SERVICE_GROUP,), (CLUSTER_GROUP,), (SERVICE_GROUP, CLUSTER_GROUP)]):
+            for group in random.choice([*([group] for group in groups), groups]):
                 voters = operator.voters(group)
                 target = random.choice([None, voters[0], random.choice(voters)]) if voters else None
                 if operator.transfer_leadership(group, target):

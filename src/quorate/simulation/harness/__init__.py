@@ -1,5 +1,5 @@
 """The simulated cluster, and the interfaces that workloads and faults use.
 
-Read `cluster.py` first. `api.py` defines what a service must provide to be simulated, and `world.py` defines the object
-through which faults act on the cluster.
+Read `cluster.py` first. `workload.py` defines what a service must provide to be simulated, and `world.py` defines the
+object through which faults act on the cluster.
 """

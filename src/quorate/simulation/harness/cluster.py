@@ -7,7 +7,7 @@ Each node has its own machine and disk. The node's code is unaware of the simula
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
@@ -28,6 +28,7 @@ from quorate.storage.datadir.atomic_rename import REASON_FILE_NAME
 
 CLIENT_PORT, PEER_PORT, ADMIN_PORT = 2181, 3181, 4181
 SERVICE_GROUP = 1
+"""The group of the first service. Further services get the following group IDs and client ports."""
 APPLY_BATCH_SIZE = 4
 """Small, so that many other events interleave with the application of one entry."""
 
@@ -36,13 +37,17 @@ def node_host(node: int) -> str:
     return f"10.0.0.{node + 1}"
 
 
+def client_port(group_id: int) -> int:
+    return CLIENT_PORT + group_id - SERVICE_GROUP
+
+
 def client_host(client: int) -> str:
     return f"10.0.1.{client + 1}"
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterSettings:
-    """The size, service, protocol and storage settings of a simulated cluster.
+    """The size, services, protocol and storage settings of a simulated cluster.
 
     Segments and snapshot thresholds are small, so that short runs produce many segments and snapshots. The log cache is
     small, so that a follower which is down for a few seconds needs a snapshot.
@@ -50,7 +55,7 @@ class ClusterSettings:
 
     nodes: int
     """Number of initial members."""
-    service: Service
+    services: Sequence[Service]
     protocol: str | None = "raft"
     """Consensus protocol as in `NodeConfig`."""
     spares: int = 0
@@ -73,7 +78,7 @@ class SimulatedCluster:
         settings: ClusterSettings,
         *,
         protocols: Callable[[int], Mapping[str, ConsensusProtocol]] | None = None,
-        service: Callable[[int], Service] | None = None,
+        services: Callable[[int], Sequence[Service]] | None = None,
     ) -> None:
         self.simulation = simulation
         self.settings = settings
@@ -84,6 +89,8 @@ class SimulatedCluster:
         """IDs of the nodes that bootstrap the cluster."""
         self.all_node_ids = range(settings.nodes + settings.spares)
         """IDs of the initial members, followed by those of the spares."""
+        self.service_groups = range(SERVICE_GROUP, SERVICE_GROUP + len(settings.services))
+        """IDs of the groups of `settings.services`."""
         self.disks = {node: SimulatedDisk(f"{simulation.seed}/{node}") for node in self.all_node_ids}
         self.on_exit: Callable[[int, BaseException, bool], None] | None = None
         """Called when a node's process exits on its own, with the node, the error and whether it had started serving.
@@ -96,7 +103,7 @@ class SimulatedCluster:
         """Called with the node and the reason when a node quarantines its corrupt data directory and starts again."""
         self._random = Random(f"{simulation.seed}/cluster")
         self._protocols = protocols or (lambda _: PROTOCOLS)
-        self._service = service or (lambda _: settings.service)
+        self._services = services or (lambda _: settings.services)
         for node in self.all_node_ids:
             # The host is powered although no node runs yet, so connections are refused immediately.
             simulation.powered_hosts[node_host(node)] = None
@@ -121,9 +128,9 @@ class SimulatedCluster:
             storage=self.settings.storage,
         )
 
-    def client_addresses(self) -> list[str]:
-        """Return the addresses of all nodes including spares, so that clients survive membership changes."""
-        return [f"{node_host(node)}:{CLIENT_PORT}" for node in self.all_node_ids]
+    def client_addresses(self, group_id: int = SERVICE_GROUP) -> list[str]:
+        """Return a service's addresses on all nodes including spares, so that clients survive membership changes."""
+        return [f"{node_host(node)}:{client_port(group_id)}" for node in self.all_node_ids]
 
     def peer_address(self, node: int) -> str:
         return f"{node_host(node)}:{PEER_PORT}"
@@ -146,14 +153,17 @@ class SimulatedCluster:
         environment = NodeEnvironment(
             self.disks[node], machine.wall_ms, machine.clock, random, monitor_loop_lag=False, apply_limits=apply_limits
         )
-        hosted = HostedService(SERVICE_GROUP, self._service(node), node_host(node), CLIENT_PORT)
+        hosted = [
+            HostedService(group_id, service, node_host(node), client_port(group_id))
+            for group_id, service in zip(self.service_groups, self._services(node), strict=True)
+        ]
         attempts: list[int] = []
 
         def create_node(config: NodeConfig) -> Node:
             if attempts and self.on_quarantine is not None:
                 self.on_quarantine(node, self._last_quarantine_reason(node))
             attempts.append(node)
-            instance = self.nodes[node] = Node(config, environment, [hosted], self._protocols(node))
+            instance = self.nodes[node] = Node(config, environment, hosted, self._protocols(node))
             instance.failed.add_done_callback(
                 lambda failed: self._on_failure(node, machine, failed.result(), was_serving=True)
             )
@@ -265,14 +275,18 @@ class SimulatedCluster:
                     return node
         return None
 
-    def applied_index(self, node: int) -> int:
-        """Return the node's applied index in the service group, or 0 if the node is down or not in a cluster yet."""
-        group = self.group(node)
+    def applied_index(self, node: int, group_id: int = SERVICE_GROUP) -> int:
+        """Return the node's applied index in a group, or 0 if the node is down or not in a cluster yet."""
+        group = self.group(node, group_id)
         return group.applied_index if group is not None else 0
 
-    def describe(self) -> dict[int, tuple[str, int | None, int, int]]:
-        """Return the role, leader, term and applied index of each running node."""
-        return {
-            node: (status["role"], status["leader"], status["term"], self.applied_index(node))
-            for node, status in ((node, running.status()) for node, running in self.nodes.items())
-        }
+    def describe(self, group_id: int = SERVICE_GROUP) -> dict[int, tuple[str, int | None, int, int]]:
+        """Return the role, leader, term and applied index of each running node in a group."""
+        described: dict[int, tuple[str, int | None, int, int]] = {}
+        for node, running in self.nodes.items():
+            if (group := self.group(node, group_id)) is None:
+                described[node] = running.status()["state"], None, 0, 0
+            else:
+                leadership = group.leadership
+                described[node] = leadership.role.value, leadership.leader, leadership.term, group.applied_index
+        return described

@@ -158,7 +158,7 @@ class SimulatedOperator:
         if latest is not None:
             targets.append(latest.target_configuration())
         groups = self._observer.groups
-        if not {SERVICE_GROUP, CLUSTER_GROUP} <= groups.keys():
+        if not {*self._cluster.service_groups, CLUSTER_GROUP} <= groups.keys():
             return False
         return all(self._has_intact_quorum(group_id, targets, without=node) for group_id in groups)
 
@@ -267,10 +267,11 @@ class SimulatedOperator:
     def voters(self, group_id: int) -> list[int]:
         """Return the voters of a group's latest committed configuration.
 
-        They are sorted by their applied index in the service group.
+        They are sorted by their applied index in that group or, for the cluster group, in the first service's.
         """
         voters = self._observer.groups[group_id].history.latest.voters
-        return sorted(voters, key=lambda node: self._cluster.applied_index(node))
+        compared_id = SERVICE_GROUP if group_id == CLUSTER_GROUP else group_id
+        return sorted(voters, key=lambda node: self._cluster.applied_index(node, compared_id))
 
     # --- final checks ----------------------------------------------------------------------------------
 

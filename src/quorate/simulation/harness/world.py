@@ -18,9 +18,11 @@ from collections.abc import Callable, Mapping, Sequence
 from random import Random
 from typing import Protocol
 
+from quorate.consensus.api.replica import Role
+from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.replication.snapshotter import CorruptDataError
-from quorate.simulation.harness.cluster import SimulatedCluster, client_host, node_host
+from quorate.simulation.harness.cluster import SERVICE_GROUP, SimulatedCluster, client_host, node_host
 from quorate.simulation.harness.fault_state import FaultState, Undo
 from quorate.simulation.harness.operator import SimulatedOperator, members_of
 from quorate.simulation.invariants.observer import InvariantObserver
@@ -40,6 +42,9 @@ CORRUPTION_ERRORS = (CorruptWalError, CorruptSnapshotError, CorruptDataError, Co
 """Errors with which a node may reject corrupt data. It must never mistake corruption for another release's format."""
 
 MEMBERSHIP_POLL_INTERVAL_S = 0.25
+
+TARGET_GROUP_PERIOD_S = 10.0
+"""Injections that start in the same period target the same group, so that a scripted sequence follows one leader."""
 
 
 class InjectableFault(Protocol):
@@ -151,14 +156,22 @@ class World:
 
     # --- targets ---------------------------------------------------------------------------------------
 
-    def leader(self) -> int | None:
+    def target_group(self, injection: Injection) -> int:
+        """Return the group whose leader an injection means by "leader". With one service, that is always its group."""
+        groups = self.cluster.service_groups
+        if len(groups) == 1:
+            return groups[0]
+        period = injection.at_s // TARGET_GROUP_PERIOD_S
+        return Random(f"{self.simulation.seed}/target group/{period}").choice([*groups, CLUSTER_GROUP])
+
+    def leader(self, group_id: int = SERVICE_GROUP) -> int | None:
         """Return the leader that a quorum recognizes, or otherwise any node that considers itself the leader."""
-        leader = self.cluster.leader()
+        leader = self.cluster.leader(group_id)
         if leader is not None:
             return leader
         for node in self.running_nodes():
-            running = self.cluster.nodes.get(node)
-            if running is not None and running.status()["role"] == "leader":
+            group = self.cluster.group(node, group_id)
+            if group is not None and group.leadership.role is Role.LEADER:
                 return node
         return None
 
@@ -174,7 +187,7 @@ class World:
         """
         random = self.random_for(injection)
         members, running = sorted(self.in_service), sorted(self.running_nodes())
-        leader = self.leader()
+        leader = self.leader(self.target_group(injection))
         if leader is None:
             leader = random.choice(running or members)
         others = [node for node in members if node != leader]

@@ -68,7 +68,7 @@ def sample_states(graph: Graph, count: int, seed: int) -> Iterator[FailureState]
 def is_available(state: FailureState, protocol: str, service: Service, seed: int) -> bool:
     """Return whether a healthy cluster has a working leader some time after the failures in `state` are injected."""
     simulation = Simulation(seed)
-    cluster = SimulatedCluster(simulation, ClusterSettings(state.size, service, protocol=protocol))
+    cluster = SimulatedCluster(simulation, ClusterSettings(state.size, [service], protocol=protocol))
     for node in cluster.initial_members:
         cluster.start(node)
     while cluster.leader() is None:

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from quorate.simulation.runner.campaign import CampaignTotals, PlanRunner, Summary, summarize_result
-from quorate.simulation.runner.shrink import active_clients
 from quorate.simulation.runtime.plan import Injection, Plan, RunResult
 from quorate.simulation.runtime.violation import Violation
 from quorate.simulation.tracing.diagram_html import RunSummary, render_html
@@ -149,7 +148,7 @@ def describe_size(plan: Plan) -> str:
     """Return a one-line description of a plan's size: its faults, clients, operations and duration."""
     operations = "" if plan.max_operations is None else f" with {_pluralize(plan.max_operations, 'operation')} each"
     return (
-        f"{_pluralize(len(plan.injections), 'fault')}, {_pluralize(len(active_clients(plan)), 'client')}{operations}, "
+        f"{_pluralize(len(plan.injections), 'fault')}, {_pluralize(len(plan.active_clients()), 'client')}{operations}, "
         f"{plan.duration_s:g} s"
     )
 

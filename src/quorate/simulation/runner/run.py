@@ -1,8 +1,10 @@
-"""Executes one simulated run: starts a cluster, runs a workload under faults, heals it and checks the results.
+"""Executes one simulated run: starts a cluster, runs workloads under faults, heals it and checks the results.
 
 ```python
 result = run(generate_plan(seed=7, options=PlanOptions(faults=("crash", "partition-isolation"))))
 ```
+
+The cluster hosts one or several services. Each has its own group, clients and checkers, and they share the nodes' WAL.
 
 The *safety phase* lasts from 0 to `plan.duration_s`. Clients run their workload while faults are injected. Operations
 may fail, but no invariant may be violated.
@@ -20,7 +22,7 @@ from __future__ import annotations
 import gc
 import traceback
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
@@ -32,16 +34,16 @@ from quorate.node.node import resolve_protocol
 from quorate.services.api import Service
 from quorate.simulation.faults import FAULTS, MEMBERSHIP_CHANGING_FAULTS, FaultContext
 from quorate.simulation.faults.disks import PersistentSlowDisk
-from quorate.simulation.harness.api import ServiceUnderTest
 from quorate.simulation.harness.cluster import (
-    CLIENT_PORT,
     PEER_PORT,
     SERVICE_GROUP,
     ClusterSettings,
     SimulatedCluster,
+    client_port,
     node_host,
 )
 from quorate.simulation.harness.operator import members_of
+from quorate.simulation.harness.workload import CheckedStore, SimulatedService, Workload
 from quorate.simulation.harness.world import World
 from quorate.simulation.invariants.observer import InvariantObserver
 from quorate.simulation.invariants.registry import PROTOCOL_COVERAGE_KEYS
@@ -53,7 +55,7 @@ from quorate.simulation.runtime.gc_control import isolated_run
 from quorate.simulation.runtime.machine import Machine
 from quorate.simulation.runtime.message_faults import MessageFaults
 from quorate.simulation.runtime.network import Address
-from quorate.simulation.runtime.plan import Plan, RunResult
+from quorate.simulation.runtime.plan import Plan, RunResult, service_names
 from quorate.simulation.runtime.scheduler import DeadlockError, Simulation
 from quorate.simulation.runtime.violation import Violation
 from quorate.simulation.tracing.labels import TrafficLabeler
@@ -130,16 +132,17 @@ def required_coverage(plan: Plan, runs: int) -> tuple[str, ...]:
     protocol_keys = dict.fromkeys(
         name for protocol in sorted(protocols) for name in PROTOCOL_COVERAGE_KEYS[protocol.partition(":")[0]]
     )
-    service_keys = SERVICES[plan.service].required_coverage
+    services = _services_of(plan.service)
+    service_keys = dict.fromkeys(name for service in services for name in service.required_coverage)
     required = (*REQUIRED_COVERAGE, *RARE_SCENARIO_COVERAGE, *protocol_keys, *service_keys)
-    if not SERVICES[plan.service].supports_write_burst:
+    if not any(service.supports_write_burst for service in services):
         # Only clients that write without waiting for responses leave such a long uncommitted tail on an isolated
         # leader.
         required = tuple(name for name in required if name != SNAPSHOT_TRUNCATION_KEY)
     return required if runs >= FULL_COVERAGE_MIN_RUNS else tuple(name for name in required if name not in RARE_COVERAGE)
 
 
-def generate_plan(seed: int, options: PlanOptions, *, service: ServiceUnderTest | None = None) -> Plan:
+def generate_plan(seed: int, options: PlanOptions, *, service: SimulatedService | None = None) -> Plan:
     """Generate the plan for a seed.
 
     A protocol with explicit quorum sizes does not support membership changes, so faults that need them are omitted.
@@ -147,7 +150,7 @@ def generate_plan(seed: int, options: PlanOptions, *, service: ServiceUnderTest 
     Args:
         seed: Determines the fault schedule and all other random choices of the run.
         options: The cluster size, workload and enabled faults.
-        service: A custom service to use instead of `SERVICES[options.service]`.
+        service: A custom service to use instead of those in `options.service`.
 
     Raises:
         KeyError: `options.faults` names an unknown fault.
@@ -157,7 +160,7 @@ def generate_plan(seed: int, options: PlanOptions, *, service: ServiceUnderTest 
             raise KeyError(name)
     protocols = _protocols_of(options.protocol, options.service)
     base_protocols = frozenset(name.partition(":")[0] for name in protocols)
-    clients_can_restart = (service or SERVICES[options.service]).clients_can_restart
+    clients_can_restart = any(each.clients_can_restart for each in _services_of(options.service, service))
     setting = FaultContext(
         options.nodes, options.clients, FAULTS_START_S, options.duration_s, base_protocols, clients_can_restart
     )
@@ -167,7 +170,7 @@ def generate_plan(seed: int, options: PlanOptions, *, service: ServiceUnderTest 
     return Plan(
         seed=seed,
         protocol=options.protocol,
-        service=options.service,
+        service=",".join(service_names(options.service)),
         nodes=options.nodes,
         clients=options.clients,
         operations_per_s=options.operations_per_s,
@@ -177,9 +180,13 @@ def generate_plan(seed: int, options: PlanOptions, *, service: ServiceUnderTest 
     )
 
 
+def _services_of(spec: str, custom: SimulatedService | None = None) -> list[SimulatedService]:
+    return [custom] if custom is not None else [SERVICES[name] for name in service_names(spec)]
+
+
 def _protocols_of(protocol: str | None, service: str) -> frozenset[str]:
     """Return the names of all protocols that some group uses."""
-    return frozenset(parse_protocols(protocol, (service,)).values())
+    return frozenset(parse_protocols(protocol, service_names(service)).values())
 
 
 def run_seed(seed: int, options: PlanOptions, *, record: bool = False) -> RunResult:
@@ -187,17 +194,17 @@ def run_seed(seed: int, options: PlanOptions, *, record: bool = False) -> RunRes
     return run(generate_plan(seed, options), record=record)
 
 
-def run(plan: Plan, *, record: bool = False, service: ServiceUnderTest | None = None) -> RunResult:
+def run(plan: Plan, *, record: bool = False, service: SimulatedService | None = None) -> RunResult:
     """Execute a plan and return its result. A violation is returned in the result, not raised.
 
     Args:
         plan: The run to execute.
         record: Whether to include a trace in the result. Tracing does not affect the run.
-        service: A custom service to use instead of `SERVICES[plan.service]`.
+        service: A custom service to use instead of those in `plan.service`.
     """
     result = RunResult(plan)
     with isolated_run():
-        simulated_run = _Run(plan, service or SERVICES[plan.service], record)
+        simulated_run = _Run(plan, _services_of(plan.service, service), record)
         try:
             simulated_run.execute()
         except Violation as violation:
@@ -222,18 +229,45 @@ def _clear_tracebacks(error: BaseException | None) -> None:
         error = error.__cause__ or error.__context__
 
 
-class _Run:
-    """Connects the simulation, cluster, faults, workload and checkers of one run, and drives the run's phases."""
+class _ServiceReplicas:
+    """Creates one service for each start of a node, and compares the stores of its replicas."""
 
-    def __init__(self, plan: Plan, service: ServiceUnderTest, record: bool) -> None:
+    def __init__(
+        self, service: SimulatedService, simulation: Simulation, on_violation: Callable[[Violation], None]
+    ) -> None:
+        cpu_cost = CpuCostModel(simulation.running_machine, on_violation)
+        self.checker = StateHashChecker(on_violation, cpu_cost.record_changes)
+        self.stores: dict[NodeId, CheckedStore] = {}
+        self.starts: dict[str, tuple[NodeId, float, int]] = {}
+        """Maps each host to (node, time of its last start, highest state version of any store at that time)."""
+        self._service = service
+        self._simulation = simulation
+
+    def create_service(self, node: NodeId) -> Service:
+        service = self._service.create(node, self.checker)
+
+        def create_store() -> CheckedStore:
+            max_version = max((store.applied_count for store in self.stores.values()), default=0)
+            self.starts[node_host(node)] = node, self._simulation.now_s, max_version
+            self.stores[node] = service.create_store()
+            return self.stores[node]
+
+        return replace(service, create_store=create_store)
+
+
+class _Run:
+    """Connects the simulation, cluster, faults, workloads and checkers of one run, and drives its phases."""
+
+    def __init__(self, plan: Plan, services: Sequence[SimulatedService], record: bool) -> None:
         self.plan = plan
         self.simulation = Simulation(plan.seed)
-        self._service = service
         self._fault_coverage = Counter[str]()
         simulation = self.simulation
+        by_group = dict(enumerate(services, SERVICE_GROUP))
         if record:
             simulation.trace = Trace(MAX_TRACE_EVENTS)
-            simulation.network.describe = TrafficLabeler(PEER_PORT, CLIENT_PORT, service.describe)
+            labelers = {client_port(group_id): service.describe for group_id, service in by_group.items()}
+            simulation.network.describe = TrafficLabeler(PEER_PORT, labelers)
         simulation.on_unhandled = self._on_unhandled_error
         message_faults = MessageFaults(Random(f"{plan.seed}/mailbox"))
         members = range(plan.nodes)
@@ -241,20 +275,18 @@ class _Run:
         self._observer = InvariantObserver(
             members, self._on_violation, message_faults, self._trace if record else None, protocols
         )
-        self._state_checker = StateHashChecker(
-            self._on_violation, CpuCostModel(simulation.running_machine, self._on_violation).record_changes
-        )
-        self._stores: dict[NodeId, object] = {}
-        self._starts: dict[str, tuple[NodeId, float, int]] = {}
-        """Maps each host to (node, time of its last start, highest state version of any store at that time)."""
+        self._replicas = {
+            group_id: _ServiceReplicas(service, simulation, self._on_violation)
+            for group_id, service in by_group.items()
+        }
         simulation.network.on_listening = self._on_listening
         self._violation: Violation | None = None
         self._leaderless_since_s: dict[int, float] = {}
         self._cluster = SimulatedCluster(
             simulation,
-            ClusterSettings(plan.nodes, service.service(0, self._state_checker), plan.protocol, SPARE_NODES),
+            ClusterSettings(plan.nodes, self._create_services(0), plan.protocol, SPARE_NODES),
             protocols=self._observed_protocols,
-            service=self._create_service,
+            services=self._create_services,
         )
         self._world = World(
             simulation,
@@ -265,7 +297,10 @@ class _Run:
             message_faults=message_faults,
             coverage=self._fault_coverage,
         )
-        self._workload = service.workload(simulation, self._cluster.client_addresses(), plan)
+        self._workloads = [
+            Workload(simulation, self._cluster.client_addresses(group_id), plan, service, position, len(services))
+            for position, (group_id, service) in enumerate(by_group.items())
+        ]
 
     # --- callbacks -------------------------------------------------------------------------------------
 
@@ -274,28 +309,20 @@ class _Run:
             self._cluster.nodes[node].on_messages(sender, items)
 
         return self._observer.protocols(
-            node, [SERVICE_GROUP, CLUSTER_GROUP], self._cluster.machine(node).true_s, receive
+            node, [*self._replicas, CLUSTER_GROUP], self._cluster.machine(node).true_s, receive
         )
 
-    def _create_service(self, node: NodeId) -> Service:
-        service = self._service.service(node, self._state_checker)
-
-        def create_store() -> object:
-            max_version = max(map(self._service.state_version, self._stores.values()), default=0)
-            self._starts[node_host(node)] = node, self.simulation.now_s, max_version
-            store: object = service.create_store()
-            self._stores[node] = store
-            return store
-
-        return replace(service, create_store=create_store)
+    def _create_services(self, node: NodeId) -> list[Service]:
+        return [replicas.create_service(node) for replicas in self._replicas.values()]
 
     def _on_listening(self, address: Address) -> None:
         """Check that a node accepts clients only after catching up to the state at its start, or after timing out."""
         host, port = address
-        if port != CLIENT_PORT or host not in self._starts:
+        replicas = next((each for group_id, each in self._replicas.items() if client_port(group_id) == port), None)
+        if replicas is None or host not in replicas.starts:
             return
-        node, started_s, max_version = self._starts[host]
-        version = self._service.state_version(self._stores[node])
+        node, started_s, max_version = replicas.starts[host]
+        version = replicas.stores[node].applied_count
         election_timeout_s = self._cluster.config(node).timing.longest_election_timeout_ms / 1000
         # Require only half of the timeout, because the node's clock may run fast.
         if version < max_version and self.simulation.now_s - started_s < election_timeout_s / 2:
@@ -338,18 +365,23 @@ class _Run:
 
     def execute(self) -> None:
         """Run the safety phase, the healing phase and the final checks. Raise `Violation` if a check fails."""
-        plan, simulation = self.plan, self.simulation
+        plan, simulation, workloads = self.plan, self.simulation, self._workloads
         try:
             self._world.start()
-            simulation.at(CLIENTS_START_S, self._workload.start)
+            for workload in workloads:
+                simulation.at(CLIENTS_START_S, workload.start)
             self._world.schedule(plan.injections, FAULTS)
             simulation.run_until(plan.duration_s)
             self._world.heal()
-            self._workload.require_progress()
+            for workload in workloads:
+                workload.require_progress()
             grace_s = GRACE_OPERATIONS * plan.clients / plan.operations_per_s
             self._wait_for(self._has_progress, PROGRESS_TIMEOUT_S + grace_s, "all clients to make progress")
-            self._workload.stop()
-            self._wait_for(self._workload.is_done, FINISH_TIMEOUT_S + grace_s, "all clients to finish")
+            for workload in workloads:
+                workload.stop()
+            self._wait_for(
+                lambda: all(map(Workload.is_done, workloads)), FINISH_TIMEOUT_S + grace_s, "all clients to finish"
+            )
             self._wait_for(self._is_membership_settled, MEMBERSHIP_TIMEOUT_S, "all membership changes to finish")
             self._wait_for(self._has_converged, CONVERGENCE_TIMEOUT_S, "all nodes to reach the same state version")
             self._wait_for(
@@ -360,12 +392,14 @@ class _Run:
         # Run the check as a simulation step, so that a violation stops the simulation and is raised here.
         simulation.after(0.0, self._check_final_state)
         simulation.run_until(simulation.now_s)
-        for violation in self._workload.violations():
-            raise violation
+        for workload in workloads:
+            for violation in workload.violations():
+                raise violation
 
     def _check_final_state(self) -> None:
         for node in self._members():
-            self._service.check_state(self._stores[node])
+            for replicas in self._replicas.values():
+                replicas.stores[node].check_state()
             for group in self._cluster.nodes[node].groups():
                 if divergent := group.corruption_checker.divergent_voters():
                     text = f"node {node} reports that the data of nodes {divergent} differs in group {group.group_id}"
@@ -389,7 +423,7 @@ class _Run:
     def _check_elections(self) -> None:
         """Detect an election livelock. The other limits are so generous that a lucky election would hide one."""
         now_s = self.simulation.now_s
-        for group in (CLUSTER_GROUP, SERVICE_GROUP):
+        for group in (CLUSTER_GROUP, *self._replicas):
             if self._cluster.leader(group) is not None:
                 self._leaderless_since_s.pop(group, None)
             elif now_s - self._leaderless_since_s.setdefault(group, now_s) > MAX_LEADERLESS_S:
@@ -397,13 +431,16 @@ class _Run:
                 raise Violation("liveness", f"{text}: {self._describe()}")
 
     def _has_progress(self) -> bool:
-        return self._cluster.leader() is not None and self._workload.has_progressed()
+        has_leaders = all(self._cluster.leader(group_id) is not None for group_id in self._replicas)
+        return has_leaders and all(workload.has_progressed() for workload in self._workloads)
 
     def _has_converged(self) -> bool:
         members = self._members()
         if self._world.operator.unsettled_reason() or not members:
             return False
-        return len({self._service.state_version(self._stores[node]) for node in members}) == 1
+        return all(
+            len({replicas.stores[node].applied_count for node in members}) == 1 for replicas in self._replicas.values()
+        )
 
     def _members(self) -> list[NodeId]:
         return sorted(members_of(self._world.operator.latest_members()))
@@ -416,27 +453,33 @@ class _Run:
 
         A client would wait for a pending one until it disconnects.
         """
-        group = self._observer.groups[SERVICE_GROUP]
-        return not any(group.pending_read_ids(node) for node in self._members())
+        groups = [self._observer.groups[group_id] for group_id in self._replicas]
+        return not any(group.pending_read_ids(node) for node in self._members() for group in groups)
 
     def _describe(self) -> str:
         nodes = "; ".join(
-            f"node {node}: {role} in term {term}, leader {leader}, applied {applied}"
-            for node, (role, leader, term, applied) in sorted(self._cluster.describe().items())
+            f"group {group_id} on node {node}: {role} in term {term}, leader {leader}, applied {applied}"
+            for group_id in self._replicas
+            for node, (role, leader, term, applied) in sorted(self._cluster.describe(group_id).items())
         )
         unsettled = self._world.operator.unsettled_reason()
         members = f"; members: {unsettled}" if unsettled else ""
-        return f"{nodes}{members}; {self._workload.completed()} operations completed in total"
+        return f"{nodes}{members}; {self._completed()} operations completed in total"
+
+    def _completed(self) -> int:
+        return sum(workload.completed() for workload in self._workloads)
 
     # --- results and cleanup ---------------------------------------------------------------------------
 
     def coverage(self) -> Counter[str]:
-        coverage = Counter(self._workload.coverage)
+        coverage = Counter[str]()
+        for workload in self._workloads:
+            coverage.update(workload.coverage)
         coverage.update(self._fault_coverage)
         coverage.update({name.replace("_", " "): count for name, count in self._observer.coverage().items()})
         coverage["connections reset"] += self.simulation.network.connections_reset
-        coverage["operations"] = self._workload.completed()
-        coverage["checksums compared"] = self._state_checker.checksums_compared
+        coverage["operations"] = self._completed()
+        coverage["checksums compared"] = sum(each.checker.checksums_compared for each in self._replicas.values())
         return coverage
 
     def close(self) -> None:

@@ -175,15 +175,10 @@ def _drop_injections(shrinker: _PlanShrinker) -> None:
     )
 
 
-def active_clients(plan: Plan) -> tuple[int, ...]:
-    """Return the numbers of the clients that take part in the plan."""
-    return tuple(range(plan.clients)) if plan.client_numbers is None else plan.client_numbers
-
-
 def _drop_clients(shrinker: _PlanShrinker) -> None:
     _minimize(
         shrinker,
-        active_clients,
+        Plan.active_clients,
         lambda plan, numbers: msgspec.structs.replace(plan, client_numbers=numbers),
     )
 
@@ -211,7 +206,7 @@ def _minimize(
 
 def _drop_operations(shrinker: _PlanShrinker) -> None:
     """Try to limit the number of operations per client, starting with the lowest power of two."""
-    plan, clients = shrinker.plan, len(active_clients(shrinker.plan))
+    plan, clients = shrinker.plan, len(shrinker.plan.active_clients())
     if not clients:
         return
     current_limit = plan.max_operations

@@ -18,11 +18,13 @@ import msgspec
 
 from quorate.node.config.config import MAX_MEMBERS
 from quorate.node.config.protocols import check_quorums, parse_protocols
+from quorate.services.registry import SERVICES
 from quorate.simulation.runtime.violation import Violation
 from quorate.simulation.tracing.trace import Trace
 
+ALL_SERVICES = "all"
 MAX_CLIENTS = 250
-"""A client's number determines the last part of its address, and the final checks need one more address."""
+"""A client's number determines the last part of its address, and the final checks need one more per service."""
 MAX_OPERATIONS_PER_S = 100_000.0
 MAX_DURATION_S = 1_000_000.0
 TARGET_PATTERN = re.compile(r"all|leader|follower|majority|(?P<node>[0-9]{1,3})|client-(?P<client>[0-9]{1,3})")
@@ -67,11 +69,12 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
     seed: int
     protocol: str | None = None
-    """Consensus protocol as in `NodeConfig`. None selects the service's default."""
+    """Consensus protocol as in `NodeConfig`. None selects each service's default."""
     service: str = "zookeeper"
+    """A comma-separated list of the services that the cluster hosts together, or "all"."""
     nodes: int = 3
     clients: int = 10
-    """Number of concurrent clients."""
+    """Number of concurrent clients, which are assigned to the services round-robin."""
     operations_per_s: float = 100.0
     """Combined rate of all clients."""
     duration_s: float = 60.0
@@ -83,6 +86,16 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     """The clients that take part, or None for all of them."""
     max_operations: int | None = None
     """Each client stops after this many operations."""
+
+    def active_clients(self) -> tuple[int, ...]:
+        """Return the numbers of the clients that take part."""
+        return tuple(range(self.clients)) if self.client_numbers is None else self.client_numbers
+
+
+def service_names(spec: str) -> tuple[str, ...]:
+    """Return the names in `Plan.service`, in the order in which the nodes host the services."""
+    names = SERVICES if spec == ALL_SERVICES else dict.fromkeys(name.strip() for name in spec.split(","))
+    return tuple(sorted(names, key=lambda name: SERVICES[name].group_id if name in SERVICES else math.inf))
 
 
 @dataclass(slots=True)
@@ -111,7 +124,7 @@ def find_plan_error(plan: Plan) -> str:
 
 def _plan_errors(plan: Plan) -> Iterator[str]:
     try:
-        check_quorums(parse_protocols(plan.protocol, (plan.service,)), plan.nodes)
+        check_quorums(parse_protocols(plan.protocol, service_names(plan.service)), plan.nodes)
     except ValueError as error:
         yield f"protocol: {error}"
     if not 1 <= plan.nodes <= MAX_MEMBERS:

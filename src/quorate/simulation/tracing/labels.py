@@ -6,7 +6,7 @@ middle of a frame, is labeled with its length.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from struct import Struct
 from types import MappingProxyType
 from typing import TypeAlias
@@ -45,23 +45,18 @@ _OP_NAMES = MappingProxyType({int(op): op.name.lower().replace("_", " ") for op 
 class TrafficLabeler:
     """Decodes simulated network traffic into short labels for traces. It is installed as `Network.describe`."""
 
-    def __init__(
-        self,
-        peer_port: int,
-        client_port: int,
-        describe_client: Callable[[bytes, bool], str],
-    ) -> None:
+    def __init__(self, peer_port: int, describe_client: Mapping[int, Callable[[bytes, bool], str]]) -> None:
         self._decode = frame_decoder(PROTOCOLS.values()).decode
         self._peer_port = peer_port
-        self._client_port = client_port
         self._describe_client = describe_client
-        """Returns a label, given the data and whether the client sent it."""
+        """For each client port, a function that returns a label, given the data and whether the client sent it."""
 
     def __call__(self, source: Address, target: Address, data: bytes) -> str:
         if self._peer_port in (source[1], target[1]):
             return ", ".join(self._peer_labels(data))
-        if self._client_port in (source[1], target[1]):
-            return self._describe_client(data, target[1] == self._client_port)
+        for port, describe in self._describe_client.items():
+            if port in (source[1], target[1]):
+                return describe(data, target[1] == port)
         return f"{len(data)} bytes"
 
     def _peer_labels(self, data: bytes) -> Iterator[str]:

@@ -5,8 +5,8 @@ docs/guides/simulate-your-code.md for a guide.
 """
 
 from quorate.errors import OutcomeUnknown, Refused
-from quorate.simulation.harness.scenario import ClientWorld
 from quorate.simulation.harness.state_machine_client import StateMachineClient
+from quorate.simulation.harness.workload import ClientWorld
 from quorate.simulation.user.byte_statemachine import ByteStateMachine
 from quorate.simulation.user.replicated import CommandClient
 from quorate.simulation.user.runner import Simulate

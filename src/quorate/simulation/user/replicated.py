@@ -22,7 +22,7 @@ from quorate.statemachine.commands import CommandCodec
 from quorate.statemachine.store import CommandFailure, MachineDefinition
 
 if TYPE_CHECKING:
-    from quorate.simulation.harness.scenario import ClientWorld
+    from quorate.simulation.harness.workload import ClientWorld
 
 M = TypeVar("M", bound=StateMachine)
 R = TypeVar("R")

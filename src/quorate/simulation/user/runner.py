@@ -10,20 +10,19 @@ import asyncio
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, NoReturn
 
 from quorate.checking.models import MODELS, Model
 from quorate.simulation.faults import FAULTS
-from quorate.simulation.harness.api import ObservedService
-from quorate.simulation.harness.scenario import Check, Client, Scenario, ScenarioUnderTest
+from quorate.simulation.harness.workload import Check, Client, Scenario, SimulatedService
 from quorate.simulation.runner import report
 from quorate.simulation.runner.campaign import PlanRunner, Summary, run_and_summarize
 from quorate.simulation.runner.run import PlanOptions, generate_plan, run
 from quorate.simulation.runner.shrink import ShrinkProgress, shrink_with
 from quorate.simulation.runtime.plan import Plan, RunResult, find_plan_error
 from quorate.simulation.user.byte_statemachine import ByteStateMachine
-from quorate.simulation.user.statemachine import StateMachineUnderTest
+from quorate.simulation.user.statemachine import simulated_state_machine
 from quorate.simulation.workloads.registry import SERVICES
 from quorate.statemachine.base import StateMachine
 
@@ -106,7 +105,7 @@ class Simulate:
         if asyncio._get_running_loop() is not None:
             raise RuntimeError("simulate runs its own event loops: call it from a synchronous test")
         scenario = Scenario(client, finish, _resolve_model(model), check)
-        service_factory = _make_service_factory(service, state_machine)
+        service_factory = _make_service_factory(service, state_machine, scenario)
         options = PlanOptions(
             protocol=protocol,
             service=service_factory().name,
@@ -118,13 +117,11 @@ class Simulate:
         if problem := _find_options_error(options):
             raise ValueError(problem)
         coverage = Counter[str]()
-        runner = make_runner(scenario, service_factory)
+        runner = make_runner(service_factory)
         runs = 0
         for seed in self.seeds if self.seeds is not None else range(seeds) if isinstance(seeds, int) else seeds:
             runs += 1
-            summary = run_and_summarize(
-                runner, generate_plan(seed, options, service=ScenarioUnderTest(scenario, service_factory()))
-            )
+            summary = run_and_summarize(runner, generate_plan(seed, options, service=service_factory()))
             if summary.check:
                 self.fail(explain_failure(summary, runner, self.repeat(seed), shrink_tries, ascii_only=self.ascii_only))
             coverage.update(summary.coverage)
@@ -149,21 +146,21 @@ def _find_options_error(options: PlanOptions) -> str:
 
 
 def _make_service_factory(
-    service: str, state_machine: Callable[[], ByteStateMachine | StateMachine] | None
-) -> Callable[[], ObservedService]:
+    service: str, state_machine: Callable[[], ByteStateMachine | StateMachine] | None, scenario: Scenario
+) -> Callable[[], SimulatedService]:
     """Return a function that creates the service under test for one run."""
     if state_machine is not None:
-        return lambda: StateMachineUnderTest(state_machine)
+        return lambda: simulated_state_machine(state_machine, scenario)
     if service not in SUPPORTED_SERVICES:
         raise ValueError(f"service {service!r}: expected {' or '.join(SUPPORTED_SERVICES)}")
-    return lambda: SERVICES[service]
+    return lambda: replace(SERVICES[service], create_scenario=lambda _: scenario, clients_can_restart=True)
 
 
-def make_runner(scenario: Scenario, service_factory: Callable[[], ObservedService]) -> PlanRunner:
-    """Return a `PlanRunner` that executes plans with `scenario` as the workload, and a new service for each run."""
+def make_runner(service_factory: Callable[[], SimulatedService]) -> PlanRunner:
+    """Return a `PlanRunner` that executes plans with a new service for each run."""
 
     def run_scenario(plan: Plan, *, record: bool = False) -> RunResult:
-        return run(plan, record=record, service=ScenarioUnderTest(scenario, service_factory()))
+        return run(plan, record=record, service=service_factory())
 
     return run_scenario
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from struct import Struct
 from typing import Final, NoReturn
 
@@ -23,6 +24,7 @@ from quorate.consensus.api.replica import NodeId
 from quorate.runtime.format_version import UNVERSIONED
 from quorate.services.api import Service, SnapshotLoader
 from quorate.simulation.harness.framed_wire import describe
+from quorate.simulation.harness.workload import Scenario, SimulatedService
 from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runtime.violation import Violation, format_error
 from quorate.simulation.user.byte_statemachine import ByteStateMachine
@@ -30,6 +32,7 @@ from quorate.simulation.user.frontend import StateMachineFrontend
 from quorate.simulation.user.replicated import as_byte_factory
 from quorate.statemachine.base import StateMachine
 
+SERVICE_NAME: Final = "statemachine"
 CHUNK_BYTES: Final = 1 << 16
 SNAPSHOT_HEADER: Final = Struct(">QQ")
 """The header of a snapshot: the number of applied commands and the size of the state machine's data in bytes."""
@@ -243,32 +246,18 @@ class _Loader:
         self._store.install(applied_count, state)
 
 
-class StateMachineUnderTest:
-    """The `ObservedService` that runs a user's state machine in the simulator. Each instance serves one run."""
+def simulated_state_machine(
+    create: Callable[[], ByteStateMachine | StateMachine], scenario: Scenario
+) -> SimulatedService:
+    """Return the service that runs a user's state machine in the simulator, for one run."""
+    create_machine = as_byte_factory(create)
+    comparator_for = cache(ReplicaComparator)
 
-    def __init__(self, create: Callable[[], ByteStateMachine | StateMachine]) -> None:
-        self.name = "statemachine"
-        self._create = as_byte_factory(create)
-        self._comparator: ReplicaComparator | None = None
-
-    def service(self, node: NodeId, checker: StateHashChecker) -> Service:
-        comparator = self._comparator
-        if comparator is None:
-            comparator = self._comparator = ReplicaComparator(checker)
-        assert comparator.state_checker is checker, "this instance was already used for another run"
+    def create_service(node: NodeId, checker: StateHashChecker) -> Service:
         return Service(
-            self.name,
-            lambda: StateMachineStore(self._create, node, comparator),
+            SERVICE_NAME,
+            lambda: StateMachineStore(create_machine, node, comparator_for(checker)),
             lambda store, group, config: StateMachineFrontend(group, config),
         )
 
-    def check_state(self, store: object) -> None:
-        assert isinstance(store, StateMachineStore)
-        store.check_state()
-
-    def state_version(self, store: object) -> int:
-        assert isinstance(store, StateMachineStore)
-        return store.applied_count
-
-    def describe(self, data: bytes, from_client: bool) -> str:
-        return describe(data, from_client)
+    return SimulatedService(SERVICE_NAME, create_service, describe, lambda _: scenario)

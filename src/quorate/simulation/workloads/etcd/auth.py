@@ -12,7 +12,6 @@ from typing import Final
 
 from google.protobuf.message import Message
 
-from quorate.checking.etcd.records import EtcdViolation
 from quorate.client.etcd.client import EtcdClient, EtcdClientError, NotExecuted
 from quorate.simulation.workloads.etcd.client import WorkloadClient
 from quorate.simulation.workloads.etcd.recorder import RecordedClient
@@ -69,7 +68,7 @@ async def grant_and_revoke_role(client: WorkloadClient) -> None:
     if not await _try_role_change(client, "UserGrantRole", name, role):
         return
     guest = RecordedClient(
-        client.shared.recorder, name, client.shared.servers, Random(client.random.random()), user=name
+        client.shared.recorder, name, client.shared.workload.servers, Random(client.random.random()), user=name
     )
     event_revisions: list[int] = []
     watch_task = asyncio.ensure_future(_collect_revisions(guest.raw, key, event_revisions))
@@ -113,6 +112,4 @@ async def _collect_revisions(guest: EtcdClient, key: bytes, event_revisions: lis
 
 
 def _report_violation(client: WorkloadClient, text: str) -> None:
-    client.shared.recorder.findings.append(
-        EtcdViolation("permissions", text, client.shared.recorder.now_s(), client.name)
-    )
+    client.shared.recorder.report_violation("permissions", text, client.name)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from quorate.checking.etcd.records import EtcdViolation, Request
+from quorate.checking.etcd.records import Request
 from quorate.simulation.workloads.etcd.client import WorkloadClient
 from quorate.simulation.workloads.etcd.txn_compares import MISSING_KEY
 from quorate.wire.etcd.errors import EtcdError
@@ -48,4 +48,4 @@ async def _expect_rejection(client: WorkloadClient, request: Request, error: Etc
             return
         await asyncio.sleep(RETRY_DELAY_S)
     text = f"{type(request).__name__} was not rejected with {error.name}, although all faults have ended"
-    recorder.findings.append(EtcdViolation("invalid requests", text, recorder.now_s(), client.name))
+    recorder.report_violation("invalid requests", text, client.name)

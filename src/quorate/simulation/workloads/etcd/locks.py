@@ -104,14 +104,14 @@ async def _wait_for_deletion(
 async def run_critical_section(client: WorkloadClient, lease: ActiveLease, acquisition: LockAcquisition) -> None:
     """Use the resources that the lock protects, and sometimes use them again after the lease has expired."""
     for _ in range(client.random.randrange(1, 4)):
-        if not client.shared.resource.use(acquisition) or not await _fenced_write(client, acquisition):
+        if not client.use_resource(acquisition) or not await _fenced_write(client, acquisition):
             break
         await client.throttle()
     if client.random.random() < PAUSE_PROBABILITY:
         lease.abandon()
         client.etcd.raw.suspend()
         await asyncio.sleep(lease.ttl_s + client.random.uniform(1.0, 4.0))
-        client.shared.resource.use(acquisition)
+        client.use_resource(acquisition)
         client.etcd.raw.resume()
         await _fenced_write(client, acquisition)
 

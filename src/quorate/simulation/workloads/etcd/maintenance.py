@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from hashlib import sha256
 from typing import Final, TypeVar
 
-from quorate.checking.etcd.records import ALL_KEYS, Call, EtcdViolation, LockAcquisition
+from quorate.checking.etcd.records import ALL_KEYS, Call, LockAcquisition
 from quorate.client.etcd.auth import Authenticator
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import GrpcError
@@ -118,7 +118,7 @@ def _compare_with_other_members(client: WorkloadClient, revision: int, response:
 
 def _report_violation(client: WorkloadClient, text: str, check: str = "hashes") -> None:
     recorder = client.shared.recorder
-    recorder.findings.append(EtcdViolation(check, text, recorder.now_s(), client.name))
+    recorder.report_violation(check, text, client.name)
 
 
 async def add_duplicate_member(client: WorkloadClient) -> None:
@@ -176,13 +176,13 @@ async def use_lock_service(client: WorkloadClient) -> None:
 
 async def _call_random_member(client: WorkloadClient, send: Callable[[Channel], Awaitable[T]]) -> T | None:
     """Run `send` on a new connection to a random member. Return `None` on an error or a timeout."""
-    host, _, port = client.random.choice(client.shared.servers).rpartition(":")
+    host, _, port = client.random.choice(client.shared.workload.servers).rpartition(":")
     channel = Channel(host, int(port))
     client.etcd.call_count += 1
     try:
         async with asyncio.timeout(CALL_TIMEOUT_S + ACQUIRE_TIMEOUT_S):
             await channel.connect()
-            if client.shared.options.use_auth:
+            if client.shared.use_auth:
                 await Authenticator(ROOT, ROOT).log_in(channel, channel.metadata, CALL_TIMEOUT_S)
             return await send(channel)
     except (GrpcError, TimeoutError):

@@ -6,16 +6,13 @@ Server and network errors are stored in the record instead of being raised.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from random import Random
-from typing import TypeAlias, assert_never
+from typing import assert_never
 
 from quorate.checking.etcd.descriptions import format_key_range, format_request
 from quorate.checking.etcd.records import (
     Call,
-    EtcdViolation,
     History,
     KeepAlive,
     Request,
@@ -25,6 +22,7 @@ from quorate.checking.etcd.records import (
 )
 from quorate.client.etcd.client import EtcdClient, EtcdClientError, NotExecuted
 from quorate.client.etcd.client import Watch as ClientWatch
+from quorate.simulation.workloads.activities import Recorder
 from quorate.wire.etcd import copying
 from quorate.wire.etcd.etcd_pb2 import (
     CompactionRequest,
@@ -42,36 +40,11 @@ from quorate.wire.etcd.etcd_pb2 import (
     WatchResponse,
 )
 
-TraceCallback: TypeAlias = Callable[[str, str, str], object]
-"""Receives the client's name, the event type ("invoke", "return" or "watch") and a description."""
-
-
-@dataclass(slots=True)
-class Recorder:
-    """Collects the history, coverage counters and violations of all simulated etcd clients in a run.
-
-    `now_s` returns true time.
-    """
-
-    now_s: Callable[[], float]
-    on_trace: TraceCallback | None = None
-    """Called for each client event if the run is traced."""
-    history: History = field(default_factory=History)
-    coverage: Counter[str] = field(default_factory=Counter)
-    connection_count: int = 0
-    """The total for all clients, used to assign connection ids."""
-    findings: list[EtcdViolation] = field(default_factory=list)
-    """Violations that the clients detected themselves during the run, such as a missed deadline."""
-
-    def trace(self, client: str, kind: str, text: str) -> None:
-        if self.on_trace is not None:
-            self.on_trace(client, kind, text)
-
 
 class RecordedWatch:
     """A simulated client's etcd watch, which records responses for the checker and lets callers await the next."""
 
-    def __init__(self, recorder: Recorder, client: str, watch: ClientWatch) -> None:
+    def __init__(self, recorder: Recorder[History], client: str, watch: ClientWatch) -> None:
         self.record = Watch(client, copying.replace(watch.request), recorder.now_s())
         self.watch = watch
         self.compact_revision = 0
@@ -132,13 +105,21 @@ class RecordedWatch:
         if response.events or response.canceled:
             record = self.record
             text = f"watch of {format_key_range(record.request.key, record.request.range_end)}"
-            self._recorder.trace(record.client, "watch", f"{text}: up to revision {self.watch.next_revision - 1}")
+            self._recorder.note(record.client, "watch", f"{text}: up to revision {self.watch.next_revision - 1}")
 
 
 class RecordedClient:
     """A simulated etcd client whose calls are recorded for the checker and return their record instead of raising."""
 
-    def __init__(self, recorder: Recorder, name: str, servers: Sequence[str], random: Random, user: str = "") -> None:
+    def __init__(
+        self,
+        recorder: Recorder[History],
+        name: str,
+        servers: Sequence[str],
+        random: Random,
+        user: str,
+        on_response: Callable[[], None] = lambda: None,
+    ) -> None:
         """Create the client. `user` is both the user name and the password."""
         self.recorder = recorder
         self.name = name
@@ -147,7 +128,7 @@ class RecordedClient:
         self.raw = EtcdClient(servers, random, user=user, password=user, find_leader=False)
         self.process = ""
         self.call_count = 0
-        self.completed_count = 0
+        self._on_response = on_response
         self._connection_ids: dict[int, int] = {}
         """Maps this client's connection numbers to the connection ids in the history."""
         self._process_count = 0
@@ -168,7 +149,7 @@ class RecordedClient:
         call = Call(self.name, request, recorder.now_s(), self.process if is_register else "")
         recorder.history.calls.append(call)
         self.call_count += 1
-        recorder.trace(self.name, "invoke", format_request(request))
+        recorder.note(self.name, "invoke", format_request(request))
         try:
             call.response = await self._send(request)
         except NotExecuted as error:
@@ -212,10 +193,10 @@ class RecordedClient:
     def _record_response(self, call: Call, text: str) -> None:
         call.returned_at = self.recorder.now_s()
         call.connection = self._current_connection_id()
-        self.completed_count += 1
+        self._on_response()
         kind = type(call.request).__name__.removesuffix("Request")
         self.recorder.coverage[f"{kind} rejected: {text}" if call.error else kind] += 1
-        self.recorder.trace(self.name, "return", f"{format_request(call.request)}: {text}")
+        self.recorder.note(self.name, "return", f"{format_request(call.request)}: {text}")
 
     def _current_connection_id(self) -> int:
         """Return the history's id for the connection on which the latest response arrived."""
@@ -236,7 +217,7 @@ class RecordedClient:
 
     def _record_unknown_outcome(self, call: Call, reason: str) -> None:
         self.recorder.coverage["unknown outcomes"] += 1
-        self.recorder.trace(self.name, "return", f"{format_request(call.request)}: unknown, {reason}")
+        self.recorder.note(self.name, "return", f"{format_request(call.request)}: unknown, {reason}")
         self._start_new_process()
 
     def _start_new_process(self) -> None:

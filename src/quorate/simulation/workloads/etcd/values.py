@@ -9,6 +9,8 @@ from quorate.simulation.workloads.etcd.client import (
     KEY_PREFIX,
     LEASED_PREFIX,
     REGISTER_PREFIX,
+    REGISTERS,
+    TRANSIENT_KEYS,
     WorkloadClient,
     prefix_end,
 )
@@ -158,7 +160,7 @@ async def read_past_revision(client: WorkloadClient) -> None:
 async def write_multiple_registers(client: WorkloadClient) -> None:
     """Write up to three registers in one transaction, usually on a random condition."""
     random = client.random
-    registers = client.shared.options.registers()
+    registers = REGISTERS
     keys = random.sample(registers, min(len(registers), random.randrange(1, 4)))
     success = [put_op(PutRequest(key=key, value=client.new_value())) for key in keys]
     compare = []
@@ -173,7 +175,7 @@ async def write_multiple_registers(client: WorkloadClient) -> None:
 async def use_nested_txn(client: WorkloadClient) -> None:
     """Run nested transactions on transient keys. All comparisons are evaluated before any operation runs."""
     random = client.random
-    keys = client.shared.options.transient_keys()
+    keys = TRANSIENT_KEYS
     outer_key, inner_key = random.sample(keys, 2) if len(keys) > 1 else (keys[0], client.random_leased_key())
     nested = TxnRequest(
         compare=[Compare(key=outer_key, target=Compare.VERSION, version=0, result=random.choice(COMPARE_RESULTS))],

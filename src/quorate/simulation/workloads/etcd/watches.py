@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from quorate.checking.etcd.records import ALL_KEYS, EtcdViolation
+from quorate.checking.etcd.records import ALL_KEYS
 from quorate.simulation.workloads.etcd.client import SharedState, WorkloadClient, prefix_end
 from quorate.simulation.workloads.etcd.recorder import RecordedClient, RecordedWatch
 from quorate.simulation.workloads.etcd.values import PREFIXES
@@ -101,9 +101,7 @@ async def wait_for_revision(shared: SharedState, etcd: RecordedClient, watch: Re
         if loop.time() > deadline_s:
             text = f"did not catch up to revision {revision} within {CATCH_UP_TIMEOUT_S:.0f} s"
             subject = f"watch of {watch.record.request.key!r}, created at {watch.record.requested_at:.6f} s,"
-            shared.recorder.findings.append(
-                EtcdViolation("watches", f"{subject} {text}", shared.recorder.now_s(), etcd.name)
-            )
+            shared.recorder.report_violation("watches", f"{subject} {text}", etcd.name)
             return
         etcd.raw.request_progress()
         await watch.wait(1.0)

@@ -16,8 +16,8 @@ from quorate.errors import OutcomeUnknown, Refused
 from quorate.objects.protocol.messages import Problem
 from quorate.objects.protocol.request_id import make_request_id
 from quorate.services.api import ConsistencyLevel
-from quorate.simulation.harness.scenario import ClientWorld
 from quorate.simulation.harness.state_machine_client import StateMachineClient
+from quorate.simulation.harness.workload import ClientWorld
 from quorate.simulation.workloads.objects.checker import CLOCK_DRIFT_FACTOR, ObjectsHistory, RequestRecord
 from quorate.simulation.workloads.objects.deletion_checker import ARCHIVE_KEY, SCRATCH_KEY, SOURCE_KEY
 from quorate.simulation.workloads.objects.frontend import DELETE, Reply, Request

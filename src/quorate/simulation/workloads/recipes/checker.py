@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from quorate.simulation.harness.scenario import ClientWorld
+from quorate.simulation.harness.workload import ClientWorld
 
 
 class Holdable(Protocol):

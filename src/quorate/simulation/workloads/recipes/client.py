@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias, TypeVar, cast
 
 from quorate.client.async_client import AsyncClient
 from quorate.errors import LockLost, OutcomeUnknown, Refused
-from quorate.simulation.harness.scenario import ClientWorld
+from quorate.simulation.harness.workload import ClientWorld
 from quorate.simulation.workloads.recipes.checker import FencedResource, Holder
 
 R = TypeVar("R")

@@ -7,7 +7,7 @@ from typing import Final
 
 from quorate.client.async_client import AsyncClient
 from quorate.errors import Conflict, Refused
-from quorate.simulation.harness.scenario import ClientWorld
+from quorate.simulation.harness.workload import ClientWorld
 from quorate.simulation.workloads.recipes.client import RecipeActor
 
 COUNTER_NAME: Final = "pages"

@@ -10,7 +10,7 @@ from typing import Final
 
 from quorate.client.async_client import AsyncClient
 from quorate.client.recipes.queue import QueueEmpty
-from quorate.simulation.harness.scenario import ClientWorld
+from quorate.simulation.harness.workload import ClientWorld
 from quorate.simulation.workloads.recipes.client import TTL_CHOICES_S, RecipeActor
 
 QUEUE_NAME: Final = "jobs"

@@ -8,10 +8,7 @@ from typing import Final
 
 from quorate.client.async_client import AsyncClient
 from quorate.errors import LockLost, OutcomeUnknown, Refused
-from quorate.simulation.harness.api import ObservedService
-from quorate.simulation.harness.scenario import ClientWorld, Scenario, ScenarioUnderTest, ScenarioWorkload
-from quorate.simulation.runtime.plan import Plan
-from quorate.simulation.runtime.scheduler import Simulation
+from quorate.simulation.harness.workload import ClientWorld, Scenario, Workload
 from quorate.simulation.workloads.recipes import barriers, config_discovery, counters, locks, maintenance, queues
 from quorate.simulation.workloads.recipes.client import CALL_TIMEOUT_S, Activity, RecipeActor, SharedState
 
@@ -44,6 +41,36 @@ ACTIVITIES: Final[tuple[Activity, ...]] = (
         config_discovery.register_service,
         config_discovery.put_leased_key,
     ),
+)
+REQUIRED_COVERAGE: Final = (
+    *(
+        "lock acquired",
+        "leadership acquired",
+        "permit acquired",
+        "rwlock acquired",
+        "locks lost",
+        "acquisitions cancelled",
+        "sessions evicted",
+    ),
+    *("compactions", "locks released by an operator"),
+    *(
+        "fenced writes accepted",
+        "fenced writes rejected",
+        "leaders observed",
+        "changes watched",
+        "barriers passed",
+        "double barrier rounds completed",
+    ),
+    *(
+        "jobs enqueued",
+        "jobs done",
+        "jobs failed",
+        "dead letters",
+        "counter increments",
+        "hits accepted",
+        "hits rejected",
+    ),
+    *("config updates", "services deregistered", "transaction conflicts", "clients crashed", "unknown outcomes"),
 )
 
 
@@ -95,50 +122,8 @@ async def check_final_state(shared: SharedState, world: ClientWorld) -> None:
         await counters.check_counter(shared.history(counters.CounterHistory), world, client)
 
 
-class RecipesUnderTest:
-    """Tests `quorate.AsyncClient` and its recipes in the simulator, against nodes that serve the etcd API."""
-
-    name = "recipes"
-    clients_can_restart = True
-    supports_write_burst = False
-    required_coverage: tuple[str, ...] = (
-        *(
-            "lock acquired",
-            "leadership acquired",
-            "permit acquired",
-            "rwlock acquired",
-            "locks lost",
-            "acquisitions cancelled",
-            "sessions evicted",
-        ),
-        *("compactions", "locks released by an operator"),
-        *(
-            "fenced writes accepted",
-            "fenced writes rejected",
-            "leaders observed",
-            "changes watched",
-            "barriers passed",
-            "double barrier rounds completed",
-        ),
-        *(
-            "jobs enqueued",
-            "jobs done",
-            "jobs failed",
-            "dead letters",
-            "counter increments",
-            "hits accepted",
-            "hits rejected",
-        ),
-        *("config updates", "services deregistered", "transaction conflicts", "clients crashed", "unknown outcomes"),
-    )
-
-    def __init__(self, base_service: ObservedService) -> None:
-        self._base_service = base_service
-        self.service, self.check_state = base_service.service, base_service.check_state
-        self.state_version, self.describe = base_service.state_version, base_service.describe
-
-    def workload(self, simulation: Simulation, servers: list[str], plan: Plan) -> ScenarioWorkload:
-        client_count = plan.clients if plan.client_numbers is None else len(plan.client_numbers)
-        shared = SharedState(pause_s=plan.clients / plan.operations_per_s, client_count=client_count)
-        scenario = Scenario(partial(run_client, shared), partial(check_final_state, shared))
-        return ScenarioUnderTest(scenario, self._base_service).workload(simulation, servers, plan)
+def create_scenario(workload: Workload) -> Scenario:
+    """Return a scenario that tests `quorate.AsyncClient` and its recipes against nodes that serve the etcd API."""
+    plan = workload.plan
+    shared = SharedState(pause_s=plan.clients / plan.operations_per_s, client_count=len(workload.client_numbers))
+    return Scenario(partial(run_client, shared), partial(check_final_state, shared))

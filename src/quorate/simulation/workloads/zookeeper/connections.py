@@ -81,7 +81,7 @@ async def use_short_session(client: WorkloadClient, session: RecordedSession) ->
             await short_session.close()
         else:
             short_session.abandon()
-    client.count_extra_session(short_session)
+    client.count_calls(short_session)
 
 
 async def reconnect_during_expiry(client: WorkloadClient, session: RecordedSession) -> None:

@@ -13,7 +13,7 @@ async def use_container(client: WorkloadClient, session: RecordedSession) -> Non
     If the container is missing, create it instead.
     """
     container = client.random.choice(CONTAINER_PATHS)
-    value = client.new_value()
+    value = client.new_text()
     created = await session.create(f"{container}/{value}", value, ephemeral=True)
     if created.has_reliable_zxid() and created.code == NO_NODE:
         if await session.create_container(container):

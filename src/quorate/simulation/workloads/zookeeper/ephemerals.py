@@ -36,7 +36,7 @@ async def use_ephemeral(client: WorkloadClient, session: RecordedSession) -> Non
 
 
 async def create_ephemeral(client: WorkloadClient, session: RecordedSession) -> None:
-    value = client.new_value()
+    value = client.new_text()
     created = await session.create(f"{EPHEMERALS_DIR}/{value}", value, ephemeral=True)
     if created.is_ok():
         client.shared.ephemerals.append(TrackedEphemeral(created.path, created.zxid, session.record))

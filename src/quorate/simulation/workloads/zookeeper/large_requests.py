@@ -23,9 +23,9 @@ a violation.
 
 async def use_many_znodes(client: WorkloadClient, session: RecordedSession) -> None:
     """Create many znodes in one multi, list them, and delete them in another multi."""
-    parent = f"{PRIVATE_DIR}/{client.new_value()}"
+    parent = f"{PRIVATE_DIR}/{client.new_text()}"
     paths = [f"{parent}/{number}" for number in range(client.random.randrange(*ZNODE_COUNT_RANGE))]
-    values = {path: client.new_value() for path in (parent, *paths)}
+    values = {path: client.new_text() for path in (parent, *paths)}
     created = await session.multi([MultiOp(CallType.CREATE, path, value) for path, value in values.items()])
     if created.is_ok() and not session.has_ended():
         await session.children(parent)

@@ -25,7 +25,7 @@ lock.
 async def use_lock(client: WorkloadClient, session: RecordedSession) -> None:
     """Claim a random lock, run the critical section if the lock is acquired, and delete the claim."""
     lock = client.random.choice(LOCK_DIRS)
-    claim = await session.create(f"{lock}/{client.new_value()}-", None, ephemeral=True, sequential=True)
+    claim = await session.create(f"{lock}/{client.new_text()}-", None, ephemeral=True, sequential=True)
     if claim.is_unknown():
         # The claim may exist under an unknown name, and would block the lock for as long as the session lives.
         session.abandon()
@@ -78,15 +78,14 @@ async def _acquire(
 
 
 async def _run_critical_section(client: WorkloadClient, session: RecordedSession, acquisition: LockAcquisition) -> None:
-    resource = client.shared.resource
     for _ in range(client.random.randrange(1, 4)):
-        if not resource.use(acquisition):
+        if not client.use_resource(acquisition):
             break
         await client.throttle()
     if client.random.random() < PAUSE_PROBABILITY:
         session.zk.suspend()
         await asyncio.sleep(session.record.timeout_ms / 1000 + client.random.uniform(1.0, 3.0))
-        resource.use(acquisition)
+        client.use_resource(acquisition)
         session.zk.resume()
     await _delete_claim(session, acquisition.claim, acquisition)
 

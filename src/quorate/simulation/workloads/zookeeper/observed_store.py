@@ -75,6 +75,10 @@ class ObservedStore(SmallChunkStore):
         self._checker = checker
         self._node = node
 
+    @property
+    def applied_count(self) -> int:
+        return self.zxid
+
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Result]:
         zxid_before = self.zxid
         if time_ms < self.time_ms:

@@ -6,11 +6,9 @@ Server and network errors are stored in the record instead of being raised.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from random import Random
-from typing import Final, TypeAlias
+from typing import Final
 
 from quorate.checking.zookeeper.records import (
     NO_NODE,
@@ -32,30 +30,13 @@ from quorate.client.zookeeper.errors import (
     ZooKeeperError,
 )
 from quorate.client.zookeeper.watches import Watcher, WatchEvent
+from quorate.simulation.workloads.activities import Recorder
 from quorate.wire.zookeeper.protocol import Stat
 
 _UNKNOWN_OUTCOME_ERRORS: Final = (ConnectionLoss, SessionExpired, SessionMoved, ClientClosed)
 """These errors may also mean that the call was never sent. Recording it as unknown only makes the checker more
 lenient.
 """
-
-
-TraceCallback: TypeAlias = Callable[[str, str, str], object]
-"""Receives the client's name, the event type ("invoke" or "return") and a description."""
-
-
-@dataclass(slots=True)
-class Recorder:
-    """Collects the history and coverage counters of all simulated ZooKeeper clients in a run.
-
-    `now_s` returns true time.
-    """
-
-    now_s: Callable[[], float]
-    on_trace: TraceCallback | None = None
-    """Called for each client event if the run is traced."""
-    history: History = field(default_factory=History)
-    coverage: Counter[str] = field(default_factory=Counter)
 
 
 class RecordedWatch:
@@ -77,7 +58,13 @@ class RecordedSession:
     """
 
     def __init__(
-        self, recorder: Recorder, client: str, servers: Sequence[str], random: Random, timeout_ms: int
+        self,
+        recorder: Recorder[History],
+        client: str,
+        servers: Sequence[str],
+        random: Random,
+        timeout_ms: int,
+        on_response: Callable[[], None],
     ) -> None:
         self.recorder = recorder
         self.zk = ZooKeeperClient(servers, random, timeout_ms)
@@ -87,7 +74,7 @@ class RecordedSession:
         self.number = self.record.number
         self.process = ""
         self.call_count = 0
-        self.completed_count = 0
+        self._on_response = on_response
         self.watches: list[RecordedWatch] = []
         """The watches that have not fired yet."""
         self._process_count = 0
@@ -329,9 +316,8 @@ class RecordedSession:
     def _record_invocation(self, call: Call) -> Call:
         self.recorder.history.calls.append(call)
         self.call_count += 1
-        on_trace = self.recorder.on_trace
-        if on_trace is not None:
-            on_trace(self.record.client, "invoke", _describe(call))
+        if self.recorder.trace is not None:
+            self.recorder.note(self.record.client, "invoke", _describe(call))
         return call
 
     def _record_response(self, call: Call) -> Call:
@@ -339,14 +325,15 @@ class RecordedSession:
         call.returned_at = self.recorder.now_s()
         call.zxid = zk.reply_zxid
         call.arrival = zk.reply_sequence
-        self.completed_count += 1
+        self._on_response()
         self.recorder.coverage[call.kind.value] += 1
         if zk.server != self._server:
             self._server = zk.server
             self.recorder.coverage["sessions moved"] += 1
-        on_trace = self.recorder.on_trace
-        if on_trace is not None:
-            on_trace(self.record.client, "return", f"{_describe(call)}: {call.code or 'ok'} as of zxid {call.zxid:#x}")
+        if self.recorder.trace is not None:
+            self.recorder.note(
+                self.record.client, "return", f"{_describe(call)}: {call.code or 'ok'} as of zxid {call.zxid:#x}"
+            )
         return call
 
     def _record_stat(self, call: Call, stat: Stat, recorded_watch: RecordedWatch | None) -> Call:
@@ -371,9 +358,8 @@ class RecordedSession:
 
     def _record_unknown_outcome(self, call: Call, reason: str) -> None:
         self.recorder.coverage["unknown outcomes"] += 1
-        on_trace = self.recorder.on_trace
-        if on_trace is not None:
-            on_trace(self.record.client, "return", f"{_describe(call)}: unknown, {reason}")
+        if self.recorder.trace is not None:
+            self.recorder.note(self.record.client, "return", f"{_describe(call)}: unknown, {reason}")
         self._start_new_process()
 
     def _start_new_process(self) -> None:

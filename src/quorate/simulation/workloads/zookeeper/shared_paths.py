@@ -16,7 +16,7 @@ async def use_shared_path(client: WorkloadClient, session: RecordedSession) -> N
     path = f"{SHARED_DIR}/{random.randrange(PATH_COUNT)}"
     roll = random.random()
     if roll < 0.5:
-        created = await session.create(path, client.new_value(), ephemeral=True)
+        created = await session.create(path, client.new_text(), ephemeral=True)
         if created.is_ok():
             shared.recorder.coverage["ephemeral paths reused"] += path in shared.shared_paths
             shared.shared_paths[path] = None

@@ -9,6 +9,7 @@ from quorate.simulation.workloads.zookeeper.client import (
     EPHEMERALS_DIR,
     KEYS_DIR,
     PRIVATE_DIR,
+    REGISTERS,
     SEQUENTIAL_DIR,
     WorkloadClient,
 )
@@ -32,11 +33,11 @@ async def use_register(client: WorkloadClient, session: RecordedSession) -> None
     elif roll < 0.45:
         await session.get(path)
     elif roll < 0.75:
-        await session.set(path, client.new_value())
+        await session.set(path, client.new_text())
     else:
         read = await session.get(path, synced=roll < 0.85)
         if read.is_ok() and not session.has_ended():
-            await session.set(path, client.new_value(), expected_version=read.version, expected_value=read.value)
+            await session.set(path, client.new_text(), expected_version=read.version, expected_value=read.value)
 
 
 async def use_key(client: WorkloadClient, session: RecordedSession) -> None:
@@ -44,11 +45,11 @@ async def use_key(client: WorkloadClient, session: RecordedSession) -> None:
     path = client.random_key()
     roll = client.random.random()
     if roll < 0.3:
-        await session.create(path, client.new_value(), is_linearizable=True)
+        await session.create(path, client.new_text(), is_linearizable=True)
     elif roll < 0.5:
         await session.delete(path, is_linearizable=True)
     elif roll < 0.65:
-        await session.set(path, client.new_value())
+        await session.set(path, client.new_text())
     elif roll < 0.85:
         await session.get(path, synced=True)
     elif roll < 0.93:
@@ -59,12 +60,12 @@ async def use_key(client: WorkloadClient, session: RecordedSession) -> None:
 
 async def write_multiple_registers(client: WorkloadClient, session: RecordedSession) -> None:
     """Set several registers in one multi, often with a create, delete or version check that may make it fail."""
-    registers = client.shared.options.registers()
+    registers = REGISTERS
     paths = client.random.sample(registers, min(len(registers), client.random.randrange(2, 4)))
-    parts = [MultiOp(CallType.SET, path, client.new_value()) for path in paths]
+    parts = [MultiOp(CallType.SET, path, client.new_text()) for path in paths]
     roll = client.random.random()
     if roll < 0.25:
-        parts.append(MultiOp(CallType.CREATE, client.random_key(), client.new_value()))
+        parts.append(MultiOp(CallType.CREATE, client.random_key(), client.new_text()))
     elif roll < 0.5:
         parts.append(MultiOp(CallType.DELETE, client.random_key()))
     elif roll < 0.75:
@@ -86,7 +87,7 @@ async def write_short_burst(client: WorkloadClient, session: RecordedSession) ->
         # delivered.
         if client.random.random() < 0.5:
             await asyncio.sleep(client.random.uniform(0.0, max_gap_s))
-        tasks.append(asyncio.ensure_future(session.set(session.private_path, client.new_value())))
+        tasks.append(asyncio.ensure_future(session.set(session.private_path, client.new_text())))
     await asyncio.gather(*tasks, session.get(session.private_path))
 
 
@@ -96,7 +97,7 @@ async def pipeline_sets(client: WorkloadClient, session: RecordedSession) -> Non
         return
     tasks: list[asyncio.Task[Call]] = []
     while client.is_in_write_burst() and not session.has_ended():
-        tasks.append(asyncio.ensure_future(session.set(session.private_path, client.new_value())))
+        tasks.append(asyncio.ensure_future(session.set(session.private_path, client.new_text())))
         await asyncio.sleep(client.random.uniform(*PIPELINE_GAP_RANGE_S))
     client.shared.recorder.coverage["writes pipelined"] += len(tasks)
     await asyncio.gather(*tasks)
@@ -108,7 +109,7 @@ async def _ensure_private_znode(client: WorkloadClient, session: RecordedSession
         # Reveal the outcome of the last set, in case its connection was lost.
         await session.get(session.private_path)
     else:
-        created = await session.create(f"{PRIVATE_DIR}/{session.number}", client.new_value())
+        created = await session.create(f"{PRIVATE_DIR}/{session.number}", client.new_text())
         if created.is_ok():
             session.private_path = created.path
     return bool(session.private_path) and not session.has_ended()
@@ -166,7 +167,7 @@ async def watch_without_writing(client: WorkloadClient, session: RecordedSession
 
 async def create_sequential(client: WorkloadClient, session: RecordedSession) -> None:
     """Create a sequential znode, and delete the client's oldest one if it has too many."""
-    created = await session.create(f"{SEQUENTIAL_DIR}/{client.name}-", client.new_value(), sequential=True)
+    created = await session.create(f"{SEQUENTIAL_DIR}/{client.name}-", client.new_text(), sequential=True)
     if created.is_ok():
         client.sequential_paths.append(created.path)
         client.shared.sequential_paths.append(created.path)

@@ -1,45 +1,28 @@
-"""Runs the ZooKeeper workload's clients, inspects the final state of the cluster and reports violations.
-
-If a client's machine is killed, the client can be run again on another one, where it starts with a new session.
-
-Example:
-    ```python
-    workload = ZooKeeperWorkload(servers, WorkloadOptions(seed=7), lambda: simulation.now_s)
-    for number, client_machine in enumerate(machines):
-        simulation.start(client_machine, workload.run_client(number))
-    ...
-    workload.stop()  # then wait for the clients
-    simulation.run(machine, workload.inspect())
-    workload.findings()
-    ```
-"""
+"""Runs the ZooKeeper workload's clients, inspects the final state of the cluster and reports violations."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final
 
-from quorate.checking.history import Operation
 from quorate.checking.models import KV
 from quorate.checking.zookeeper.check import find_violations
 from quorate.checking.zookeeper.operations import to_kv_operations
-from quorate.checking.zookeeper.records import History, ZooKeeperViolation
-from quorate.simulation.harness.workload import SimulatedWorkload, linearizability_violations, write_burst_intervals
-from quorate.simulation.runtime.plan import Plan
-from quorate.simulation.runtime.scheduler import Simulation
+from quorate.checking.zookeeper.records import History
+from quorate.simulation.harness.workload import ClientWorld, Scenario, Workload, linearizability_violations
 from quorate.simulation.runtime.violation import Violation
+from quorate.simulation.workloads.activities import Recorder
 from quorate.simulation.workloads.zookeeper.client import (
     DIRECTORIES,
     EPHEMERALS_DIR,
     LOCK_DIRS,
+    REGISTERS,
     SHARED_DIR,
-    FencedResource,
+    TRANSIENT_KEYS,
     SharedState,
     WorkloadClient,
-    WorkloadOptions,
 )
 from quorate.simulation.workloads.zookeeper.connections import (
     close_during_creates,
@@ -54,7 +37,7 @@ from quorate.simulation.workloads.zookeeper.containers import use_container
 from quorate.simulation.workloads.zookeeper.ephemerals import mark_missing_from_listing, use_ephemeral
 from quorate.simulation.workloads.zookeeper.large_requests import end_large_session, use_many_znodes
 from quorate.simulation.workloads.zookeeper.locks import use_lock
-from quorate.simulation.workloads.zookeeper.session import RecordedSession, Recorder, TraceCallback
+from quorate.simulation.workloads.zookeeper.session import RecordedSession
 from quorate.simulation.workloads.zookeeper.shared_paths import use_shared_path
 from quorate.simulation.workloads.zookeeper.values import (
     create_sequential,
@@ -104,7 +87,7 @@ ROLE_WEIGHTS: Final[Sequence[Mapping[Activity, float]]] = (
     MappingProxyType({use_watch: 4.0, watch_without_writing: 1.0, switch_server: 1.0}),
     MappingProxyType({write_short_burst: 3.0, create_sequential: 3.0, switch_server: 0.5}),
 )
-"""Additional weights for each role. Roles are assigned round-robin, so that all of them occur often."""
+"""Additional weights for each role."""
 SETUP_TIMEOUT_S: Final = 5.0
 """If the client that creates the initial znodes has not finished after this long, another client also tries."""
 SESSION_EXPIRY_TIMEOUT_S: Final = 20.0
@@ -113,42 +96,25 @@ timeout.
 """
 
 
-class ZooKeeperWorkload:
-    """A set of simulated ZooKeeper clients that run random activities and record a history for the checker.
+class ZooKeeperClients:
+    """A set of simulated ZooKeeper clients that run random activities and record a history for the checker."""
 
-    `now_s` returns true time. The findings are complete once all clients have ended.
-    """
+    def __init__(self, workload: Workload) -> None:
+        self.recorder = Recorder(workload, History())
+        self.shared = SharedState(workload, self.recorder)
 
-    def __init__(
-        self,
-        servers: Sequence[str],
-        options: WorkloadOptions,
-        now_s: Callable[[], float],
-        on_trace: TraceCallback | None = None,
-    ) -> None:
-        self.recorder = Recorder(now_s, on_trace)
-        self.shared = SharedState(servers, options, self.recorder, FencedResource(self.recorder))
-        self.clients = [WorkloadClient(self.shared, number) for number in range(options.clients)]
-        self._findings: list[ZooKeeperViolation] = []
+    def scenario(self) -> Scenario:
+        return Scenario(self.run_client, self.inspect, find_violations=self.violations)
 
-    # --- running -----------------------------------------------------------------------------
-
-    def stop(self) -> None:
-        """Make each client stop after its current activity."""
-        self.shared.stopping = True
-
-    async def run_client(self, number: int) -> None:
-        """Run one client until the workload stops, then close its session. Call this on the client's own machine."""
-        client = self.clients[number]
-        client.discard_session()
-        activities, weights = self._weighted_activities(number)
+    async def run_client(self, world: ClientWorld) -> None:
+        """Run one client until the workload stops, then close its session."""
+        client = WorkloadClient(self.shared, world)
+        weights = client.activity_weights(BASE_WEIGHTS, ROLE_WEIGHTS)
         while client.should_continue():
             session = await client.ensure_session()
             if session is not None:
                 if self.shared.is_set_up:
-                    activity = (
-                        pipeline_sets if client.is_in_write_burst() else client.random.choices(activities, weights)[0]
-                    )
+                    activity = pipeline_sets if client.is_in_write_burst() else client.choose(weights)
                     await activity(client, session)
                 elif self.shared.next_setup_at_s <= self.recorder.now_s():
                     self.shared.next_setup_at_s = self.recorder.now_s() + SETUP_TIMEOUT_S
@@ -157,22 +123,14 @@ class ZooKeeperWorkload:
         if client.session is not None and not client.session.has_ended():
             await client.read_watched_paths(client.session)
             await client.session.close()
-        client.discard_session()
 
-    def is_stopping(self) -> bool:
-        return self.shared.stopping
-
-    def completed(self) -> list[int]:
-        """Return the number of responses that each client has received, as a measure of progress."""
-        return [client.completed_count() for client in self.clients]
-
-    async def inspect(self) -> None:
+    async def inspect(self, world: ClientWorld) -> None:
         """Read all keys after the clients have ended, and check that all ephemeral znodes are eventually deleted."""
-        client = WorkloadClient(self.shared, len(self.clients))
+        client = WorkloadClient(self.shared, world)
         session = None
         while session is None:
             session = await client.ensure_session()
-        for path in [*self.shared.options.registers(), *self.shared.options.transient_keys()]:
+        for path in [*REGISTERS, *TRANSIENT_KEYS]:
             await session.get(path, synced=True)
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + SESSION_EXPIRY_TIMEOUT_S
@@ -189,71 +147,26 @@ class ZooKeeperWorkload:
             await asyncio.sleep(1.0)
         for path in remaining:
             text = f"{path} still exists {SESSION_EXPIRY_TIMEOUT_S} s after all clients ended their sessions"
-            self._findings.append(ZooKeeperViolation("ephemerals", text, self.recorder.now_s()))
+            self.recorder.report_violation("ephemerals", text)
         await session.close()
 
-    def _weighted_activities(self, number: int) -> tuple[list[Activity], list[float]]:
-        role = ROLE_WEIGHTS[(number + self.shared.options.seed) % len(ROLE_WEIGHTS)]
-        weights = {activity: weight + role.get(activity, 0.0) for activity, weight in BASE_WEIGHTS.items()}
-        return list(weights), list(weights.values())
-
-    # --- results -----------------------------------------------------------------------------
-
-    @property
-    def history(self) -> History:
-        return self.recorder.history
-
-    def findings(self) -> list[ZooKeeperViolation]:
-        """Return all violations of ZooKeeper's guarantees."""
-        return [*self._findings, *find_violations(self.history)]
-
-    def operations(self) -> list[Operation]:
-        """Return the operations that must be linearizable under `quorate.checking.models.KV`."""
-        return to_kv_operations(self.history)
-
-    def coverage(self) -> Counter[str]:
-        """Return the counts of responses by request type, and of other notable events."""
-        return self.recorder.coverage
+    def violations(self) -> Iterator[Violation]:
+        """Yield violations of ZooKeeper's guarantees, then those of linearizability."""
+        history = self.recorder.history
+        yield from self.recorder.violations
+        for finding in find_violations(history):
+            client_name = "" if finding.session is None else history.sessions[finding.session].client
+            yield Violation(finding.check, finding.message, client_name, finding.at)
+        yield from linearizability_violations(to_kv_operations(history), KV)
 
 
 async def _create_initial_znodes(client: WorkloadClient, session: RecordedSession) -> bool:
     """Create the parent znodes and the registers. Return whether all of them are confirmed to exist."""
     for path in DIRECTORIES:
         await session.create(path, None)
-    for path in client.shared.options.registers():
-        await session.create(path, client.new_value(), is_linearizable=True)
-    for path in [*DIRECTORIES, *client.shared.options.registers()]:
+    for path in REGISTERS:
+        await session.create(path, client.new_text(), is_linearizable=True)
+    for path in [*DIRECTORIES, *REGISTERS]:
         if session.has_ended() or not (await session.exists(path)).is_ok():
             return False
     return True
-
-
-class SimulatedZooKeeperWorkload(SimulatedWorkload):
-    """Runs `ZooKeeperWorkload` on simulated client machines according to a `Plan`."""
-
-    def __init__(self, simulation: Simulation, servers: Sequence[str], plan: Plan) -> None:
-        options = WorkloadOptions(
-            plan.seed,
-            plan.clients,
-            plan.operations_per_s,
-            max_operations=plan.max_operations,
-            write_bursts=write_burst_intervals(plan),
-        )
-        trace = simulation.trace
-        on_trace = (
-            None if trace is None else lambda client, kind, text: trace.note(client, simulation.now_s, kind, text)
-        )
-        self._workload = ZooKeeperWorkload(servers, options, lambda: simulation.now_s, on_trace)
-        super().__init__(simulation, self._workload, plan)
-
-    @property
-    def history(self) -> History:
-        """The history that the clients have recorded."""
-        return self._workload.history
-
-    def violations(self) -> Iterator[Violation]:
-        """Yield violations of ZooKeeper's guarantees, then those of linearizability, including inconclusive checks."""
-        for finding in self._workload.findings():
-            client_name = "" if finding.session is None else self._workload.history.sessions[finding.session].client
-            yield Violation(finding.check, finding.message, client_name, finding.at)
-        yield from linearizability_violations(self._workload.operations(), KV)
