@@ -41,6 +41,8 @@ class NodeMonitor:
         self._now_ms = now_ms
         self._wall_ms = wall_ms
         self._next_sample_ms = 0
+        self._requests: dict[str, int] = {}
+        """The request counts of the last sample. A sleeping group keeps its count."""
         self._is_transferring = False
 
     def on_leadership_change(self, service: str, before: Leadership, after: Leadership) -> None:
@@ -81,7 +83,9 @@ class NodeMonitor:
         """Add a sample to the event log if one is due, and record an event if the disk was dangerously slow."""
         if now_ms >= self._next_sample_ms:
             self._next_sample_ms = now_ms + SAMPLE_INTERVAL_MS
-            requests = {group.service_name: group.frontend.stats().get("requests", 0) for group in groups}
+            requests = self._requests = self._requests | {
+                group.service_name: group.frontend.stats().get("requests", 0) for group in groups
+            }
             fsyncs = self.metrics.wal_fsync
             self.event_log.samples.append(LoadSample(self._wall_ms(), requests, fsyncs.count, fsyncs.sum_s))
             longest_ms, self.stall_detector.longest_sync_ms = self.stall_detector.longest_sync_ms, 0.0

@@ -64,14 +64,18 @@ from quorate.node.replication.messages import (
     AppliedIndexes,
     BootstrapPeers,
     DiskStatus,
+    NodeHeartbeat,
     PayloadCodec,
     PeerFrameDecoder,
+    Sleep,
     StatusRequest,
     StatusResponse,
     Stopping,
     TransferRequest,
+    WakeUp,
 )
 from quorate.node.replication.outbox import Outbox
+from quorate.node.replication.quiescence import Quiescence
 from quorate.node.replication.snapshotter import CorruptDataError, Snapshotter
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.context import SecurityContext
@@ -181,9 +185,8 @@ class Node:
         handshake = self.handshake = Handshake(self._admission, secret_auth, security.tls.get("peer"))
         self._links = PeerTransport(handshake, self, MAX_PEER_FRAME_BYTES)
         outbox = Outbox(self._links)
-        driver = self._driver = Driver(
-            self._wal, outbox, self._monitor.stall_detector, environment.clock, self._send_snapshot, self._fail
-        )
+        self._quiescence = Quiescence(config.timing, self._links, lambda: self._host)
+        driver = self._driver = self._build_driver(outbox)
         self._groups: dict[int, ReplicatedGroup] = {}
         self._disk_tracker = DiskFullTracker(self._wal, self._links, self._driver.schedule)
         self._host = _NodeGroupHost(self, data_dir, driver, outbox, self._disk_tracker, self._monitor, environment)
@@ -203,9 +206,7 @@ class Node:
             handshake, self, transfers, reader.read, MAX_PEER_FRAME_BYTES, self._input_scheduler
         )
         event_log = self.event_log = self._monitor.event_log
-        self.peer_status = PeerTracker(
-            self._admission, self._links, self._listener, self._groups, self._host, event_log.on_peer_stopping
-        )
+        self.peer_status = self._build_peer_tracker()
         self.status_stream = StatusStream(config.node, self._console_status, event_log, self._links, driver.schedule)
         self.admin_router = self._build_admin_router()
         self._admin = AdminListener(self.admin_router, self._input_scheduler)
@@ -256,6 +257,21 @@ class Node:
             max_log_cache_bytes=limits.max_log_cache_bytes,
         )
 
+    def _build_driver(self, outbox: Outbox) -> Driver:
+        stall_detector, clock = self._monitor.stall_detector, self._environment.clock
+        return Driver(self._wal, outbox, self._quiescence, stall_detector, clock, self._send_snapshot, self._fail)
+
+    def _build_peer_tracker(self) -> PeerTracker:
+        return PeerTracker(
+            self._admission,
+            self._links,
+            self._listener,
+            self._groups,
+            self._quiescence.awake,
+            self._host,
+            self.event_log.on_peer_stopping,
+        )
+
     def _build_snapshotter(self) -> Snapshotter:
         return Snapshotter(
             self._groups,
@@ -293,6 +309,7 @@ class Node:
             self.members,
             self.cluster_frontend,
             self._groups,
+            self._quiescence,
             self._host,
             self._listener.incarnation_of,
             lambda: self.peer_status.newest_membership_version,
@@ -471,7 +488,8 @@ class Node:
         now_ms = self._driver.now_ms()
         self._tick_handle = self._loop.call_later(TICK_INTERVAL_S, self._tick)
         try:
-            for group in self._groups.values():
+            groups = self._quiescence.tick(now_ms)
+            for group in groups:
                 group.tick(now_ms)
             if now_ms >= self._next_link_update_ms:
                 self._next_link_update_ms = now_ms + LINK_UPDATE_INTERVAL_MS
@@ -482,19 +500,19 @@ class Node:
             else:
                 self._reconciler.tick(now_ms)
                 self.peer_status.tick(now_ms)
-                self._check_stalls(now_ms)
-                self._monitor.record_sample(now_ms, self.groups())
-            self.snapshotter.tick(now_ms)
+                self._check_stalls(now_ms, groups)
+                self._monitor.record_sample(now_ms, groups)
+            self.snapshotter.tick(now_ms, groups)
             if self._disk_tracker.tick(now_ms):
                 for group in self._groups.values():
                     group.on_disk_full()
         except Exception as error:
             self._fail(error)
 
-    def _check_stalls(self, now_ms: int) -> None:
-        led_groups = [group for group in self._groups.values() if group.is_ready_leader()]
-        advice = self._monitor.tick(now_ms, led_groups)
+    def _check_stalls(self, now_ms: int, ticked_groups: list[ReplicatedGroup]) -> None:
+        advice = self._monitor.tick(now_ms, [group for group in ticked_groups if group.is_ready_leader()])
         if advice is not None:
+            led_groups = [group for group in self._groups.values() if group.is_ready_leader()]
             self._spawn(self._monitor.transfer_all(advice, led_groups, self.leader_transfer), "leader-transfer")
 
     def _fail(self, error: BaseException) -> None:
@@ -526,6 +544,7 @@ class Node:
     def _on_members_changed(self) -> None:
         """Persist the new membership and update the components that depend on it."""
         self._admission.on_membership_change()
+        self._quiescence.wake_all()
         if self._save_members_task is None or self._save_members_task.done():
             self._save_members_task = self._spawn(self._admission.save_members(), "save-members")
         voters = tuple(self.members.voters)
@@ -613,7 +632,9 @@ class Node:
         self, peer: int, incarnation: str, group: ReplicatedGroup | None, message: Message
     ) -> None:
         """Dispatch a peer message that is not part of a consensus protocol."""
-        if isinstance(message, DiskStatus):
+        if isinstance(message, NodeHeartbeat):
+            self._quiescence.on_heartbeat(peer)
+        elif isinstance(message, DiskStatus):
             self._disk_tracker.on_disk_status(peer, message.full)
         elif isinstance(message, BootstrapPeers):
             self._admission.on_bootstrap_peers(peer, incarnation, message.incarnations)
@@ -625,6 +646,10 @@ class Node:
             self.status_stream.on_message(peer, message)
         elif group is None or not self._serving:
             self._log_unknown_group(peer, None if group is None else group.group_id)
+        elif isinstance(message, Sleep):
+            self._quiescence.on_sleep(peer, group, message)
+        elif isinstance(message, WakeUp):
+            self._quiescence.keep_awake(group.group_id)
         elif isinstance(message, TransferRequest):
             self._spawn(self._handle_transfer_request(group, message.target), "leader-transfer")
         else:
@@ -639,10 +664,12 @@ class Node:
 
     def on_connected(self, peer: int) -> None:
         self._monitor.event_log.on_peer_connected(peer)
+        self._quiescence.wake_all()
         self._driver.schedule()
 
     def on_accepted(self, peer: int) -> None:
         """Update the outgoing links after an incoming peer connection has been admitted."""
+        self._quiescence.wake_all()
         self.peer_status.update_links()
 
     def on_disconnected(self, peer: int, direction: Direction) -> None:
@@ -654,6 +681,7 @@ class Node:
     def _on_connection_closed(self, peer: int, direction: Direction, *, is_renewal: bool) -> None:
         try:
             self._disk_tracker.on_disk_status(peer, False)
+            self._quiescence.on_peer_lost(peer)
             self.peer_status.on_peer_lost(peer)
             if not is_renewal and direction is Direction.OUTGOING:
                 self._monitor.event_log.on_peer_lost(peer)

@@ -489,12 +489,19 @@ class Frontend(Protocol):
         ...
 
     def tick(self, now_ms: int) -> None:
-        """Run periodic work. The node calls this about every 50 ms.
+        """Run periodic work. The node calls this about every 50 ms, and less often while the group sleeps.
 
         Args:
             now_ms: The current value of `Group.now_ms`.
         """
         ...
+
+    def is_idle(self) -> bool:
+        """Return whether the group may sleep, because nothing needs a punctual `tick` or a fresh `quorum_contact_ms`.
+
+        A command or a read index wakes the group. The default is never to sleep.
+        """
+        return False
 
     def stats(self) -> dict[str, int]:
         """Return counters for status and metrics by name, such as connections, requests and watches."""

@@ -29,6 +29,17 @@ MUTANTS: Final = (
         (Change(_DRIVER, "                self._yielded_groups.add(group_id)\n", ""),),
     ),
     Mutant(
+        "node_heartbeats_count_as_quorum_contact",
+        "Quorum contact proves leadership: a leader that wakes from sleep counts node heartbeats as quorum contact",
+        (
+            Change(
+                "quorate.consensus.common.base_leader",
+                "            if peer in heard_ms:\n",
+                "            if peer in heard_ms:\n                self.rounds.contact_ms = heard_ms[peer]\n",
+            ),
+        ),
+    ),
+    Mutant(
         "driver_sends_before_sync",
         "Persist before sending: messages are sent before the WAL block that they depend on is synced",
         (

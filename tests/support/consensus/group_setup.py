@@ -26,6 +26,7 @@ from quorate.consensus.api.replica import (
     SnapshotSent,
     Tick,
     TransferLeadership,
+    Wake,
 )
 from tests.support.consensus.sim_cluster import Envelope, SimCluster
 
@@ -103,6 +104,7 @@ def event_strategy(messages: st.SearchStrategy[Message], numbers: st.SearchStrat
         st.builds(Receive, PEERS, messages),
         st.builds(SnapshotReceived, PEERS, numbers, numbers, numbers, CONFIGURATIONS),
         st.builds(PeerDisconnected, PEERS),
+        st.builds(Wake, st.dictionaries(PEERS, st.integers(0, 1000), max_size=3)),
         st.builds(SnapshotSent, PEERS, st.none()),
         st.just(Tick()),
         st.just(Propose(b"x")),

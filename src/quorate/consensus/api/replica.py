@@ -18,7 +18,7 @@ nodes.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeAlias
 
@@ -144,6 +144,16 @@ class PeerDisconnected(msgspec.Struct, frozen=True, gc=False):
     peer: NodeId
 
 
+class Wake(msgspec.Struct, frozen=True):
+    """An event reporting that ticks resume after a period in which the idle group exchanged no heartbeats.
+
+    `heard_ms` holds the time at which each peer's node was last known to be reachable. The replica measures its
+    timeouts from then. This is no evidence of leadership, so it does not affect reads or `quorum_contact_ms`.
+    """
+
+    heard_ms: Mapping[NodeId, int]
+
+
 class ChangeMembers(msgspec.Struct, frozen=True):
     """An event that asks the leader to take the next step toward the `target` membership configuration.
 
@@ -184,6 +194,7 @@ Event: TypeAlias = (
     | SnapshotReceived
     | SnapshotSent
     | PeerDisconnected
+    | Wake
     | ChangeMembers
     | TransferLeadership
 )

@@ -52,6 +52,10 @@ class BaseFollower(Generic[StateT]):
         """Restart the election timer after contact with the leader."""
         self.election_deadline_ms = self.state.now_ms + self.election_timeout_ms
 
+    def on_wake(self, heard_ms: int) -> None:
+        """Run the election timer from the last heartbeat of the leader's node."""
+        self.election_deadline_ms = max(self.election_deadline_ms, heard_ms + self.election_timeout_ms)
+
     def schedule_early_election(self) -> None:
         """Make the election timer expire within a quarter of the election timeout.
 

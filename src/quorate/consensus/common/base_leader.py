@@ -15,7 +15,7 @@ check-quorum.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
@@ -128,6 +128,12 @@ class BaseLeader(Generic[StateT, ProgressT]):
         if self.transfer is not None:
             self._maybe_trigger_transfer()
         return True
+
+    def on_wake(self, heard_ms: Mapping[NodeId, int]) -> None:
+        """Count node heartbeats as contact for check-quorum. They acknowledge no heartbeat round."""
+        for peer in self.state.peers:
+            if peer in heard_ms:
+                self._last_contact_ms[peer] = max(self._last_contact_ms[peer], heard_ms[peer])
 
     def request_read_index(self, read: PendingRead) -> None:
         """Queue a read until a quorum acknowledges a heartbeat round that starts after this call."""

@@ -31,6 +31,7 @@ from quorate.consensus.api.replica import (
     Status,
     Tick,
     TransferLeadership,
+    Wake,
 )
 from quorate.consensus.common.base_follower import BaseFollower
 from quorate.consensus.common.base_leader import BaseLeader
@@ -177,6 +178,11 @@ class BaseReplica(Generic[StateT]):
                 role.on_peer_disconnected(event.peer)
             else:
                 self._on_peer_disconnected(event.peer)
+        elif isinstance(event, Wake):
+            if isinstance(role, BaseLeader):
+                role.on_wake(event.heard_ms)
+            elif isinstance(role, BaseFollower) and role.leader in event.heard_ms:
+                role.on_wake(event.heard_ms[role.leader])
         else:
             assert isinstance(event, ChangeMembers | TransferLeadership), event
             state.effects.rejected = self._handle_admin_request(event)

@@ -31,6 +31,10 @@ class PreVoteFollower(BaseFollower[StateT]):
         self.last_contact_ms = self.state.now_ms
         self.election_deadline_ms = self.state.now_ms + self.election_timeout_ms
 
+    def on_wake(self, heard_ms: int) -> None:
+        super().on_wake(heard_ms)
+        self.last_contact_ms = max(self.last_contact_ms, heard_ms)
+
     def leader_is_alive(self) -> bool:
         """Return whether the leader was active recently, in which case this follower ignores candidates.
 

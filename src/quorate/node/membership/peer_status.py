@@ -11,10 +11,8 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.membership.peer_admission import PeerAdmission, parse_endpoint
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
-from quorate.node.replication.messages import AppliedIndexes, BootstrapPeers, ChecksumRequest
+from quorate.node.replication.messages import REPORT_INTERVAL_MS, AppliedIndexes, BootstrapPeers, ChecksumRequest
 from quorate.runtime.format_version import OLDEST
-
-REPORT_INTERVAL_MS = 500
 
 
 class PeerTracker:
@@ -26,6 +24,7 @@ class PeerTracker:
         links: PeerTransport,
         listener: PeerListener,
         groups: Mapping[int, ReplicatedGroup],
+        awake_groups: Mapping[int, ReplicatedGroup],
         host: GroupHost,
         on_stopping: Callable[[NodeId], None],
     ) -> None:
@@ -35,6 +34,7 @@ class PeerTracker:
         self._links = links
         self._listener = listener
         self._groups = groups
+        self._awake_groups = awake_groups
         self._host = host
         self._applied_indexes: dict[NodeId, dict[int, int]] = {}
         """The last reported applied index of each connected peer, by group ID."""
@@ -75,7 +75,7 @@ class PeerTracker:
 
     def lags(self) -> dict[NodeId, int]:
         """Return the lag in entries of this node and each connected peer, in the group where it is furthest behind."""
-        applied_by_node = {**self._applied_indexes, self._admission.node: self._local_indexes()}
+        applied_by_node = {**self._applied_indexes, self._admission.node: _applied_indexes(self._groups)}
         highest = {group: max(applied.get(group, 0) for applied in applied_by_node.values()) for group in self._groups}
         return {
             node: max((highest[group] - applied.get(group, 0) for group in self._groups), default=0)
@@ -96,11 +96,14 @@ class PeerTracker:
 
     def on_applied_indexes(self, peer: NodeId, incarnation: str, report: AppliedIndexes) -> None:
         """Process a peer's periodic report: its applied indexes, membership version, format and checksums."""
-        self._applied_indexes[peer] = report.applied
+        self._applied_indexes.setdefault(peer, {}).update(report.applied)
         self.newest_membership_version = max(self.newest_membership_version, report.membership_version)
         if report.format > self._host.format() and peer in (self._admission.other_members() or ()):
             self._host.request_format(min(report.format, self._admission.local_identity().formats[1]))
-        for group_id, group in self._groups.items():
+        for group_id in report.applied:
+            group = self._groups.get(group_id)
+            if group is None:
+                continue
             if group_id in report.checksum_requests:
                 group.on_checksum_request(report.checksum_requests[group_id])
             if group_id in report.checksums:
@@ -117,7 +120,7 @@ class PeerTracker:
         self._host.send(
             CLUSTER_GROUP,
             to,
-            AppliedIndexes(self._local_indexes(), membership_version=self._admission.membership_version),
+            AppliedIndexes(_applied_indexes(self._awake_groups), membership_version=self._admission.membership_version),
         )
 
     def on_peer_lost(self, peer: NodeId) -> None:
@@ -132,12 +135,12 @@ class PeerTracker:
             self._host.request_format(self._find_common_format())
             requests = self._start_corruption_checks(now_ms)
             latest_checksums = {
-                group_id: group.corruption_checker.local_checksum() for group_id, group in self._groups.items()
+                group_id: group.corruption_checker.local_checksum() for group_id, group in self._awake_groups.items()
             }
             checksums = {group_id: checksum for group_id, checksum in latest_checksums.items() if checksum is not None}
             membership_version = self._admission.membership_version
             message = AppliedIndexes(
-                self._local_indexes(), requests, checksums, membership_version, self._host.format()
+                _applied_indexes(self._awake_groups), requests, checksums, membership_version, self._host.format()
             )
             for link in self._links.links.values():
                 link.enqueue((CLUSTER_GROUP, message))
@@ -146,7 +149,7 @@ class PeerTracker:
     def _start_corruption_checks(self, now_ms: int) -> dict[int, ChecksumRequest]:
         """Start the corruption checks that are due on this node, and return the requests to send to the peers."""
         connected, requests = self.connected_nodes(), {}
-        for group_id, group in self._groups.items():
+        for group_id, group in self._awake_groups.items():
             request = group.corruption_checker.tick(now_ms, connected, group.is_ready_leader())
             if request is not None:
                 requests[group_id] = request
@@ -166,5 +169,6 @@ class PeerTracker:
         newest_formats = [link.peer_formats[1] if link is not None and link.is_connected else OLDEST for link in links]
         return min([self._admission.local_identity().formats[1], *newest_formats])
 
-    def _local_indexes(self) -> dict[int, int]:
-        return {group_id: group.applied_index for group_id, group in self._groups.items()}
+
+def _applied_indexes(groups: Mapping[int, ReplicatedGroup]) -> dict[int, int]:
+    return {group_id: group.applied_index for group_id, group in groups.items()}

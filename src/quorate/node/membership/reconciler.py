@@ -20,6 +20,7 @@ from quorate.node.membership.peer_admission import JoinRequest, PeerAdmission
 from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
+from quorate.node.replication.quiescence import Quiescence
 from quorate.services.membership.commands import (
     AnyCommand,
     BindIncarnation,
@@ -63,6 +64,7 @@ class MembershipReconciler:
         store: ClusterStore,
         frontend: ClusterFrontend,
         groups: Mapping[int, ReplicatedGroup],
+        quiescence: Quiescence,
         host: GroupHost,
         connected_incarnation: Callable[[NodeId], str | None],
         newest_membership_version: Callable[[], int],
@@ -74,6 +76,7 @@ class MembershipReconciler:
         self._store = store
         self._frontend = frontend
         self._groups = groups
+        self._quiescence = quiescence
         self._host = host
         self._connected_incarnation = connected_incarnation
         """Returns the incarnation with which a peer is connected, or None if it is not connected."""
@@ -96,7 +99,8 @@ class MembershipReconciler:
         if now_ms < self._next_step_ms:
             return
         self._next_step_ms = now_ms + STEP_INTERVAL_MS
-        for group in self._groups.values():
+        # A membership change wakes all groups, and `_reconcile_group` keeps each one awake until it is done.
+        for group in [*self._quiescence.awake.values()]:
             if group.is_ready_leader():
                 self._reconcile_group(group, now_ms)
         leadership = self._frontend.leadership
@@ -121,8 +125,10 @@ class MembershipReconciler:
         committed_version = replica.committed_config_version()
         if committed_version == store.version:
             if store.group_versions.get(group.group_id, committed_version) < committed_version:
+                self._quiescence.keep_awake(group.group_id)
                 self._submit(VersionReached(group.group_id, committed_version), now_ms)
         elif replica.configuration().version <= store.version:
+            self._quiescence.keep_awake(group.group_id)
             effects = self._host.step(group.group_id, ChangeMembers(store.target_configuration()))
             self._log_rejection(group, store.version, effects.rejected)
 

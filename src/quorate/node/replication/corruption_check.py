@@ -101,6 +101,10 @@ class CorruptionChecker:
             self._evaluate()
         self._request, self._requested_at_ms, self._is_evaluated = request, now_ms, False
 
+    def is_checking(self) -> bool:
+        """Return whether a check has started and has not been evaluated yet."""
+        return not self._is_evaluated
+
     def compute_checksum(self) -> None:
         """Compute and record this node's checksum, unless the request is for another store format."""
         request = self._request

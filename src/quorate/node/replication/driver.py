@@ -33,6 +33,7 @@ from quorate.consensus.api.replica import Effects, Event, Persisted, Send, SendS
 from quorate.node.monitoring.stall_detector import StallDetector
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.outbox import IMMEDIATE, LATER, Outbox
+from quorate.node.replication.quiescence import Quiescence
 from quorate.storage.disk.api import DiskFullError
 from quorate.storage.wal.log import WriteAheadLog
 from quorate.storage.wal.sync_policy import SyncPolicy
@@ -71,6 +72,7 @@ class Driver:
         self,
         wal: WriteAheadLog,
         outbox: Outbox,
+        quiescence: Quiescence,
         stall_detector: StallDetector,
         clock: Callable[[], float],
         send_snapshot: Callable[[int, SendSnapshot], None],
@@ -79,6 +81,7 @@ class Driver:
         self._loop = asyncio.get_running_loop()
         self._wal = wal
         self._outbox = outbox
+        self._quiescence = quiescence
         self._sync_policy = SyncPolicy()
         self._stall_detector = stall_detector
         self._clock = clock
@@ -123,6 +126,7 @@ class Driver:
         """Start driving a group, whose frontend must be attached."""
         assert group.group_id not in self._groups, group.group_id
         self._groups[group.group_id] = group
+        self._quiescence.add_group(group)
         self.mark_ready(group.group_id)
 
     def remove_group(self, group_id: int) -> None:
@@ -131,6 +135,7 @@ class Driver:
         Its records are still written, but the messages and tickets that wait for them are dropped, so that they cannot
         be attributed to a later replica of the same group. `when_durable` callbacks still run.
         """
+        self._quiescence.remove_group(group_id)
         del self._groups[group_id]
         self._ready.pop(group_id, None)
         self._deadlines_ms.pop(group_id, None)
@@ -142,6 +147,7 @@ class Driver:
         """Stop executing effects immediately and permanently."""
         self._halted = True
         self._outbox.close()
+        self._quiescence.stop()
 
     async def stop(self) -> None:
         """Halt, cancel the timers, and wait for any fsync or segment allocation in progress."""
@@ -190,7 +196,7 @@ class Driver:
 
     def _step(self, group_id: int, event: Event) -> Effects:
         group = self._groups.get(group_id)
-        if group is None:
+        if group is None or (group.is_asleep and not self._quiescence.wake_for(group, event)):
             return Effects()
         self._ready[group_id] = group
         now_ms = self.now_ms()
@@ -216,6 +222,8 @@ class Driver:
         group = self._groups.get(group_id)
         if group is not None:
             self._ready[group_id] = group
+            if group.is_asleep:
+                self._quiescence.keep_awake(group_id)
         self.schedule()
 
     def schedule(self) -> None:
@@ -441,6 +449,8 @@ class Driver:
                     continue
                 del self._deadlines_ms[group_id]
                 group = self._groups[group_id]
+                if group.is_asleep:
+                    continue  # The flush that follows its `Wake` event tracks its deadline again.
                 if group.replica.deadline_ms() <= now_ms:
                     self.step(group_id, Tick())  # The flush that follows tracks the next deadline.
                 else:

@@ -94,6 +94,8 @@ class ReplicatedGroup:
         self.leadership = Leadership(Role.FOLLOWER, None, 0)
         self.applied_index = 0
         self.applied_term = 0
+        self.is_asleep = False
+        """Whether the replica receives no ticks, because the group is idle (see `node.replication.quiescence`)."""
         self.is_transferring = False
         """Whether a leadership transfer is in progress (see `node.replication.leader_transfer`)."""
         self.paused_peers: set[NodeId] = set()
@@ -229,6 +231,7 @@ class ReplicatedGroup:
             "term_label": self.protocol.describe_term(status.term),
             "ready": status.ready and self.opened.is_set(),
             "serving": self.opened.is_set(),
+            "asleep": self.is_asleep,
             "protocol_state": status.protocol_state,
             "voters": list(status.voters),
             "learners": list(status.learners),
@@ -250,6 +253,20 @@ class ReplicatedGroup:
     def is_ready_leader(self) -> bool:
         """Return whether this node is the group's leader and is ready to serve."""
         return self.leadership.role is Role.LEADER and self.leadership.ready
+
+    def is_idle(self) -> bool:
+        """Return whether nothing in this group is in progress or waits for a timer on this node."""
+        return (
+            self.opened.is_set()
+            and not (self.has_queued_work() or self._in_flight_reads or self.is_transferring or self.is_installing())
+            and self.proposals.is_idle()
+            and not self.corruption_checker.is_checking()
+            and self.frontend.is_idle()
+        )
+
+    def activity_count(self) -> int:
+        """Return a number that changes with each applied entry, read index request and corruption check."""
+        return self.applied_index + self._next_read_id + self.corruption_checker.completed_checks
 
     def is_disk_behind_peers(self) -> bool:
         """On the leader, return whether another voter has persisted entries that this node has not persisted yet."""

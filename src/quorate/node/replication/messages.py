@@ -26,6 +26,9 @@ from quorate.runtime.format_version import NEWEST, UNVERSIONED, UnknownFormatErr
 MAX_CACHED_PAYLOADS: Final = 16
 """The number of decoded payloads to cache between their arrival and their application. Older ones are decoded again."""
 
+REPORT_INTERVAL_MS: Final = 500
+"""The interval at which a node sends `AppliedIndexes`."""
+
 BoundedInt: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=MAX_TERM_OR_INDEX)]
 """A non-negative integer from a peer, bounded so that it is safe to use in arithmetic."""
 
@@ -122,6 +125,7 @@ class AppliedIndexes(Message, frozen=True, array_like=True, tag="Positions", gc=
     """A node's periodic report of its applied index in each group, used to measure lag and to detect corruption."""
 
     applied: dict[int, int]
+    """Groups that are asleep are left out. Their last reported index still holds."""
     checksum_requests: Mapping[int, ChecksumRequest] = {}
     """New checksum requests for the groups that the sender leads."""
     checksums: Mapping[int, Checksum] = {}
@@ -166,6 +170,21 @@ class TransferRequest(Message, frozen=True, array_like=True, tag="Yield", gc=Fal
     target: int
 
 
+class NodeHeartbeat(Message, frozen=True, array_like=True, tag="NodeHeartbeat", gc=False):
+    """Shows a peer that the sender is alive, in place of the heartbeats of all sleeping groups (see `quiescence`)."""
+
+
+class Sleep(Message, frozen=True, array_like=True, tag="Sleep", gc=False):
+    """Tells a follower that the leader of `term` stops sending heartbeats, because its log is idle at `index`."""
+
+    term: int
+    index: int
+
+
+class WakeUp(Message, frozen=True, array_like=True, tag="WakeUp", gc=False):
+    """Wakes the receiver's replica, because the sender's replica has woken, cannot sleep or is being removed."""
+
+
 NodeMessage: TypeAlias = (
     Forward
     | ForwardRejected
@@ -180,6 +199,9 @@ NodeMessage: TypeAlias = (
     | StatusRequest
     | StatusResponse
     | TransferRequest
+    | NodeHeartbeat
+    | Sleep
+    | WakeUp
 )
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing
 
 import msgspec
@@ -82,8 +82,8 @@ class Snapshotter:
         self.last_error: SnapshotError | None = None
         """The error of the most recent snapshot attempt, if it failed."""
 
-    def tick(self, now_ms: int) -> None:
-        """Start a snapshot if one has been requested or is due.
+    def tick(self, now_ms: int, candidates: Iterable[ReplicatedGroup]) -> None:
+        """Start a snapshot if one has been requested or is due. Only `candidates` are checked for the size of the log.
 
         A snapshot is due if the group's current one is corrupt, or if its log has grown by `threshold_bytes` or by half
         the size of its last snapshot, whichever is more. This keeps the cost of snapshots proportional to the write
@@ -96,7 +96,7 @@ class Snapshotter:
         for group_id in self._corrupt_indexes:
             if self.start(groups[group_id]):
                 return
-        for group in groups.values():
+        for group in candidates:
             due_bytes = max(self._threshold_bytes, group.snapshot_bytes // 2)
             if group.bytes_since_snapshot >= due_bytes:
                 self.start(group)

@@ -258,6 +258,9 @@ class EtcdFrontend:
             asyncio.get_running_loop().call_later(COMPACTION_INTERVAL_S, self._compact_step) if has_more else None
         )
 
+    def is_idle(self) -> bool:
+        return not (self._store.leases or self._write_queue.pending_count() or self._read_queue.pending_count())
+
     def stats(self) -> dict[str, int]:
         return {
             "connections": self._server.connection_count(),

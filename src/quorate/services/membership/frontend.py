@@ -105,6 +105,9 @@ class ClusterFrontend:
     def tick(self, now_ms: int) -> None:
         """Do nothing, because this frontend has no timers."""
 
+    def is_idle(self) -> bool:
+        return True
+
     def stats(self) -> dict[str, int]:
         return {"in_flight": self._in_flight}
 

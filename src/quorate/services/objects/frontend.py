@@ -472,6 +472,15 @@ class ObjectsFrontend:
     def data_browser(self) -> ObjectsBrowser:
         return ObjectsBrowser(self)
 
+    def is_idle(self) -> bool:
+        return not (
+            len(self._store.tasks)
+            or self._forwarder.pending_count()
+            or self._call_queues.pending_count()
+            or self._worker.in_flight_count()
+            or self._forwarded_transactions
+        )
+
     def stats(self) -> dict[str, int]:
         catalogue = self._worker.catalogue
         return {

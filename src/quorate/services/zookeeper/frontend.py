@@ -140,6 +140,9 @@ class ZooKeeperFrontend:
         if paths:
             self.pipeline.submit([commands.delete_container(path) for path in paths], [None] * len(paths))
 
+    def is_idle(self) -> bool:
+        return not (self.store.sessions or len(self.connections) or self.store.tree.containers)
+
     def stats(self) -> dict[str, int]:
         return {
             "connections": len(self.connections),

@@ -64,6 +64,7 @@ from quorate.consensus.api.replica import (
     Receive,
     Role,
     SnapshotSent,
+    Wake,
 )
 from quorate.simulation.invariants.durable_log import LogModel
 from quorate.simulation.invariants.membership import ConfigurationHistory
@@ -87,6 +88,9 @@ class CoverageCounts:
     reads_confirmed: int = 0
     reads_failed: int = 0
     restarts: int = 0
+    leader_wakes: int = 0
+    """Times that a leader woke after its idle group had slept."""
+    follower_wakes: int = 0
     elections_in_joint_configuration: int = 0
     truncations_by_snapshot: int = 0
     """Snapshots installed over a log that extended beyond the snapshot with conflicting entries."""
@@ -349,6 +353,9 @@ class GroupInvariants:
             self._check_compacted(view, event.index)
         elif isinstance(event, SnapshotSent) and event.index is not None:
             self.counts.snapshots_sent += 1
+        elif isinstance(event, Wake):
+            self.counts.leader_wakes += view.leadership.role is Role.LEADER
+            self.counts.follower_wakes += view.leadership.role is not Role.LEADER
 
     # --- log -----------------------------------------------------------------------------------------------
 

@@ -92,5 +92,7 @@ def _is_active_leader(cluster: SimulatedCluster, node: int) -> bool:
     group = cluster.group(node)
     if group is None or not group.is_ready_leader():
         return False
+    if group.is_asleep:
+        return True  # It would have woken if it had lost a peer.
     contact_ms = group.quorum_contact_ms()
     return contact_ms is not None and group.now_ms() - contact_ms < MAX_QUORUM_CONTACT_AGE_MS

@@ -112,6 +112,9 @@ class StateMachineFrontend:
     def tick(self, now_ms: int) -> None:
         """Do nothing: this frontend has no timers."""
 
+    def is_idle(self) -> bool:
+        return True
+
     def stats(self) -> dict[str, int]:
         outstanding = sum(connection.in_flight for connection in self._connections)
         return {"connections": len(self._connections), "requests": self._request_count, "in_flight": outstanding}

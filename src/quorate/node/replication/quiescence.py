@@ -1,0 +1,224 @@
+"""Puts idle consensus groups to sleep, so that they cost no timers and no messages.
+
+A sleeping replica receives no ticks. In place of the heartbeats of all sleeping groups, each node sends every peer one
+`NodeHeartbeat` per interval. CockroachDB calls this quiescence, and TiKV calls it hibernation.
+
+    leader      sends `Sleep` once the group has been idle for `IDLE_MS` and all live peers have its whole log
+    follower    sleeps if it is idle and has applied that log, and otherwise responds with `WakeUp`
+
+Any event wakes a replica. A leader that wakes sends heartbeats, which wake its followers, and a follower that wakes
+sends `WakeUp` to its leader. All groups wake when a peer falls silent, returns, connects or disconnects. These are the
+only circumstances in which a `Sleep` or `WakeUp` can be lost.
+
+A replica that wakes first receives a `Wake` event with the time of each peer's last node heartbeat. Its timers
+therefore expire when they would have if the group had stayed awake.
+
+Safety does not depend on any of this. To the protocol, sleep is a period without ticks, and `Wake` only postpones
+timeouts. Node heartbeats do not advance `quorum_contact_ms`, and do not confirm reads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from itertools import islice
+from typing import Final
+
+from quorate.consensus.api.replica import Event, NodeId, Receive, Role, Wake
+from quorate.net.peer.transport import PeerTransport
+from quorate.node.config.config import TimingConfig
+from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.replication.group_host import GroupHost
+from quorate.node.replication.messages import REPORT_INTERVAL_MS, NodeHeartbeat, Sleep, WakeUp
+
+QUIESCENCE_FORMAT: Final = 5
+IDLE_MS: Final = 3 * REPORT_INTERVAL_MS
+"""A leader puts its group to sleep after this time without activity. A follower requires half of it, which is still
+enough to have reported its final applied index.
+"""
+SLEEPING_GROUPS_PER_TICK: Final = 4
+"""Sleeping groups take turns at the node's tick, so that slow housekeeping such as automatic compaction continues."""
+
+
+class Quiescence:
+    """Tracks which of a node's groups are awake and which peers are alive, and moves groups in and out of sleep."""
+
+    def __init__(self, timing: TimingConfig, links: PeerTransport, host: Callable[[], GroupHost]) -> None:
+        """`host` is a function because the host delegates to the driver, which needs this object."""
+        self._loop = asyncio.get_running_loop()
+        self._timing = timing
+        self._links = links
+        self._host = host
+        self._silence_ms = 2 * timing.election_timeout_ms // 3
+        """A peer is silent after this time: at least two heartbeat intervals, and one less than an election timeout."""
+        self.awake: dict[int, ReplicatedGroup] = {}
+        """The groups that are awake, by ID."""
+        self._activity: dict[int, tuple[int, int]] = {}
+        """The last `activity_count` of each awake group, and the time at which it was first seen."""
+        self._sleeping: OrderedDict[int, tuple[ReplicatedGroup, int]] = OrderedDict()
+        """The sleeping groups in the order of their next ticks, each with the time at which it fell asleep."""
+        self._heard_ms: dict[NodeId, int] = {}
+        """The time of the last node heartbeat from each live peer."""
+        self._next_heartbeat_ms = 0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add_group(self, group: ReplicatedGroup) -> None:
+        self.awake[group.group_id] = group
+        self.keep_awake(group.group_id)
+
+    def remove_group(self, group_id: int) -> None:
+        """Forget a group. It wakes first, so that its peers go on to notice that this replica is gone."""
+        self.keep_awake(group_id)
+        for peer in self.awake.pop(group_id).replica.configuration().members:
+            if self._reads_quiescence_messages(peer):
+                self._send(group_id, peer, WakeUp())
+        del self._activity[group_id]
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    # --- falling asleep ----------------------------------------------------------------------
+
+    def tick(self, now_ms: int) -> list[ReplicatedGroup]:
+        """Put idle groups to sleep, and return those that are due for periodic work."""
+        if self._timer is None:
+            if self._host().format() < QUIESCENCE_FORMAT:
+                return [*self.awake.values()]
+            self._on_timer(now_ms)
+        for group in [*self.awake.values()]:
+            if self._measure_idle_ms(group, now_ms) >= IDLE_MS and self._can_stop_heartbeats(group, now_ms):
+                for peer in group.replica.status().caught_up:
+                    self._send(group.group_id, peer, Sleep(group.leadership.term, group.applied_index))
+                self._sleep(group, now_ms)
+        due = [*self.awake.values()]
+        for group, _ in [*islice(self._sleeping.values(), SLEEPING_GROUPS_PER_TICK)]:
+            self._sleeping.move_to_end(group.group_id)
+            due.append(group)
+            if not group.is_idle():
+                self.keep_awake(group.group_id)
+        return due
+
+    def _measure_idle_ms(self, group: ReplicatedGroup, now_ms: int) -> int:
+        """Return how long an awake group has been idle. Sampling this at each tick keeps it off the request path."""
+        count, since_ms = self._activity[group.group_id]
+        if count != group.activity_count() or not group.is_idle():
+            self._activity[group.group_id] = group.activity_count(), now_ms
+            return 0
+        return now_ms - since_ms
+
+    def _can_stop_heartbeats(self, group: ReplicatedGroup, now_ms: int) -> bool:
+        """Return whether this node leads the group, and its live peers form a quorum and have the whole log.
+
+        A peer that is down does not keep the group awake, because its return wakes all groups.
+        """
+        replica = group.replica
+        contact_ms = group.quorum_contact_ms()
+        if contact_ms is None or now_ms - contact_ms >= self._timing.election_timeout_ms:
+            return False
+        status = replica.status()
+        live_peers = {peer for peer in status.match_indexes if peer in self._heard_ms}
+        return (
+            status.transfer_target is None
+            and replica.committed_config_version() >= 0
+            and group.applied_index == status.last_index
+            and live_peers == set(status.caught_up)
+            and all(status.match_indexes[peer] == status.last_index for peer in live_peers)
+        )
+
+    def on_sleep(self, leader: NodeId, group: ReplicatedGroup, request: Sleep) -> None:
+        """Follow the leader into sleep, or wake it again."""
+        self._wake(group.group_id)
+        now_ms, leadership = self._host().now_ms(), group.leadership
+        if (
+            (leadership.leader, leadership.term) == (leader, request.term)
+            and leader in self._heard_ms
+            and group.applied_index == request.index
+            and self._measure_idle_ms(group, now_ms) >= IDLE_MS // 2
+        ):
+            self._sleep(group, now_ms)
+        else:
+            self._send(group.group_id, leader, WakeUp())
+
+    def _sleep(self, group: ReplicatedGroup, now_ms: int) -> None:
+        group.is_asleep = True
+        del self.awake[group.group_id], self._activity[group.group_id]
+        self._sleeping[group.group_id] = group, now_ms
+
+    # --- waking ------------------------------------------------------------------------------
+
+    def wake_for(self, group: ReplicatedGroup, event: Event) -> bool:
+        """Wake a sleeping group for an event, or return False if the event must be dropped instead.
+
+        Responses to the leader's last heartbeats are dropped. Otherwise it could never sleep with distant followers.
+        """
+        if isinstance(event, Receive) and group.leadership.role is Role.LEADER and event.message.is_acknowledgement():
+            slept_ms = self._host().now_ms() - self._sleeping[group.group_id][1]
+            if slept_ms < self._timing.election_timeout_ms:
+                return False
+        self._wake(group.group_id)
+        return True
+
+    def keep_awake(self, group_id: int) -> None:
+        """Wake a group if it sleeps, and restart its idle period."""
+        self._wake(group_id)
+        if group_id in self.awake:
+            self._activity[group_id] = self.awake[group_id].activity_count(), self._host().now_ms()
+
+    def wake_all(self) -> None:
+        """Wake all groups, and restart their idle periods."""
+        for group_id in [*self.awake, *self._sleeping]:
+            self.keep_awake(group_id)
+
+    def _wake(self, group_id: int) -> None:
+        if group_id not in self._sleeping:
+            return
+        group, _ = self._sleeping.pop(group_id)
+        group.is_asleep = False
+        self.add_group(group)
+        host = self._host()
+        # If a heartbeat is older than this, this node has stalled, and newer ones may be waiting in its sockets.
+        oldest_ms = host.now_ms() - self._silence_ms
+        host.step(group_id, Wake({peer: max(heard_ms, oldest_ms) for peer, heard_ms in self._heard_ms.items()}))
+        leader = group.leadership.leader
+        if leader is not None and leader != group.node_id:
+            self._send(group_id, leader, WakeUp())
+
+    # --- node heartbeats ---------------------------------------------------------------------
+
+    def on_heartbeat(self, peer: NodeId) -> None:
+        if peer not in self._heard_ms:
+            self.wake_all()
+        self._heard_ms[peer] = self._host().now_ms()
+
+    def on_peer_lost(self, peer: NodeId) -> None:
+        """Wake all groups, because a peer is silent or a connection to it has closed."""
+        self.wake_all()
+        self._heard_ms.pop(peer, None)
+
+    def _on_timer(self, due_ms: int) -> None:
+        """Send the node heartbeats if they are due, and detect silent peers."""
+        now_ms = max(self._host().now_ms(), due_ms)  # The loop's clock is rounded down.
+        for peer, heard_ms in [*self._heard_ms.items()]:
+            if now_ms - heard_ms >= self._silence_ms:
+                self.on_peer_lost(peer)
+        if now_ms >= self._next_heartbeat_ms:
+            # Leaders send their heartbeats at the same multiples, so all of them share one frame per peer.
+            interval_ms = self._timing.heartbeat_interval_ms
+            self._next_heartbeat_ms = (now_ms // interval_ms + 1) * interval_ms
+            for peer in self._links.links:
+                if self._reads_quiescence_messages(peer):
+                    self._send(CLUSTER_GROUP, peer, NodeHeartbeat())
+        due_ms = min([self._next_heartbeat_ms, *(heard_ms + self._silence_ms for heard_ms in self._heard_ms.values())])
+        self._timer = self._loop.call_at(due_ms / 1000, self._on_timer, due_ms)
+
+    def _reads_quiescence_messages(self, peer: NodeId) -> bool:
+        link = self._links.links.get(peer)
+        return link is not None and link.peer_formats[1] >= QUIESCENCE_FORMAT
+
+    def _send(self, group_id: int, peer: NodeId, message: NodeHeartbeat | Sleep | WakeUp) -> None:
+        host = self._host()
+        if host.send(group_id, peer, message):
+            host.schedule()
