@@ -51,21 +51,21 @@ def build_state(build_dir: Path = BUILD_DIR, package_dir: Path = PACKAGE_DIR) ->
         return BuildState.OUTDATED  # the source is being modified
 
 
-def source_digest(package_dir: Path) -> str:
-    """Return a SHA-256 digest of all source files that the compiled code depends on.
+def source_digest(package_dir: Path, paths: Sequence[str] = SOURCE_PATHS) -> str:
+    """Return a SHA-256 digest of the source files in `paths`, by default those that the compiled code depends on.
 
     This takes a few milliseconds. Raises `OSError`.
     """
     digest = hashlib.sha256()
-    for file in _source_files(package_dir):
+    for file in _source_files(package_dir, paths):
         content = file.read_bytes()
         digest.update(f"{file.relative_to(package_dir).as_posix()} {len(content)}\n".encode())
         digest.update(content)
     return digest.hexdigest()
 
 
-def _source_files(package_dir: Path) -> Iterator[Path]:
-    for relative_path in SOURCE_PATHS:
+def _source_files(package_dir: Path, paths: Sequence[str]) -> Iterator[Path]:
+    for relative_path in paths:
         path = package_dir / relative_path
         if path.is_file():
             yield path

@@ -108,6 +108,17 @@ def test_dead_worker_is_reported_and_replaced() -> None:
     assert "code 9" in summaries[1].text
 
 
+def test_run_is_retried_if_its_process_is_killed() -> None:
+    is_first_tick = iter([True])
+
+    def kill_once() -> None:
+        if next(is_first_tick, False):
+            multiprocessing.active_children()[0].kill()
+
+    summaries = run_campaign(plans(1), run_spinning, 1, limit_s=lambda _: 0.5, on_tick=kill_once)
+    assert checks(summaries) == {1: HANG}, "the second attempt must run until its time limit"
+
+
 def test_running_twice_detects_nondeterminism() -> None:
     assert checks(run_campaign(plans(*range(6)), run_nondeterministic, 2, keep_going=True)) == dict.fromkeys(
         range(6), ""

@@ -10,7 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import combinations
@@ -20,7 +20,7 @@ import click
 import msgspec
 from click.core import ParameterSource
 
-from quorate.cli.common.errors import EXIT_FAILURE
+from quorate.cli.common.errors import EXIT_FAILURE, EXIT_UNAVAILABLE
 from quorate.cli.common.progress import REDRAW_INTERVAL_S, ProgressDisplay
 from quorate.cli.common.tables import render_table
 from quorate.cli.common.terminal import supports_unicode
@@ -39,6 +39,8 @@ from quorate.simulation.runner.campaign import (
     run_campaign,
     time_limit_s,
 )
+from quorate.simulation.runner.dask_pool import ClusterError, DaskPool
+from quorate.simulation.runner.journal import Journal, JournalError, open_journal
 from quorate.simulation.runner.process_pool import HANG, ProcessPool, TaskFailure
 from quorate.simulation.runner.report import RecordedRun, RecordingOptions
 from quorate.simulation.runner.shrink import ShrinkProgress, shrink
@@ -74,6 +76,7 @@ Examples:
   quorate simulate --seeds 1000                 a campaign on all cores that stops at the first violation
   quorate simulate --service all --seeds 100    all services together, on one WAL
   quorate simulate --seeds 300 --nodes 5 --keep-going
+  quorate simulate --seeds 100000 --scheduler tcp://10.0.0.1:8786 --resume campaign.jsonl
   quorate simulate --seed 17 --trace run.jsonl --diagram run.html
   quorate simulate --faults crash,power-loss --duration 20
   quorate simulate --seeds 20 --check-determinism   run each seed twice and compare
@@ -87,7 +90,8 @@ campaign and prints the results so far.
 Exit codes:
   0    no violations, and any required coverage was reached
   1    a violation, or missing coverage
-  2    invalid options or plan file, or a file could not be written
+  2    invalid options, plan file or journal, or a file could not be written
+  69   the Dask cluster cannot be used
   130  interrupted by Ctrl-C
 
 A campaign must reach full coverage (elections, snapshots, torn writes and so on) if it has all faults, at least 3
@@ -208,6 +212,17 @@ class FiniteRange(click.FloatRange):
 @click.option(
     "--jobs", type=click.IntRange(1, 1024), metavar="N", help="Number of worker processes.  [default: one per core]"
 )
+@click.option(
+    "--scheduler",
+    metavar="ADDRESS",
+    help="Run the seeds on the Dask cluster with this scheduler. Failures are still shrunk and saved locally.",
+)
+@click.option(
+    "--resume",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Record finished seeds in this journal, and skip those that it already holds.",
+)
 @click.option("--keep-going", is_flag=True, help="Continue with the remaining seeds after a violation.")
 @click.option(
     "--check-determinism", is_flag=True, help="Run each seed twice, and report any difference as a violation."
@@ -261,6 +276,8 @@ def simulate(
     faults: str,
     list_faults: bool,
     jobs: int | None,
+    scheduler: str | None,
+    resume: Path | None,
     keep_going: bool,
     check_determinism: bool,
     plan_file: Path | None,
@@ -296,8 +313,11 @@ def simulate(
     options = CampaignOptions(
         seeds=range(settings.seed, settings.seed + seeds),
         plan_for_seed=lambda number: settings if plan_file is not None else simulator.generate_plan(number, settings),
+        settings=settings,
         plan_file=plan_file,
         jobs=jobs or os.cpu_count() or 1,
+        scheduler=scheduler,
+        journal=resume,
         keep_going=keep_going,
         check_determinism=check_determinism,
         trace=trace,
@@ -320,6 +340,9 @@ def _check_option_conflicts(ctx: click.Context) -> None:
             raise click.UsageError(
                 f"--{name} needs a single run and cannot be combined with --seeds or --check-determinism."
             )
+        for other in ("scheduler", "resume"):
+            if name in given and other in given:
+                raise click.UsageError(f"--{name} records one local run and cannot be combined with --{other}.")
     if "max_shrink_runs" in given and ctx.params["shrink"] is False:
         raise click.UsageError("--max-shrink-runs cannot be combined with --no-shrink.")
 
@@ -398,9 +421,14 @@ class CampaignOptions:
     seeds: range
     plan_for_seed: Callable[[int], Plan]
     """Returns the plan to run for a seed."""
+    settings: Plan
+    """The plan from which those of all seeds are derived."""
     plan_file: Path | None
     """The file given with --plan, if any."""
     jobs: int
+    scheduler: str | None
+    """The address of a Dask scheduler, or None to use local processes."""
+    journal: Path | None
     keep_going: bool
     check_determinism: bool
     trace: Path | None
@@ -440,21 +468,27 @@ class SimulateCommand:
     def run(self) -> int:
         """Run the campaign, report the results and return the exit code."""
         interrupted = False
+        cluster_error = ""
         try:
             with self.progress:
                 self._run_all()
         except KeyboardInterrupt:
             interrupted = True
+        except ClusterError as error:
+            cluster_error = str(error)
+        except JournalError as error:
+            self.write_errors.append(str(error))
         elapsed_s = time.monotonic() - self.started_s
         missing = self._missing_coverage() if not interrupted else []
-        self._print_totals(elapsed_s, missing, interrupted)
+        if self.totals.runs or interrupted:
+            self._print_totals(elapsed_s, missing, interrupted)
         if not interrupted:
             try:
                 self._report_failures()
             except KeyboardInterrupt:
                 interrupted = True
                 self._print("Interrupted.")
-        for problem in self.write_errors:
+        for problem in filter(None, (cluster_error, *self.write_errors)):
             click.echo(f"Error: {problem}", err=True)
         if self.options.as_json:
             data = report.totals_to_json(self.totals, elapsed_s) | {
@@ -462,12 +496,15 @@ class SimulateCommand:
                 "missing_coverage": missing,
                 "failures": self.failures,
                 "write_errors": self.write_errors,
+                "cluster_error": cluster_error or None,
             }
             click.echo(json.dumps(data, indent=2))
         if interrupted:
             return EXIT_INTERRUPTED
         if self.totals.failures or missing:
             return EXIT_FAILURE
+        if cluster_error:
+            return EXIT_UNAVAILABLE
         return EXIT_WRITE_FAILED if self.write_errors else 0
 
     # --- Runs --------------------------------------------------------------------------------
@@ -479,21 +516,48 @@ class SimulateCommand:
             recorded = self._record(plan, self._reproduce_command(plan), options.trace, options.diagram)
             self.totals.add(recorded.summary)
             return
-        summaries = run_campaign(
-            map(options.plan_for_seed, options.seeds),
-            self.simulator.run,
-            options.jobs,
-            keep_going=options.keep_going,
-            twice=options.check_determinism,
-            on_tick=lambda: self.progress.update(self._progress_text, self.totals.runs, len(options.seeds)),
-        )
-        with closing(summaries):
-            for summary in summaries:
+        with ExitStack() as stack:
+            journal = self._resume(stack, options.journal) if options.journal is not None else None
+            # An uninterrupted campaign finishes every seed before the first failure, and starts none after it.
+            end = options.seeds.stop if options.keep_going else min(self.totals.failures, default=options.seeds.stop)
+            seeds = (seed for seed in range(options.seeds.start, end) if seed not in self.totals.digests)
+            summaries = run_campaign(
+                map(options.plan_for_seed, seeds),
+                self.simulator.run,
+                options.jobs if options.scheduler is None else partial(DaskPool, options.scheduler, self._on_resize),
+                keep_going=options.keep_going,
+                twice=options.check_determinism,
+                on_tick=lambda: self.progress.update(self._progress_text, self.totals.runs, len(options.seeds)),
+            )
+            for summary in stack.enter_context(closing(summaries)):
                 self.totals.add(summary)
+                if journal is not None:
+                    journal.append(summary, time.monotonic() - self.started_s)
                 if summary.check:
                     self.progress.clear()
                     if options.keep_going:
                         click.echo(f"seed {summary.plan.seed}: {summary.check}", err=True)
+
+    def _resume(self, stack: ExitStack, path: Path) -> Journal:
+        """Open the journal until `stack` closes, and add its finished runs to the totals."""
+        options = self.options
+        settings = msgspec.structs.asdict(options.settings)
+        settings |= {"seeds": len(options.seeds), "check_determinism": options.check_determinism}
+        journal = stack.enter_context(open_journal(path, msgspec.to_builtins(settings), options.plan_for_seed))
+        for summary in journal.finished.values():
+            self.totals.add(summary)
+        self.started_s -= journal.elapsed_s
+        if journal.finished:
+            self._notify(f"Resuming after {len(journal.finished)} of {len(options.seeds)} runs.")
+        return journal
+
+    def _on_resize(self, threads: int) -> None:
+        self._notify(f"Dask worker threads: {threads}" if threads else "The Dask cluster has no workers; waiting.")
+
+    def _notify(self, text: str) -> None:
+        self.progress.clear()
+        if not self.options.as_json:
+            click.echo(text, err=True)
 
     def _progress_text(self) -> str:
         totals, elapsed_s = self.totals, max(time.monotonic() - self.started_s, 0.001)
@@ -547,6 +611,8 @@ class SimulateCommand:
                     )
         if interrupted:
             self._print(f"Interrupted after {totals.runs} of {len(self.options.seeds)} runs.")
+            if self.options.journal is not None:
+                self._print("Run the same command again to resume.")
         self._print(report.render_totals(totals, elapsed_s))
         if missing:
             self._print("\n" + report.render_missing_coverage(missing, totals.runs))

@@ -1,7 +1,7 @@
-"""Runs many simulation plans in parallel processes, reruns some to check determinism, and totals the results.
+"""Runs many simulation plans in parallel, reruns some to check determinism, and totals the results.
 
 ```python
-for summary in run_campaign((generate_plan(seed, options) for seed in range(100)), run, jobs=2):
+for summary in run_campaign((generate_plan(seed, options) for seed in range(100)), run, workers=2):
     print(summary.plan.seed, summary.check or "passed")
 ```
 """
@@ -12,11 +12,12 @@ import hashlib
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
-from quorate.simulation.runner.process_pool import ProcessPool, TaskFailure
+from quorate.simulation.runner.process_pool import DIED, ProcessPool, TaskFailure
 from quorate.simulation.runtime.plan import Plan, RunResult
 from quorate.simulation.runtime.violation import Violation
 
@@ -57,6 +58,26 @@ class Summary:
     digest: str = ""
     simulated_s: float = 0.0
     real_s: float = 0.0
+
+
+class WorkerPool(Protocol):
+    """The numbered workers that run a campaign's plans: a `ProcessPool` or a `DaskPool`."""
+
+    @property
+    def idle(self) -> list[int]: ...
+
+    @property
+    def busy(self) -> list[int]: ...
+
+    def submit(self, worker: int, task: Plan, limit_s: float) -> None: ...
+
+    def wait(self, timeout_s: float) -> list[tuple[int, Plan, Summary | TaskFailure]]: ...
+
+    def close(self) -> None: ...
+
+
+PoolFactory: TypeAlias = Callable[[Callable[[Plan], Summary]], WorkerPool]
+"""Creates a pool whose workers call the given function."""
 
 
 def run_and_summarize(run: PlanRunner, plan: Plan) -> Summary:
@@ -105,7 +126,7 @@ def do_nothing() -> None:
 def run_campaign(
     plans: Iterable[Plan],
     run: PlanRunner,
-    jobs: int,
+    workers: int | PoolFactory,
     *,
     keep_going: bool = False,
     twice: bool = False,
@@ -114,12 +135,13 @@ def run_campaign(
 ) -> Generator[Summary, None, None]:
     """Run plans in parallel and yield a summary of each, in order of completion.
 
-    Closing the generator kills the worker processes.
+    Closing the generator stops the runs in progress. A plan whose process dies is tried once more, because the cause
+    may lie outside the run.
 
     Args:
         plans: The plans to run, in the order in which they are started.
         run: Executes one plan in a worker process.
-        jobs: The maximum number of worker processes.
+        workers: The maximum number of local worker processes, or a function that creates another kind of pool.
         keep_going: Whether to start new runs after a violation. Runs in progress always finish, so the first failing
             plan is always reported, regardless of the speed of the processes.
         twice: Whether to repeat each passing plan, in another process if there is one, and to report a different result
@@ -127,16 +149,22 @@ def run_campaign(
         limit_s: Returns the CPU time limit for a plan, in seconds.
         on_tick: Called periodically while waiting, for example to show progress.
     """
-    queue = _PlanQueue(iter(plans), jobs)
-    with ProcessPool(jobs, partial(run_and_summarize, run)) as workers:
+    queue = _PlanQueue(iter(plans))
+    function = partial(run_and_summarize, run)
+    pool: WorkerPool = ProcessPool(workers, function) if isinstance(workers, int) else workers(function)
+    with closing(pool):
         while True:
-            for worker in workers.idle:
-                plan = queue.next_for(worker)
+            idle = pool.idle
+            is_only_worker = len(idle) + len(pool.busy) == 1
+            for worker in idle:
+                plan = queue.next_for(worker, is_only_worker)
                 if plan is not None:
-                    workers.submit(worker, plan, limit_s(plan))
-            if not workers.busy:
+                    pool.submit(worker, plan, limit_s(plan))
+            if not pool.busy:
                 return
-            for worker, plan, result in workers.wait(TICK_INTERVAL_S):
+            for worker, plan, result in pool.wait(TICK_INTERVAL_S):
+                if isinstance(result, TaskFailure) and result.reason == DIED and queue.retry(plan):
+                    continue
                 summary = summarize_task_failure(plan, result) if isinstance(result, TaskFailure) else result
                 final_summary = queue.on_run_finished(worker, summary) if twice else summary
                 if final_summary is None:
@@ -152,20 +180,28 @@ class _PlanQueue:
     """Chooses the next simulation plan for each idle worker process, and schedules reruns that check determinism."""
 
     plans: Iterator[Plan]
-    jobs: int
-    reruns: deque[tuple[int, Plan]] = field(default_factory=deque)
-    """The plans that are waiting for their second run, as (worker of the first run, plan)."""
+    reruns: deque[tuple[int | None, Plan]] = field(default_factory=deque)
+    """The plans that are waiting to run again, as (worker to avoid, plan)."""
     first_summaries: dict[int, Summary] = field(default_factory=dict)
     """The summary of each plan's first run, by seed."""
+    retried_seeds: set[int] = field(default_factory=set)
 
-    def next_for(self, worker: int) -> Plan | None:
+    def next_for(self, worker: int, is_only_worker: bool) -> Plan | None:
         for entry in self.reruns:
             # Rerun in a different process. It has a different hash seed and history, neither of which may affect the
             # result.
-            if entry[0] != worker or self.jobs == 1:
+            if entry[0] != worker or is_only_worker:
                 self.reruns.remove(entry)
                 return entry[1]
         return next(self.plans, None)
+
+    def retry(self, plan: Plan) -> bool:
+        """Queue a plan whose process died and return True, unless that has happened to it before."""
+        if plan.seed in self.retried_seeds:
+            return False
+        self.retried_seeds.add(plan.seed)
+        self.reruns.append((None, plan))
+        return True
 
     def on_run_finished(self, worker: int, summary: Summary) -> Summary | None:
         """Return the plan's final summary, or None if this was a passing first run and a second run has been queued."""

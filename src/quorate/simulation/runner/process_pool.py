@@ -32,6 +32,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 HANG = "hang"
+DIED = "died"
 HANG_EXIT_CODE = 93
 """The exit code of a worker that exceeded its task's CPU time limit."""
 REAL_TIME_LIMIT_FACTOR = 10
@@ -47,7 +48,7 @@ class TaskFailure:
     """Why a `ProcessPool` task produced no result: it hung, its process died, or it raised an exception."""
 
     reason: str
-    """`HANG`, "died", or "error" followed by the name of the exception class."""
+    """`HANG`, `DIED`, or "error" followed by the name of the exception class."""
     text: str
 
 
@@ -127,7 +128,7 @@ class ProcessPool(Generic[T, R]):
                 self._discard(worker)
                 if handle.process.exitcode == HANG_EXIT_CODE:
                     return TaskFailure(HANG, f"did not finish within {running_task.limit_s:.0f} s of CPU time")
-                return TaskFailure("died", f"the worker process exited with code {handle.process.exitcode}")
+                return TaskFailure(DIED, f"the worker process exited with code {handle.process.exitcode}")
         if time.monotonic() >= running_task.deadline:
             self._discard(worker)
             return TaskFailure(

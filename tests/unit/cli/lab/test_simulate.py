@@ -380,3 +380,33 @@ def test_ctrl_c_prints_partial_results_and_stops_workers(tmp_path: Path) -> None
     assert process.returncode == 130, errors
     assert "Interrupted after 2 of 3 runs.\n2 runs, 120 simulated s" in output
     assert "Traceback" not in errors
+
+
+def test_resumed_campaign_has_the_same_results_and_repeats_no_seed(simulate: SimulateCommand, tmp_path: Path) -> None:
+    journal = tmp_path / "journal"
+    arguments = ("--seeds", "5", "--jobs", "1", "--json", "--resume", str(journal))
+    expected = json.loads(simulate(*arguments).stdout)
+    lines = journal.read_bytes().splitlines(keepends=True)
+    journal.write_bytes(b"".join([lines[0], lines[3], lines[5], lines[1][:20]]))
+    resumed = json.loads(simulate(*arguments, run=run_raising).stdout)  # Seeds 2 and 4 would fail if they ran again.
+    assert resumed | {"elapsed_s": 0} == expected | {"elapsed_s": 0}
+    refused = simulate(*arguments, "--nodes", "5")
+    assert (refused.exit_code, "nodes was 3 and is now 5" in refused.stderr) == (2, True)
+
+
+def test_resumed_campaign_still_stops_at_its_first_violation(simulate: SimulateCommand, tmp_path: Path) -> None:
+    arguments = (
+        "--seed",
+        "12",
+        "--seeds",
+        "5",
+        "--jobs",
+        "1",
+        "--json",
+        "--no-shrink",
+        "--resume",
+        str(tmp_path / "j"),
+    )
+    for _ in range(2):
+        result = simulate(*arguments, run=run_failing_some_seeds)
+        assert (result.exit_code, list(json.loads(result.stdout)["digests"])) == (1, ["12", "13"])
