@@ -208,7 +208,7 @@ def test_commands_printed_by_up_work_verbatim(up: UpCommand) -> None:
     assert up.stop(signal.SIGINT) == 0
     up.start("--services", "etcd")
     assert up.exit_code() == 1
-    assert "was created to serve zookeeper,etcd, not etcd" in up.output()
+    assert "serves zookeeper,etcd, not etcd" in up.output()
     up.start()
     up.wait_until_ready()
     assert run_shell(get) == "hello"

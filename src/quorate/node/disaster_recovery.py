@@ -31,7 +31,7 @@ member can be mistaken for a member of the new one.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -63,6 +63,7 @@ from quorate.node.replication.snapshot_header import SnapshotHeader, decode_head
 from quorate.runtime import format_version
 from quorate.services.api import RestorableStore, Store
 from quorate.services.membership.commands import Member, Recover, encode
+from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.store import ClusterStore
 from quorate.services.registry import SERVICES
 from quorate.storage.backup import open_snapshots, prepare_staging, unpack
@@ -152,6 +153,16 @@ class RecoverySource:
     once.
     """
 
+    def records(self) -> dict[int, GroupRecord]:
+        """Return the service and protocol of each group, by group ID."""
+        return group_records(self.members, self.protocol)
+
+    def services(self) -> tuple[str, ...]:
+        """Return the registered services of the cluster."""
+        groups = {*self.groups, *self.members.groups}
+        names = {record.service for group, record in self.records().items() if group in groups}
+        return tuple(name for name in SERVICES if name in names)
+
     def membership_version(self) -> int:
         """Return the highest membership version found in the membership store or in any group."""
         return max([self.members.version, *(group.configuration.version for group in self.groups.values())])
@@ -165,7 +176,11 @@ class RecoverySource:
 
     def data_loss_warnings(self) -> list[str]:
         """Return human-readable reasons why another survivor may have more recent data."""
-        warnings = []
+        warnings = [
+            f"group {group}: this node has no data of {record.service}, which will be empty"
+            for group, record in self.members.directory.groups.items()
+            if group not in self.groups
+        ]
         for group_id, group in self.groups.items():
             if self.node is not None and not group.configuration.is_voter(self.node):
                 warnings.append(
@@ -206,15 +221,15 @@ def inspect_data_dir(disk: Disk) -> RecoverySource:
     Raises `RecoveryError`, `CorruptWalError`, `CorruptSnapshotError`, `UnknownFormatError`, `UnfinishedRecoveryError`,
     `CorruptIdentityError`, `IdentityMismatchError`, `OSError`.
     """
-    source = _inspect_wal(disk)
+    source = inspect_wal(disk)
     snapshots = SnapshotStore(disk)
     stores = {}
-    for service, spec in SERVICES.items():
-        group = spec.group_id
-        if group not in source.groups and group not in source.members.groups:
+    for group, record in source.records().items():
+        service = record.service
+        if service not in SERVICES or group not in (*source.groups, *source.members.groups):
             continue
-        store, time_ms = spec.create_store(), 0
-        recovered, protocol = source.recovered.get(group, RecoveredState()), _group_protocol(source.protocol, group)
+        store, time_ms = SERVICES[service].create_store(), 0
+        recovered, protocol = source.recovered.get(group, RecoveredState()), _protocol_of(source.records(), group)
         check_log(service, recovered, protocol, store)
         if (info := _base_snapshot(snapshots, group, recovered)) is not None:
             with closing(snapshots.open(info)) as chunks:
@@ -235,11 +250,17 @@ def inspect_backup(path: Path) -> RecoverySource:
     members = ClusterStore()
     with open_snapshots(path) as (info, read_chunks):
         header = info.header
+        _require_cluster_group([backup_group.group for backup_group in info.groups])
+        members_header = load_snapshot(f"the snapshot of cluster in {path}", read_chunks(CLUSTER_GROUP), members)
+        records = group_records(members, header.protocol)
         for backup_group in info.groups:
             group, description = backup_group.group, f"the snapshot of {backup_group.service} in {path}"
+            if members.directory.is_dropped(group):
+                continue  # The service was disabled while the backup was taken.
+            protocol = _protocol_of(records, group)
             if group == CLUSTER_GROUP:
-                snapshot_header = load_snapshot(description, read_chunks(group), members)
-            elif backup_group.service in SERVICES and SERVICES[backup_group.service].group_id == group:
+                snapshot_header = members_header
+            elif backup_group.service in SERVICES:
                 store = SERVICES[backup_group.service].create_store()
                 snapshot_header = load_snapshot(description, read_chunks(group), store)
                 stores[group] = LoadedStore(backup_group.service, store, snapshot_header.time_ms)
@@ -249,10 +270,10 @@ def inspect_backup(path: Path) -> RecoverySource:
             recovered[group] = RecoveredState(
                 None, CompactedThrough(backup_group.index, backup_group.term, snapshot_header.configuration)
             )
-            groups[group] = _summarize_group(
-                group, recovered[group], NO_CONFIGURATION, _group_protocol(header.protocol, group)
-            )
-    _require_cluster_group(groups)
+            groups[group] = _summarize_group(group, recovered[group], NO_CONFIGURATION, protocol)
+    for group, record in members.directory.groups.items():
+        if group not in groups and record.service in SERVICES:  # The service was enabled while the backup was taken.
+            stores[group] = LoadedStore(record.service, SERVICES[record.service].create_store(), 0)
     return RecoverySource(
         header.cluster, header.cluster_id, header.protocol, None, groups, members, False, {}, recovered, stores
     )
@@ -282,7 +303,8 @@ async def restore_backup(disk: Disk, path: Path, source: RecoverySource, options
     Raises `RecoveryError` and the errors of `backup.unpack` and `rebuild.rebuild_data_dir`.
     """
     assert options.node is not None, "a backup has no node ID, so the caller must provide one"
-    staged = await unpack(path, disk, skip=source.stores)
+    dropped = filter(source.members.directory.is_dropped, range(source.members.directory.next_group))
+    staged = await unpack(path, disk, skip={*source.stores, *dropped})
     return await _rebuild_data_dir(disk, source, options, f"restored from {path.name}", staged)
 
 
@@ -297,11 +319,8 @@ async def restore_store(
     prepare_staging(disk)
     protocol = format_protocols(parse_protocols(None, [service]))
     members, recovered = ClusterStore(), RecoveredState(None, CompactedThrough(1, 1))
-    groups = {
-        CLUSTER_GROUP: _summarize_group(
-            CLUSTER_GROUP, recovered, NO_CONFIGURATION, _group_protocol(protocol, CLUSTER_GROUP)
-        )
-    }
+    cluster_protocol = _protocol_of(group_records(members, protocol), CLUSTER_GROUP)
+    groups = {CLUSTER_GROUP: _summarize_group(CLUSTER_GROUP, recovered, NO_CONFIGURATION, cluster_protocol)}
     stores = {SERVICES[service].group_id: LoadedStore(service, store, 0)}
     source = RecoverySource(
         options.cluster, "", protocol, None, groups, members, False, {}, {CLUSTER_GROUP: recovered}, stores
@@ -318,11 +337,26 @@ def resume_recovery(disk: Disk) -> RecoveryResult | None:
     archive_dir = finish_interrupted_rebuild(disk)
     if archive_dir is None:
         return None
-    source = _inspect_wal(disk)
+    source = inspect_wal(disk)
     assert source.node is not None, "a data directory always has a node ID"
-    services = tuple(name for name, spec in SERVICES.items() if spec.group_id in source.groups)
+    services = source.services()
     peer = _peer_address(source, source.node)
     return RecoveryResult(source.cluster, source.cluster_id, source.node, peer, source.protocol, services, archive_dir)
+
+
+def group_records(members: ClusterStore, protocol_spec: str) -> dict[int, GroupRecord]:
+    """Return the group directory's records. Raises `RecoveryError` if `protocol_spec` names an unknown protocol.
+
+    A cluster without a directory has only founding groups, so the result then describes every group that it could have.
+    """
+    if members.directory.version:
+        return members.directory.groups
+    names = {CLUSTER_GROUP: CLUSTER_SERVICE, **{spec.group_id: spec.name for spec in SERVICES.values()}}
+    try:
+        protocols = parse_stored_protocols(protocol_spec, names.values())
+    except ValueError as error:
+        raise RecoveryError(f"cannot determine the protocols from {protocol_spec!r}") from error
+    return {group: GroupRecord(group, name, protocols[name]) for group, name in names.items() if name in protocols}
 
 
 def apply_entries(store: Store, entries: Iterable[Entry], time_ms: int = 0) -> int:
@@ -346,7 +380,7 @@ def apply_entries(store: Store, entries: Iterable[Entry], time_ms: int = 0) -> i
 # --- helpers ---------------------------------------------------------------------------------
 
 
-def _inspect_wal(disk: Disk) -> RecoverySource:
+def inspect_wal(disk: Disk) -> RecoverySource:
     """Like `inspect_data_dir`, but without loading the stores of the services."""
     identity = Identity.load(disk)
     if identity is None:
@@ -358,26 +392,30 @@ def _inspect_wal(disk: Disk) -> RecoverySource:
         raise RecoveryError("the WAL is missing")
     snapshots = SnapshotStore(disk)
     initial = Configuration.make(1, identity.founders) if identity.founders else NO_CONFIGURATION
+    members = _load_members(contents.groups, identity.protocol, snapshots)
+    records = group_records(members, identity.protocol)
+    # The WAL may still hold records of a dropped group, whose snapshots are already deleted.
+    logs = {group: log for group, log in contents.groups.items() if not members.directory.is_dropped(group)}
     groups = {}
-    for group, recovered in contents.groups.items():
+    for group, recovered in logs.items():
         _base_snapshot(snapshots, group, recovered)
-        groups[group] = _summarize_group(group, recovered, initial, _group_protocol(identity.protocol, group))
-    _require_cluster_group(groups)
+        protocol, created_with = _protocol_of(records, group), records[group].initial_configuration
+        groups[group] = _summarize_group(group, recovered, created_with if created_with.voters else initial, protocol)
     return RecoverySource(
         identity.cluster,
         identity.cluster_id,
         identity.protocol,
         identity.node,
         groups,
-        _load_members(contents.groups[CLUSTER_GROUP], groups[CLUSTER_GROUP].protocol, snapshots),
+        members,
         bool(contents.torn_tails),
         identity.addresses,
-        contents.groups,
+        logs,
         {},
     )
 
 
-def _require_cluster_group(groups: Mapping[int, SurvivingLogSummary]) -> None:
+def _require_cluster_group(groups: Collection[int]) -> None:
     if CLUSTER_GROUP not in groups:
         raise RecoveryError("the membership is missing: there is no data for the cluster group")
 
@@ -424,7 +462,7 @@ async def _stage_stores(
     """Prepare and stage each loaded store. Return `source` with those logs replaced, and the new snapshots."""
     groups, recovered, staged = dict(source.groups), dict(source.recovered), []
     for group_id, loaded in source.stores.items():
-        protocol = _group_protocol(source.protocol, group_id)
+        protocol = _protocol_of(source.records(), group_id)
         old = groups.get(group_id) or _summarize_group(group_id, RecoveredState(), NO_CONFIGURATION, protocol)
         index, term = max(old.last_index, 1) + revision_bump, max(old.term, 1)
         configuration = old.configuration.encode() if old.configuration.voters else b""
@@ -460,20 +498,15 @@ async def _rebuild_data_dir(
     )
     new_entries = _recovery_entries(source, options, node, peer)
     archive_dir = rebuild_data_dir(disk, recovered, new_entries, identity, reason, unpacked=(*staged, *prepared))
-    services = tuple(name for name, spec in SERVICES.items() if spec.group_id in new_entries)
+    services = source.services()
     return RecoveryResult(cluster, options.cluster_id, node, peer, identity.protocol, services, archive_dir)
 
 
-def _group_protocol(protocol_spec: str, group: int) -> ConsensusProtocol:
-    service_names = {
-        CLUSTER_GROUP: CLUSTER_SERVICE,
-        **{spec.group_id: spec.name for spec in SERVICES.values()},
-    }
-    try:
-        [protocol] = parse_stored_protocols(strip_quorum_sizes(protocol_spec), [service_names.get(group, "")]).values()
-        return PROTOCOLS[protocol]
-    except ValueError as error:
-        raise RecoveryError(f"cannot determine the protocol of group {group} from {protocol_spec!r}") from error
+def _protocol_of(records: Mapping[int, GroupRecord], group: int) -> ConsensusProtocol:
+    protocol = PROTOCOLS.get(strip_quorum_sizes(records[group].protocol)) if group in records else None
+    if protocol is None:
+        raise RecoveryError(f"cannot determine the protocol of group {group}")
+    return protocol
 
 
 def _peer_address(source: RecoverySource, node: NodeId) -> str:
@@ -553,15 +586,17 @@ def _base_snapshot(snapshots: SnapshotStore, group: int, recovered: RecoveredSta
     )
 
 
-def _load_members(recovered: RecoveredState, protocol: ConsensusProtocol, snapshots: SnapshotStore) -> ClusterStore:
+def _load_members(logs: Mapping[int, RecoveredState], protocol_spec: str, snapshots: SnapshotStore) -> ClusterStore:
     """Return the cluster group's store with all entries applied.
 
     Raises `CorruptSnapshotError` or `UnknownFormatError`.
     """
-    store = ClusterStore()
+    _require_cluster_group(logs)
+    store, recovered = ClusterStore(), logs[CLUSTER_GROUP]
+    protocol = _protocol_of(group_records(store, protocol_spec), CLUSTER_GROUP)
     check_log(CLUSTER_SERVICE, recovered, protocol, store)
     if (info := _base_snapshot(snapshots, CLUSTER_GROUP, recovered)) is not None:
         with closing(snapshots.open(info)) as chunks:
             load_snapshot(info.path, chunks, store)
-    apply_entries(store, recovered.entries)
+    apply_entries(store, _effective_entries(recovered, protocol))
     return store

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 
 from quorate.node.config.address import wildcard_mismatch
-from quorate.node.config.config import NodeConfig
+from quorate.node.config.config import NodeConfig, listener_exposure
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.fd_limit import fit_connections_to_fd_limit
 from quorate.node.host.gc_tuning import GcScheduler, tune_collector
@@ -160,8 +160,16 @@ def _log_reload_failure(task: asyncio.Task[None]) -> None:
 def build_service(name: str, config: NodeConfig, authorizer: Authorizer | None = None) -> HostedService:
     """Create a registered service with its founding group ID and its listen address.
 
-    Without an `authorizer`, callers need no bearer token. Raises OSError, naming the setting, if a file is unusable.
+    Without an `authorizer`, callers need no bearer token. Raises OSError, naming the setting, if the
+    configuration does not allow this node to run the service.
     """
+    if name not in config.services:
+        # Loading the configuration has checked only the services that it lists.
+        problems = [
+            f"{name}.{key} is not set: {hint}" for key, hint in config.service_configs[name].missing_settings().items()
+        ]
+        if problem := "; ".join(problems) or listener_exposure(config, name):
+            raise OSError(problem)
     tokens = authorizer.caller_tokens.get(name) if authorizer is not None else None
     context = ServiceContext(config.node, config.log, tokens.authenticate if tokens is not None else None)
     spec = SERVICES[name]
@@ -179,7 +187,7 @@ def read_stored_objects(disk: Disk) -> tuple[int, Iterator[tuple[ObjectName, byt
     from quorate.services.objects.store.commands import parse_object_key
     from quorate.services.objects.store.store import Store
 
-    loaded = inspect_data_dir(disk).stores.get(SERVICES["objects"].group_id)
+    loaded = next((loaded for loaded in inspect_data_dir(disk).stores.values() if loaded.service == "objects"), None)
     store = Store() if loaded is None else loaded.store
     assert isinstance(store, Store)
     table = store.objects

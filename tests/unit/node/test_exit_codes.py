@@ -328,7 +328,7 @@ def test_error_names_the_unusable_tls_file(
     tls = TlsConfig(tmp_path / cert, tmp_path / key, tmp_path / client_ca if client_ca else None)
     config = NodeConfig("paris", 0, Path("unused"), {}, ListenConfig(Address(HOST, 1)), services=("etcd",), tls=tls)
     with pytest.raises(OSError, match=re.escape(message.replace("ABSENT", str(tmp_path / "absent")))):
-        load_tls_files(config)
+        load_tls_files(config, "etcd")
 
 
 def test_encrypted_tls_key_is_rejected_without_a_passphrase_prompt(

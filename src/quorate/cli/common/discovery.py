@@ -15,8 +15,8 @@ OBSERVERS_FILE: Final = "observers"
 def local_endpoints(listener: str) -> tuple[str, ...]:
     """Return the "host:port" address of `listener` for each node in `./quorate-data`.
 
-    `listener` is a key in the `[listen]` section. The result is empty if there is no local cluster or it does not run
-    that service.
+    `listener` is a key in the `[listen]` section. The result is empty if there is no local cluster, or if it neither
+    runs that service nor was given a port for it.
     """
     files = sorted(DEFAULT_DATA_DIR.glob("node-*/node.toml"))
     if not files:
@@ -26,9 +26,10 @@ def local_endpoints(listener: str) -> tuple[str, ...]:
     endpoints = []
     for file in files:
         try:
-            settings = tomllib.loads(file.read_text())
-            if listener in ("admin", *settings["services"]):
-                endpoints.append(str(settings["listen"][listener]))
+            listen = tomllib.loads(file.read_text())["listen"]
+            if listener not in listen:
+                return ()
+            endpoints.append(str(listen[listener]))
         except (OSError, ValueError, LookupError, TypeError):
             continue  # the file is incomplete or is not a node configuration
     return tuple(endpoints)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from quorate.cli.common.errors import CommandError
 from quorate.node.config.address import Address
 from quorate.node.host.port_check import address_problem
+from quorate.services.registry import SERVICES
 
 HOST = "127.0.0.1"
 
@@ -17,7 +18,7 @@ class BasePorts:
     """The ports of node 0 in a local cluster, from which the ports of the other nodes are derived."""
 
     clients: Mapping[str, int]
-    """Maps each enabled service to its client port."""
+    """Maps each service to its client port."""
     peer: int
     admin: int
 
@@ -49,4 +50,4 @@ def check_ports(ports: BasePorts, nodes: int) -> None:
 
 def _port_option(listener: str) -> str:
     """Return the option that sets a listener's port. `quorate serve` has a single client port, `--port`."""
-    return "--port" if listener == "objects" else f"--{listener}-port"
+    return "--port" if listener in SERVICES and SERVICES[listener].launcher else f"--{listener}-port"

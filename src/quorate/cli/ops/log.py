@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,8 +12,8 @@ import click
 
 from quorate.cli.common.errors import EXIT_FAILURE, CommandError
 from quorate.cli.common.tables import format_bytes
-from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, parse_stored_protocols, strip_quorum_sizes
-from quorate.services.registry import SERVICES
+from quorate.node.config.protocols import strip_quorum_sizes
+from quorate.runtime.format_version import UnknownFormatError
 
 if TYPE_CHECKING:
     from quorate.storage.disk.posix import PosixDisk
@@ -100,7 +101,7 @@ def _print_wal(disk: PosixDisk, data_dir: Path, wal_dir_name: str, verify_only: 
     """Print the WAL's records and errors, and return whether it is free of corruption."""
     from quorate.storage.wal.inspection import InspectedRecord, InspectedSegment, WalCorruption, inspect
 
-    term_formatters = _load_term_formatters(disk)
+    term_formatters = {} if verify_only else _load_term_formatters(disk)
     records = segments = corruptions = 0
     for item in inspect(disk, wal_dir_name):
         if isinstance(item, InspectedRecord):
@@ -127,21 +128,21 @@ def _print_wal(disk: PosixDisk, data_dir: Path, wal_dir_name: str, verify_only: 
 def _load_term_formatters(disk: PosixDisk) -> dict[int, Callable[[int], str]]:
     """Return a function for each group that formats its terms. The result is empty if the protocol is unknown."""
     from quorate.consensus.registry import PROTOCOLS
+    from quorate.node.disaster_recovery import RecoveryError, group_records, inspect_wal
+    from quorate.services.membership.store import ClusterStore
     from quorate.storage.datadir.metadata import CorruptIdentityError, Identity, IdentityMismatchError
+    from quorate.storage.snapshots import CorruptSnapshotError
+    from quorate.storage.wal.errors import CorruptWalError
 
     try:
         identity = Identity.load(disk)
-    except (CorruptIdentityError, IdentityMismatchError):
-        identity = None
-    if identity is None:
+        records = {} if identity is None else group_records(ClusterStore(), identity.protocol)
+    except (CorruptIdentityError, IdentityMismatchError, RecoveryError):
         return {}
-    services = {CLUSTER_GROUP: CLUSTER_SERVICE, **{spec.group_id: spec.name for spec in SERVICES.values()}}
-    protocols = parse_stored_protocols(strip_quorum_sizes(identity.protocol), services.values())
-    return {
-        group: PROTOCOLS[protocols[service]].describe_term
-        for group, service in services.items()
-        if service in protocols
-    }
+    # The protocols of later groups are in the group directory. This command must also work if that cannot be read.
+    with suppress(RecoveryError, CorruptWalError, CorruptSnapshotError, UnknownFormatError, OSError):
+        records |= inspect_wal(disk).records()
+    return {group: PROTOCOLS[strip_quorum_sizes(record.protocol)].describe_term for group, record in records.items()}
 
 
 def _format_record(record: InspectedRecord, term_formatters: Mapping[int, Callable[[int], str]]) -> str:

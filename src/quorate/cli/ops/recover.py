@@ -25,8 +25,6 @@ from quorate.cli.ops.snapshot import (
 )
 from quorate.node.config.address import Address
 from quorate.node.config.config import NodeConfig
-from quorate.node.config.protocols import CLUSTER_GROUP
-from quorate.services.registry import SERVICES
 from quorate.storage.disk.fsync import restore_ownership
 
 if TYPE_CHECKING:
@@ -204,10 +202,10 @@ def _open_disk(directory: Path) -> Iterator[PosixDisk]:
 
 def describe_source(source: RecoverySource, directory: Path) -> str:
     """Summarize a survivor's data, so that the operator can choose which node to recover."""
-    names = {CLUSTER_GROUP: "cluster", **{spec.group_id: spec.name for spec in SERVICES.values()}}
+    records = source.records()
     rows = [
         [
-            names.get(group, f"group {group}"),
+            records[group].service,
             f"{state.last_index:,}",
             state.protocol.describe_term(state.term),
             state.protocol.describe_term(state.hard_state_term),

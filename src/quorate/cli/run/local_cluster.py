@@ -8,7 +8,8 @@ import shlex
 import shutil
 import signal
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
@@ -19,8 +20,8 @@ from quorate.cli.common.admin_client import AdminRequestError, NodeStatus
 from quorate.cli.common.cluster_dir import (
     SECRET_FILE,
     ClusterMetadata,
-    mark_formed,
     node_directory,
+    write_metadata,
     write_node_config,
     write_secrets,
 )
@@ -34,6 +35,7 @@ from quorate.cli.ops.console import link_for_output
 from quorate.cli.run.supervisor import NodeLaunchSpec, Supervisor
 from quorate.node.config.address import Address
 from quorate.node.config.config import ConfigError, NodeConfig, SettingValue, make_config
+from quorate.services.registry import SERVICES
 
 LEADER_WARNING_DELAY_S = 30.0
 """After this long without a leader, point the user to the node logs and keep waiting."""
@@ -87,7 +89,7 @@ def build_node_config(
 
 
 def _create_node_command(cluster_dir: Path, config: NodeConfig, formation: FormationTracker) -> NodeLaunchSpec:
-    file = write_node_config(cluster_dir, config)
+    file = write_node_config(cluster_dir, config, formation.metadata.enabled)
     # -P prevents modules in the current directory from shadowing Quorate's imports.
     arguments = (sys.executable, "-P", "-m", "quorate", "node", "--config", str(file.absolute()))
     return NodeLaunchSpec(
@@ -150,7 +152,10 @@ async def run_cluster(
 
 
 class FormationTracker:
-    """Records that a local cluster has formed, so that a node restarted without its data never forms a new one."""
+    """Records that a local cluster has formed, so that a node restarted without its data never forms a new one.
+
+    It also records the enabled services, whose ports the next start checks and the data commands look up.
+    """
 
     def __init__(
         self,
@@ -170,12 +175,16 @@ class FormationTracker:
 
         Once all nodes have done so, mark the cluster as formed and rewrite their configurations with `join = true`.
         """
-        if self.metadata.formed:
-            return
         self._formed_nodes |= {status.node for status in view.statuses() if status.cluster_id}
-        if self._formed_nodes >= set(range(self.metadata.nodes)):
+        metadata = self.metadata
+        if self._formed_nodes >= set(range(metadata.nodes)):
+            metadata = replace(metadata, formed=True)
+        services = tuple(name for name in SERVICES if name in view.leaders())
+        if services and services != metadata.current_services:
+            metadata = replace(metadata, enabled=services)
+        if metadata != self.metadata:
             try:
-                metadata = mark_formed(self._cluster_dir, self.metadata)
+                write_metadata(self._cluster_dir, metadata)
                 for node in range(metadata.nodes):
                     self._write_config(metadata, node)
             except OSError:
@@ -192,9 +201,8 @@ class FormationTracker:
             self._write_config(self.metadata, node)
 
     def _write_config(self, metadata: ClusterMetadata, node: int) -> None:
-        write_node_config(
-            self._cluster_dir, build_node_config(self._cluster_dir, metadata, self._ports, node, self._settings)
-        )
+        config = build_node_config(self._cluster_dir, metadata, self._ports, node, self._settings)
+        write_node_config(self._cluster_dir, config, metadata.enabled)
 
 
 async def _monitor_cluster(
@@ -236,8 +244,12 @@ async def _monitor_cluster(
         if supervisor.is_stopping:
             continue  # Leaders disappear during a shutdown, which is not a failure to report.
         track_membership(view, admins, supervisor)
-        leaders = {service: view.leaders().get(service) for service in previous_leaders}
-        for line in describe_leader_changes(previous_leaders, leaders):
+        # If no node responds, the services still exist and have no leader.
+        leaders = view.leaders() or dict.fromkeys(previous_leaders)
+        for line in (
+            *describe_service_changes(previous_leaders, leaders, configs),
+            *describe_leader_changes(previous_leaders, leaders),
+        ):
             print_line(line)
         previous_leaders = leaders
 
@@ -298,12 +310,23 @@ def _describe_leaders(leaders: Mapping[str, Leadership | None]) -> str:
     return f"{clauses[0].upper()}{clauses[1:]},"
 
 
+def describe_service_changes(
+    before: Collection[str], after: Collection[str], configs: Sequence[NodeConfig]
+) -> Iterator[str]:
+    """Yield one line for each service that was enabled or disabled."""
+    for name in SERVICES:
+        if name in after and name not in before:
+            yield f"{name} is enabled, at {','.join(str(config.listen[name]) for config in configs)}"
+        elif name in before and name not in after:
+            yield f"{name} is disabled"
+
+
 def describe_leader_changes(
     before: Mapping[str, Leadership | None], after: Mapping[str, Leadership | None]
 ) -> Iterator[str]:
     """Yield one line for each service whose leader or term has changed."""
     for service, leadership in after.items():
-        previous, suffix = before[service], f" {service}" if len(after) > 1 else ""
+        previous, suffix = before.get(service), f" {service}" if len(after) > 1 else ""
         if leadership is None:
             if previous is not None:
                 yield f"no leader{suffix and f' of{suffix}'} is followed by a quorum of the voters"
@@ -320,6 +343,7 @@ def _format_startup_summary(
 ) -> str:
     """Return the table of nodes, the console link and the suggested next steps."""
     leaders = {service: leadership.leader for service, leadership in view.leaders().items() if leadership is not None}
+    configs = [replace(config, services=tuple(name for name in SERVICES if name in leaders)) for config in configs]
     roles = {status.node: _describe_role(status, leaders) for status in view.statuses()}
     rows = []
     for config in configs:

@@ -8,6 +8,7 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
@@ -16,6 +17,7 @@ import click
 from quorate.cli.common.errors import InvalidConfigError
 from quorate.node.config.config import ConfigError, NodeConfig, SettingValue, check_exposed_listeners, load_config
 from quorate.node.config.protocols import EXAMPLE_SPEC, PROTOCOL_NAMES
+from quorate.services.registry import SERVICES
 
 STOP_GRACE_S = 10.0
 """How long a node may take to stop after its supervisor has exited, before it kills itself."""
@@ -61,6 +63,15 @@ See docs/operations/deploy.md for a complete three-machine setup.
 """
 
 
+def _listen_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add an option --listen-NAME for each service that has no launcher of its own."""
+    for name, spec in reversed([*SERVICES.items()]):
+        if not spec.launcher:
+            help_text = f"Address to listen on for {spec.title} clients."
+            command = click.option(f"--listen-{name}", name, metavar="HOST:PORT", help=help_text)(command)
+    return command
+
+
 @click.command(epilog=EPILOG)
 @click.option(
     "--config",
@@ -80,8 +91,7 @@ See docs/operations/deploy.md for a complete three-machine setup.
     help=f"Consensus protocol: {', '.join(PROTOCOL_NAMES)}, or one per group, as in {EXAMPLE_SPEC}. Must be the same "
     "on every node, and cannot be changed later.  [default: the protocol of the existing data]",
 )
-@click.option("--listen-zookeeper", metavar="HOST:PORT", help="Address to listen on for ZooKeeper clients.")
-@click.option("--listen-etcd", metavar="HOST:PORT", help="Address to listen on for etcd clients.")
+@_listen_options
 @click.option("--listen-peer", metavar="HOST:PORT", help="Address to listen on for other nodes.")
 @click.option(
     "--listen-admin", metavar="HOST:PORT", help="Address to listen on for status, health and metrics requests."
@@ -99,12 +109,11 @@ def node(
     node_id: int | None,
     data: Path | None,
     protocol: str | None,
-    listen_zookeeper: str | None,
-    listen_etcd: str | None,
     listen_peer: str | None,
     listen_admin: str | None,
     settings: tuple[str, ...],
     stop_with_fd: int | None,
+    **listen_clients: str | None,
 ) -> None:
     """Run one node in the foreground.
 
@@ -114,8 +123,7 @@ def node(
         "node": node_id,
         "data": str(data.absolute()) if data is not None else None,
         "protocol": protocol,
-        "listen.zookeeper": listen_zookeeper,
-        "listen.etcd": listen_etcd,
+        **{f"listen.{name}": address for name, address in listen_clients.items()},
         "listen.peer": listen_peer,
         "listen.admin": listen_admin,
     }

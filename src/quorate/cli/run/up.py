@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import click
@@ -19,14 +19,14 @@ from quorate.cli.run.node import parse_settings
 from quorate.node.config.address import Address
 from quorate.node.config.config import MAX_MEMBERS, NodeConfig, SettingValue, parse_services
 from quorate.node.config.protocols import PROTOCOL_NAMES, format_protocols, parse_protocols
-from quorate.services.registry import DEFAULT_SERVICES
+from quorate.services.registry import DEFAULT_SERVICES, SERVICES
 
 DEFAULT_NODES = 3
-DEFAULT_ZOOKEEPER_PORT = 2181
-DEFAULT_ETCD_PORT = 2379
+LOCAL_SERVICES = tuple(name for name, spec in SERVICES.items() if not spec.launcher)
+"""The services that this command can run. Each has a port, even while it is disabled."""
 PEER_PORT_OFFSET = 1000
 ADMIN_PORT_OFFSET = 2000
-OVERRIDABLE_SECTIONS = ("timing", "limits", "storage", "etcd", "log")
+OVERRIDABLE_SECTIONS = ("timing", "limits", "storage", *LOCAL_SERVICES, "log")
 """The configuration sections that --set may change. This command generates the others."""
 
 PYTHON_EXAMPLE = """\
@@ -54,7 +54,7 @@ Examples:
   quorate up                              three nodes, with data in ./quorate-data
   quorate up --nodes 5 --data /srv/lab    five nodes, with data in /srv/lab
   quorate up --zookeeper-port 12181       avoid a ZooKeeper that already uses port 2181
-  quorate up --services etcd              serve only etcd (cannot be changed later)
+  quorate up --services etcd              serve only etcd (`quorate service` changes this later)
   quorate up --set log.format=json        write the node logs as JSON
   quorate up --fresh                      delete the data of earlier runs
 
@@ -64,6 +64,21 @@ uses ports 2181-2185, etcd 2379-2383, peers 3181-3185, and status and metrics 41
 To run a cluster on several machines, use `quorate node` on each (see docs/operations/deploy.md). To grow a running
 cluster, use `quorate member add` and start the new node manually.
 """
+
+
+def _client_port_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add an option --NAME-port for each service."""
+    for name in reversed(LOCAL_SERVICES):
+        command = click.option(
+            f"--{name}-port",
+            name,
+            type=click.IntRange(1, 65535),
+            default=SERVICES[name].port,
+            show_default=True,
+            metavar="PORT",
+            help=f"{SERVICES[name].title} client port of node 0.",
+        )(command)
+    return command
 
 
 @click.command(epilog=EPILOG)
@@ -94,22 +109,7 @@ cluster, use `quorate member add` and start the new node manually.
     metavar="NAMES",
     help=f"Comma-separated services to run.  [default: {','.join(DEFAULT_SERVICES)}, or those of the existing cluster]",
 )
-@click.option(
-    "--zookeeper-port",
-    type=click.IntRange(1, 65535),
-    default=DEFAULT_ZOOKEEPER_PORT,
-    show_default=True,
-    metavar="PORT",
-    help="ZooKeeper client port of node 0.",
-)
-@click.option(
-    "--etcd-port",
-    type=click.IntRange(1, 65535),
-    default=DEFAULT_ETCD_PORT,
-    show_default=True,
-    metavar="PORT",
-    help="etcd client port of node 0.",
-)
+@_client_port_options
 @click.option(
     "--peer-port",
     type=click.IntRange(1, 65535),
@@ -138,27 +138,28 @@ def up(
     data: Path,
     protocol: str | None,
     services: tuple[str, ...] | None,
-    zookeeper_port: int,
-    etcd_port: int,
     peer_port: int | None,
     admin_port: int | None,
     settings: dict[str, SettingValue],
     fresh: bool,
     no_restart: bool,
+    **client_ports: int,
 ) -> None:
     """Run a durable cluster on this machine until Ctrl-C."""
-    client_ports = {"zookeeper": zookeeper_port, "etcd": etcd_port}
+    zookeeper_port = client_ports["zookeeper"]
 
     def base_ports(enabled_services: tuple[str, ...]) -> BasePorts:
         return BasePorts(
-            {service: client_ports[service] for service in enabled_services},
+            {service: client_ports[service] for service in enabled_services if service in client_ports},
             peer_port if peer_port is not None else zookeeper_port + PEER_PORT_OFFSET,
             admin_port if admin_port is not None else zookeeper_port + ADMIN_PORT_OFFSET,
         )
 
+    ports = base_ports(LOCAL_SERVICES)
+
     def validate(metadata: ClusterMetadata) -> None:
-        check_ports(base_ports(metadata.services), metadata.nodes)
-        build_node_config(data, metadata, base_ports(metadata.services), 0, settings)
+        check_ports(base_ports((*metadata.services, *metadata.enabled)), metadata.nodes)
+        build_node_config(data, metadata, ports, 0, settings)
 
     with locked_directory(data):
         if fresh:
@@ -166,7 +167,6 @@ def up(
             check_ports(base_ports(services or DEFAULT_SERVICES), nodes or DEFAULT_NODES)
             remove_cluster(data)
         metadata = open_cluster(data, nodes, protocol, services, default_nodes=DEFAULT_NODES, validate=validate)
-        ports = base_ports(metadata.services)
         stopped_cleanly = asyncio.run(
             run_cluster(data, metadata, ports, format_next_steps, settings=settings, restart=not no_restart)
         )
@@ -179,8 +179,9 @@ def _parse_services(text: str) -> tuple[str, ...]:
         services = parse_services(text.split(","))
     except ValueError as error:
         raise click.BadParameter(str(error)) from error
-    if unknown := {*services} - {*DEFAULT_SERVICES}:
-        raise click.BadParameter(f"the {min(unknown)} service needs code to serve: use `quorate serve FILE`")
+    for name in services:
+        if launcher := SERVICES[name].launcher:
+            raise click.BadParameter(f"the {name} service needs code to serve: use `{launcher}`")
     return services
 
 
@@ -211,12 +212,13 @@ def format_next_steps(configs: Sequence[NodeConfig], leader_pid: int | None, dat
         commands.append(f"zkCli.sh -server {client_addresses['zookeeper'][0]}        (or any other ZooKeeper client)")
         program = program or KAZOO_EXAMPLE.format(hosts=",".join(client_addresses["zookeeper"]))
     lines = "\n".join(f"  {command}" for command in commands)
+    failover = f"{program}then kill the leader and see the lock survive" if program else "then kill the leader"
     return f"""\
 Try, in another terminal and in this directory:
 
 {lines}
 
-{program}then kill the leader and see the lock survive:
+{failover}:
 
   kill -9 {leader_pid}
 
@@ -226,11 +228,11 @@ Ctrl-C stops all nodes; the data stays in {data} (--fresh deletes it).
 
 def _url_flag(endpoints: Sequence[str]) -> str:
     # Clients connect to this address by default. Their constant is not used here, because it is slow to import.
-    is_default = endpoints[0] == f"127.0.0.1:{DEFAULT_ETCD_PORT}"
+    is_default = endpoints[0] == f"127.0.0.1:{SERVICES['etcd'].port}"
     return "" if is_default else f" --url {','.join(endpoints)}"
 
 
 def _endpoint_flag(admin: Address) -> str:
-    if admin.port == DEFAULT_ZOOKEEPER_PORT + ADMIN_PORT_OFFSET:
+    if admin.port == SERVICES["zookeeper"].port + ADMIN_PORT_OFFSET:
         return ""
     return f" --endpoint {admin}"

@@ -269,6 +269,11 @@ class AdminOperations:
                     "the quorum is permanently lost, use `quorate recover`)",
                     HTTPStatus.SERVICE_UNAVAILABLE,
                 )
+        # The directory is current now. A group that is missing here would be restored as empty.
+        if missing := self._node.members.directory.groups.keys() - {group.group_id for group in groups}:
+            return _rejection_response(
+                f"this node does not run group {min(missing)} yet; try again", HTTPStatus.SERVICE_UNAVAILABLE
+            )
         try:
             async with asyncio.timeout(SNAPSHOT_TIMEOUT_S):
                 snapshots = [await self._fresh_snapshot(group) for group in groups]
@@ -281,6 +286,8 @@ class AdminOperations:
         index, snapshotter = group.applied_index, self._node.snapshotter
         has_started = False
         while True:
+            if group not in self._node.groups():
+                raise SnapshotError(f"{group.service_name} was disabled during the backup; try again")
             info = snapshotter.newest(group.group_id)
             if info is not None and info.index >= index:
                 return info

@@ -266,13 +266,18 @@ class NodeConfig:
 
 def check_exposed_listeners(config: NodeConfig, source: str) -> None:
     """Raise ConfigError if a listener is open to other machines without protection and is not listed in `insecure`."""
-    problems = []
-    for name, address in config.listeners().items():
-        if not is_loopback(address.host) and name not in config.insecure:
-            problem = exposure_problem(name, config.tls_for(name), config.admin)
-            problems += [f'listen.{name} = "{address}": {problem}'] if problem else []
+    problems = [problem for name in config.listeners() if (problem := listener_exposure(config, name))]
     if problems:
         raise ConfigError(source, problems)
+
+
+def listener_exposure(config: NodeConfig, listener: str) -> str | None:
+    """Return the error message for a listener that other machines could use without protection, or None."""
+    address = config.listen[listener]
+    if is_loopback(address.host) or listener in config.insecure:
+        return None
+    problem = exposure_problem(listener, config.tls_for(listener), config.admin)
+    return problem and f'listen.{listener} = "{address}": {problem}'
 
 
 def listener_protections(config: NodeConfig) -> dict[str, list[str]]:
@@ -389,8 +394,11 @@ def _copy_tree(settings: Mapping[str, Any]) -> dict[str, Any]:
     return {name: _copy_tree(value) if isinstance(value, Mapping) else value for name, value in settings.items()}
 
 
-def render_config(config: NodeConfig) -> str:
-    """Return TOML text that parses back to `config`. Most settings that have their default value are omitted."""
+def render_config(config: NodeConfig, listeners: Collection[str] = ()) -> str:
+    """Return TOML text that parses back to `config`. Most settings that have their default value are omitted.
+
+    The addresses of `listeners` are written in any case, as are those of the configured services.
+    """
     lines = [
         f"cluster = {toml_value(config.cluster)}",
         f"node = {config.node}",
@@ -409,7 +417,7 @@ def render_config(config: NodeConfig) -> str:
         *(
             f'{name} = "{config.listen[name]}"'
             for name in LISTENERS
-            if name in config.listeners() or config.listen[name] != ListenConfig(NO_ADDRESS)[name]
+            if name in (*listeners, *config.listeners()) or config.listen[name] != ListenConfig(NO_ADDRESS)[name]
         ),
     ]
     sections = {name: getattr(config, name) for name in _NODE_SECTIONS} | dict(config.service_configs)

@@ -83,12 +83,12 @@ class Authorizer:
         """
         self._cert_path = tls.cert if tls is not None else None
         listen = config.listen
-        addresses = (listen.peer, listen.admin, *config.client_listeners().values(), *config.members.values())
+        addresses = (listen.peer, listen.admin, *listen.clients.values(), *config.members.values())
         hosts = ("localhost", *config.admin.allowed_hosts, *(address.host for address in addresses))
         self._allowed_hosts = {host.lower() for host in hosts}
         self._cert_hosts = self._read_cert_hosts()
         self._admin_ca = tls.ca if tls is not None else None
-        clients_tls = {name: config.tls_for(name) for name in config.services}
+        clients_tls = {name: config.tls_for(name) for name in config.listen.clients}
         self._client_cas = {
             name: service_tls.client_ca if service_tls is not None else None
             for name, service_tls in clients_tls.items()

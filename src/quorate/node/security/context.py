@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -14,6 +14,7 @@ from quorate.node.config.config import NodeConfig
 from quorate.node.security.audit_log import AuditLog
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.tls_reloader import TlsFiles, load_tls_files, read_secret
+from quorate.services.registry import SERVICES
 
 RELOAD_INTERVAL_S: Final = 5.0
 
@@ -23,11 +24,13 @@ class SecurityContext:
     """Holds a node's admin authorizer, TLS files, shared cluster secret and audit log."""
 
     authorizer: Authorizer
-    tls: Mapping[str, TlsFiles] = field(default_factory=dict)
-    """The TLS files of each listener that uses TLS."""
+    tls: dict[str, TlsFiles] = field(default_factory=dict)
+    """The TLS files of each listener that uses TLS. Those of a service that is enabled later are added on first use."""
     secret: bytes | None = None
     """The secret that all nodes of the cluster share, if one is configured."""
     audit: AuditLog | None = None
+    config: NodeConfig | None = None
+    """The source of the TLS settings. Without it, every listener uses plaintext."""
 
     @classmethod
     def from_config(cls, config: NodeConfig, wall_ms: Callable[[], int] | None = None) -> SecurityContext:
@@ -35,17 +38,25 @@ class SecurityContext:
 
         Raises OSError, naming the setting, if a file is unusable.
         """
-        tls, secret, authorizer = load_tls_files(config), read_secret(config), Authorizer(config)
-        audit = AuditLog(config, wall_ms) if wall_ms is not None else None
-        if audit is not None:
-            for listener, files in tls.items():
-                files.credentials.on_rejected = partial(audit.record_rejected_connection, listener)
-        return cls(authorizer, tls, secret, audit)
+        tls = {name: load_tls_files(config, name) for name in (*config.services, "peer", "admin")}
+        secret, authorizer = read_secret(config), Authorizer(config)
+        context = cls(authorizer, {}, secret, AuditLog(config, wall_ms) if wall_ms is not None else None, config)
+        for listener, files in tls.items():
+            context._add(listener, files)
+        return context
 
     def credentials(self, listener: str) -> TlsCredentials | None:
-        """Return a listener's TLS credentials, or None if it uses plaintext."""
-        files = self.tls.get(listener)
-        return files.credentials if files is not None else None
+        """Return a listener's TLS credentials, or None if it uses plaintext. Raises OSError if a file is unusable."""
+        if self.config is not None and listener in SERVICES and listener not in self.tls:
+            self._add(listener, load_tls_files(self.config, listener))
+        return self.tls[listener].credentials if listener in self.tls else None
+
+    def _add(self, listener: str, files: TlsFiles | None) -> None:
+        if files is None:
+            return
+        self.tls[listener] = files
+        if self.audit is not None:
+            files.credentials.on_rejected = partial(self.audit.record_rejected_connection, listener)
 
     async def reload_forever(self, reload_event: asyncio.Event) -> None:
         """Reload certificates and tokens every few seconds, and immediately when `reload_event` is set.

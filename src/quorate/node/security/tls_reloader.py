@@ -36,31 +36,25 @@ class ClientCertPolicy(enum.Enum):
     """Peer nodes, which need a certificate signed by `ca`."""
 
 
-def load_tls_files(config: NodeConfig) -> dict[str, TlsFiles]:
-    """Load the files of each listener that uses TLS. Raises OSError, naming the setting, if one is unusable."""
-    policies = {
-        **dict.fromkeys(config.services, ClientCertPolicy.CLIENTS),
-        "peer": ClientCertPolicy.NODES,
-        "admin": ClientCertPolicy.ADMINS,
-    }
-    files = {}
-    for listener, policy in policies.items():
-        tls = config.tls_for(listener)
-        if tls is not None:
-            # Loopback traffic cannot be intercepted, and admin callers must authenticate anyway, so plaintext is
-            # allowed.
-            is_local_admin = listener == "admin" and is_loopback(config.listen.admin.host)
-            protocols = SERVICES[listener].alpn if listener in SERVICES else ()
-            allows_plaintext = is_local_admin or listener in config.insecure
-            identity = (
-                CertificateIdentity(config.cluster, "node", str(config.node))
-                if policy is ClientCertPolicy.NODES
-                else None
-            )
-            files[listener] = TlsFiles(
-                listener, tls, policy, allows_plaintext=allows_plaintext, protocols=protocols, identity=identity
-            )
-    return files
+def load_tls_files(config: NodeConfig, listener: str) -> TlsFiles | None:
+    """Load a listener's files, or return None if it uses plaintext. Raises OSError, naming the unusable setting."""
+    tls = config.tls_for(listener)
+    if tls is None:
+        return None
+    if listener == "peer":
+        identity = CertificateIdentity(config.cluster, "node", str(config.node))
+        return TlsFiles(
+            listener, tls, ClientCertPolicy.NODES, allows_plaintext="peer" in config.insecure, identity=identity
+        )
+    # Loopback traffic cannot be intercepted, and admin callers must authenticate anyway, so plaintext is allowed.
+    is_local_admin = listener == "admin" and is_loopback(config.listen.admin.host)
+    return TlsFiles(
+        listener,
+        tls,
+        ClientCertPolicy.ADMINS if listener == "admin" else ClientCertPolicy.CLIENTS,
+        allows_plaintext=is_local_admin or listener in config.insecure,
+        protocols=SERVICES[listener].alpn if listener in SERVICES else (),
+    )
 
 
 def read_secret(config: NodeConfig) -> bytes | None:

@@ -616,7 +616,12 @@ class ClusterStore:
             # The survivor has a new incarnation, so its replica IDs can start again.
             alone = ReplicaSet((survivor.node,), {survivor.node: 0})
             records = {
-                group: replace(record, replica_set=None if record.replica_set is None else alone)
+                # Explicit quorum sizes, as in paxos:4+2, were valid only for the former voters.
+                group: replace(
+                    record,
+                    protocol=record.protocol.partition(":")[0],
+                    replica_set=None if record.replica_set is None else alone,
+                )
                 for group, record in directory.groups.items()
                 if group in self.group_versions
             }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -9,10 +10,10 @@ import pytest
 from quorate.cli.common.cluster_dir import (
     CREDENTIAL_FILES,
     locked_directory,
-    mark_formed,
     node_directory,
     open_cluster,
     remove_cluster,
+    write_metadata,
     write_secrets,
 )
 from quorate.cli.common.errors import CommandError
@@ -84,15 +85,15 @@ def test_non_intersecting_quorums_are_rejected_before_cluster_is_created(tmp_pat
         assert open_cluster(tmp_path, default_nodes=3) == created
 
 
-def test_services_cannot_be_changed(tmp_path: Path) -> None:
+def test_services_option_cannot_change_an_existing_cluster(tmp_path: Path) -> None:
     with locked_directory(tmp_path):
         created = open_cluster(tmp_path, services=("zookeeper", "etcd"), default_nodes=3)
         assert open_cluster(tmp_path, default_nodes=3) == created
         assert open_cluster(tmp_path, services=("zookeeper", "etcd"), default_nodes=3) == created
         with pytest.raises(CommandError) as exc_info:
             open_cluster(tmp_path, services=("etcd",), default_nodes=3)
-    assert "was created to serve zookeeper,etcd, not etcd" in exc_info.value.message
-    assert "--services zookeeper,etcd" in exc_info.value.message
+    assert "serves zookeeper,etcd, not etcd" in exc_info.value.message
+    assert "`quorate service`" in exc_info.value.message
     assert "--fresh" in exc_info.value.message
 
 
@@ -103,9 +104,11 @@ def test_format_2_directory_serves_only_zookeeper(tmp_path: Path) -> None:
     with locked_directory(tmp_path):
         metadata = open_cluster(tmp_path, default_nodes=3)
         assert metadata.services == ("zookeeper",)
-        with pytest.raises(CommandError, match="was created to serve zookeeper, not zookeeper,etcd"):
+        with pytest.raises(CommandError, match="serves zookeeper, not zookeeper,etcd"):
             open_cluster(tmp_path, services=("zookeeper", "etcd"), default_nodes=3)
-        assert mark_formed(tmp_path, metadata) == open_cluster(tmp_path, default_nodes=3)
+        metadata = replace(metadata, formed=True, enabled=("etcd",))
+        write_metadata(tmp_path, metadata)
+        assert metadata == open_cluster(tmp_path, default_nodes=3)
 
 
 def test_directory_lock_is_exclusive(tmp_path: Path) -> None:
