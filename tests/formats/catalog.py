@@ -314,11 +314,11 @@ STORED_TYPES: dict[str, Any] = {
     "snapshot header": SnapshotHeader,
     "cluster command": cluster_commands.AnyCommand,
     "cluster snapshot": cluster_store._StateWithDirectory,
-    "etcd snapshot": etcd_snapshot._Chunk,
-    "zookeeper snapshot": zookeeper_snapshot._Chunk,
+    "etcd snapshot": etcd_snapshot.SnapshotHeader | etcd_snapshot._Chunk,
+    "zookeeper snapshot": zookeeper_snapshot.HeaderChunk | zookeeper_snapshot._Chunk,
     "objects command": objects_commands.Command,
     "objects response": objects_commands.CachedResult,
-    "objects snapshot": objects_snapshot._Chunk,
+    "objects snapshot": objects_snapshot.SnapshotHeader | objects_snapshot.RowChunk,
     "statemachine snapshot": machine_store._SnapshotHeader,
 }
 

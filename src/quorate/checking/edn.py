@@ -4,7 +4,8 @@ It supports maps, vectors, lists, sets, keywords, symbols, strings, characters, 
 comments and `#_` (https://github.com/edn-format/edn). It also accepts what Clojure's printer adds: metadata, `##Inf`,
 `##NaN` and `#:namespace{...}`.
 
-We do not use the edn_format package because it has had no release since 2020 and has three dependencies.
+The edn-format package (0.8.0) cannot replace it. It rejects unregistered tags such as `#jepsen.history.Op`, merges the
+keys `1` and `true`, and does not report the line of a value, which the checker's explanations cite.
 """
 
 from __future__ import annotations

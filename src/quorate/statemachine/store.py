@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import repeat
 from typing import Any, Final, Generic, TypeAlias, TypeVar
@@ -14,7 +14,7 @@ import msgspec
 
 from quorate.errors import CommandError, InvalidState, StateMachineFailed
 from quorate.runtime import format_version
-from quorate.services.api import SnapshotLoader
+from quorate.services.api import SnapshotChunks, SnapshotLoader
 from quorate.statemachine.base import StateMachine, call_read_only
 from quorate.statemachine.commands import CommandCall, CommandCodec
 from quorate.statemachine.state_codec import StateCodec
@@ -254,7 +254,7 @@ class StateMachineStore(Generic[M]):
                 )
         return None
 
-    def snapshot(self) -> VerifiedChunks:
+    def snapshot(self) -> SnapshotChunks:
         """Encode the whole state in one step, so that later commands cannot affect the snapshot.
 
         Raises `StateMachineFailed`.
@@ -262,7 +262,7 @@ class StateMachineStore(Generic[M]):
         state, verification = self.definition.snapshot_and_verify(self.machine)
         self._state_bytes = len(state)
         header = _SnapshotHeader(self.applied_count, self.machine.now_ms, len(state), SNAPSHOT_FORMAT)
-        return VerifiedChunks(msgspec.msgpack.encode(header), state, verification)
+        return _verified_chunks(msgspec.msgpack.encode(header), state, verification)
 
     def restore(self) -> SnapshotLoader:
         return _StateLoader(self)
@@ -297,34 +297,19 @@ class StateMachineStore(Generic[M]):
         return {"commands": self.applied_count}
 
 
-class VerifiedChunks:
-    """Yields the chunks of a user state machine's snapshot, while verifying that it would restore identically.
+def _verified_chunks(header: bytes, state: bytes, verification: Iterator[int]) -> Generator[bytes, None, None]:
+    """Yield the header and the state, and raise `StateMachineFailed` if the state would not be restored identically.
 
     The log is compacted once all chunks have been written, so the snapshot must be known to be restorable by then.
     """
-
-    def __init__(self, header: bytes, state: bytes, verification: Iterator[int]) -> None:
-        self._header = header
-        self._state = state
-        self._verification = verification
-
-    def __iter__(self) -> Iterator[bytes]:
-        """Yield the header and the state.
-
-        Raises `StateMachineFailed` if the state would not be restored identically.
-        """
-        yield self._header
-        offset = 0
-        for verified_bytes in self._verification:
-            while offset + SNAPSHOT_CHUNK_BYTES <= verified_bytes:
-                yield self._state[offset : offset + SNAPSHOT_CHUNK_BYTES]
-                offset += SNAPSHOT_CHUNK_BYTES
-        if offset < len(self._state):
-            yield self._state[offset:]
-
-    def close(self) -> None:
-        self._state = b""
-        self._verification = iter(())
+    yield header
+    offset = 0
+    for verified_bytes in verification:
+        while offset + SNAPSHOT_CHUNK_BYTES <= verified_bytes:
+            yield state[offset : offset + SNAPSHOT_CHUNK_BYTES]
+            offset += SNAPSHOT_CHUNK_BYTES
+    if offset < len(state):
+        yield state[offset:]
 
 
 class _StateLoader(Generic[M]):

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from quorate.errors import NodeStopped
-from quorate.runtime.background_loop import new_background_loop
+from quorate.runtime.loop_thread import LoopThread
 from quorate.statemachine.base import StateMachine
 from quorate.statemachine.replicated import AsyncReplicated
 
@@ -44,10 +44,9 @@ class Replicated(Generic[M]):
 
     def __init__(self, factory: Callable[[], M], **settings: Any) -> None:
         self._node = AsyncReplicated(factory, **settings)
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread: LoopThread | None = None
         """This is `None` while the node does not accept calls."""
-        self._loop_lock = threading.Lock()
-        self._thread: threading.Thread | None = None
+        self._thread_lock = threading.Lock()
 
     def start(self) -> None:
         """Start the background thread and the node. Ctrl-C aborts the start and stops the node.
@@ -56,9 +55,7 @@ class Replicated(Generic[M]):
         """
         if self._thread is not None:
             raise RuntimeError("the node is already running")
-        loop = self._loop = new_background_loop()
-        self._thread = threading.Thread(target=loop.run_forever, name="quorate", daemon=True)
-        self._thread.start()
+        self._thread = LoopThread("quorate")
         try:
             self._run_blocking(self._node.start())
         except BaseException:
@@ -67,23 +64,16 @@ class Replicated(Generic[M]):
 
     def stop(self) -> None:
         """Stop the node like `AsyncReplicated.stop`, and then stop the background thread."""
-        if self._thread is not None:
+        if (thread := self._thread) is not None:
             try:
                 self._run_blocking(self._node.stop())
             finally:
-                self._shut_down_loop()
-
-    def _shut_down_loop(self) -> None:
-        assert self._loop is not None and self._thread is not None
-        with self._loop_lock:
-            loop, self._loop = self._loop, None
-        # Let pending calls from other threads fail with `NodeStopped` first. On a stopped loop, they would block
-        # forever.
-        asyncio.run_coroutine_threadsafe(_wait_for_other_tasks(), loop).result()
-        loop.call_soon_threadsafe(loop.stop)
-        self._thread.join()
-        loop.close()
-        self._thread = None
+                with self._thread_lock:
+                    is_first, self._thread = self._thread is thread, None
+                # Let pending calls from other threads fail with `NodeStopped` first. On a stopped loop, they would
+                # block forever.
+                if is_first:
+                    thread.close(_wait_for_other_tasks())
 
     def __enter__(self) -> Self:
         self.start()
@@ -126,11 +116,11 @@ class Replicated(Generic[M]):
         return self._node.leader
 
     def _run_blocking(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        with self._loop_lock:
-            if self._loop is None:
+        with self._thread_lock:
+            if self._thread is None:
                 coroutine.close()
                 raise NodeStopped("this node is not running")
-            future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+            future = self._thread.submit(coroutine)
         return future.result()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import subprocess
@@ -17,8 +18,8 @@ from typing import Any, Final, Self
 
 from quorate.errors import CannotStart
 from quorate.node.config.config import NodeConfig, make_config, render_config
+from quorate.runtime.loop_thread import LoopThread
 from quorate.statemachine.embedded import loopback_ports
-from quorate.testing.loop_thread import LoopThread
 from quorate.testing.proxy import PartitionProxy
 
 HOST: Final = "127.0.0.1"
@@ -68,7 +69,7 @@ class Cluster:
         with ExitStack() as stack:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-")))
             ports = stack.enter_context(loopback_ports(4 * len(NODES)))
-            thread = self._thread = LoopThread()
+            thread = self._thread = LoopThread("quorate-testing", asyncio.SelectorEventLoop)
             stack.callback(thread.close)
             stack.callback(lambda: thread.call(self._proxy.close()))
             # The nodes inherit the read end and stop at EOF, which they see however this process exits.

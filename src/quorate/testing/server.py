@@ -24,6 +24,7 @@ from quorate.objects.model.loader import UserCode
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.inline import InlineWorker
 from quorate.runtime.format_version import UnknownFormatError
+from quorate.runtime.loop_thread import LoopThread
 from quorate.services.etcd.frontend import EtcdFrontend
 from quorate.services.etcd.store.store import Store as EtcdStore
 from quorate.services.objects.frontend import ObjectsFrontend
@@ -35,7 +36,6 @@ from quorate.storage.datadir.metadata import IdentityMismatchError
 from quorate.storage.disk.memory import MemoryDisk
 from quorate.storage.disk.posix import PosixDisk
 from quorate.storage.wal.errors import WalSyncError
-from quorate.testing.loop_thread import LoopThread
 
 HOST: Final = "127.0.0.1"
 POLL_INTERVAL_S: Final = 0.001
@@ -127,7 +127,7 @@ class Server:
         """
         if self._thread is not None:
             raise RuntimeError("the server is already running")
-        self._thread = LoopThread()
+        self._thread = LoopThread("quorate-testing", asyncio.SelectorEventLoop)
         try:
             self._thread.call(self._start())
         except BaseException:

@@ -12,13 +12,13 @@ from examples.simulate_counter import Counter
 
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.errors import OutcomeUnknown, Refused
+from quorate.net.framing import FrameDecoder
 from quorate.runtime.random_source import RandomSource
 from quorate.services.api import FrontendConfig, RejectReason
 from quorate.services.settings import ClientLimits
 from quorate.simulation.harness.framed_wire import (
     REPLY_HEADER,
     REQUEST_HEADER,
-    FrameDecoder,
     ReplyStatus,
     describe,
     encode_reply,
@@ -114,11 +114,10 @@ class RawConnection:
         return cls(*await asyncio.open_connection(HOST, PORT))
 
     async def _read(self, reader: asyncio.StreamReader) -> None:
-        frames = FrameDecoder(REPLY_HEADER)
+        frames = FrameDecoder()
         try:
             while data := await reader.read(1 << 16):
-                frames.feed(data)
-                while (body := frames.next_frame()) is not None:
+                for body in frames.feed(data):
                     request_id, status = REPLY_HEADER.unpack_from(body)
                     self.replies.append((request_id, ReplyStatus(status), body[REPLY_HEADER.size :]))
         except ConnectionError:

@@ -18,6 +18,7 @@ import h11
 import msgspec
 
 from quorate.cli.common.credentials import Credentials
+from quorate.net.http1.client import HttpConnection
 from quorate.node.admin.legacy_status import from_legacy
 from quorate.node.config.address import WILDCARD_HOSTS, Address, parse_address
 from quorate.node.config.security import is_loopback
@@ -34,7 +35,7 @@ _PLAINTEXT_REPLY_REASONS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 version.
 """
 MAX_ERROR_BODY_BYTES = 1000
-"""The number of bytes kept from each chunk of a failed backup response, for the error message."""
+"""The number of bytes kept from a failed backup response, for the error message."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,16 +232,9 @@ async def request_change(
         nonlocal connected
         connected = True
 
-    async def post() -> tuple[int, bytes]:
-        response = bytearray()
-        data = msgspec.json.encode(body)
-        status = await _http_request(
-            address, credentials, "POST", path, data, lambda _, chunk: response.extend(chunk), on_connected
-        )
-        return status, bytes(response)
-
+    request = _http_request(address, credentials, "POST", path, msgspec.json.encode(body), on_connected=on_connected)
     try:
-        status, response = await _with_timeout(post(), timeout_s, credentials)
+        status, response = await _with_timeout(request, timeout_s, credentials)
     except AdminRequestError as error:
         if not connected:
             raise
@@ -277,25 +271,20 @@ async def fetch_backup(
         AdminRequestError: The request failed, or no data arrived for `idle_timeout_s` seconds.
     """
     loop = asyncio.get_running_loop()
-    error_body = bytearray()
     try:
         async with asyncio.timeout(idle_timeout_s) as deadline:
 
-            def on_chunk(status: int, data: bytes) -> None:
+            def on_chunk(data: bytes) -> None:
                 deadline.reschedule(loop.time() + idle_timeout_s)
-                if status == 200:
-                    on_data(data)
-                else:
-                    error_body.extend(data[:MAX_ERROR_BODY_BYTES])
+                on_data(data)
 
-            status = await _translate_errors(
-                _http_request(address, credentials, "GET", "/backup", None, on_chunk, max_bytes=None), credentials
-            )
+            request = _http_request(address, credentials, "GET", "/backup", on_data=on_chunk)
+            status, error_body = await _translate_errors(request, credentials)
     except TimeoutError as error:
         raise AdminRequestError(f"no data received for {idle_timeout_s:g} s") from error
-    _check_authorized(status, bytes(error_body))
+    _check_authorized(status, error_body)
     if status != 200:
-        reason = error_body.decode("utf-8", "replace").strip()
+        reason = error_body[:MAX_ERROR_BODY_BYTES].decode("utf-8", "replace").strip()
         raise AdminRequestError(f"unexpected HTTP status {status}{f' ({reason})' if reason else ''}")
 
 
@@ -372,13 +361,11 @@ def _decode(body: bytes, response_type: type[_T]) -> _T:
 
 
 async def _get(address: Address, credentials: Credentials, path: str, timeout_s: float) -> bytes:
-    response = bytearray()
-    request = _http_request(address, credentials, "GET", path, None, lambda _, chunk: response.extend(chunk))
-    status = await _with_timeout(request, timeout_s, credentials)
-    _check_authorized(status, bytes(response))
+    status, response = await _with_timeout(_http_request(address, credentials, "GET", path), timeout_s, credentials)
+    _check_authorized(status, response)
     if status != 200:
         raise AdminRequestError(f"unexpected HTTP status {status}")
-    return bytes(response)
+    return response
 
 
 async def _with_timeout(request: Awaitable[_T], timeout_s: float, credentials: Credentials = ANONYMOUS) -> _T:
@@ -425,52 +412,30 @@ async def _http_request(
     credentials: Credentials,
     method: str,
     path: str,
-    body: bytes | None,
-    on_data: Callable[[int, bytes], object],
-    on_connected: Callable[[], object] = lambda: None,
+    body: bytes = b"",
     *,
-    max_bytes: int | None = MAX_RESPONSE_BYTES,
-) -> int:
-    """Send one HTTP request and return the status code of the response.
-
-    `on_data` is called with the status code and each chunk of the response body.
-    """
-    http = h11.Connection(our_role=h11.CLIENT)
-    headers = [("Host", str(address)), ("Accept", "*/*"), ("Connection", "close")]
+    on_data: Callable[[bytes], object] | None = None,
+    on_connected: Callable[[], object] = lambda: None,
+) -> tuple[int, bytes]:
+    """Send one HTTP request, and return the status code and the body of the response. See `HttpConnection.exchange`."""
+    headers = {"Host": str(address), "Accept": "*/*", "Connection": "close"}
     token = credentials.read_token if method == "GET" and path != "/backup" else credentials.write_token
     is_loopback_host = is_loopback(address.host)
     if token and (is_loopback_host or not credentials.is_local):
         if not is_loopback_host and credentials.tls is None:
             # Probe without the token first. A TLS server fails this request, so a user who forgot --ca does not leak
             # the token in plaintext.
-            await _http_request(address, ANONYMOUS, "GET", "/livez", None, lambda status, chunk: None)
-        headers.append(("Authorization", f"Bearer {token}"))
-    if body is not None:
-        headers += [("Content-Type", "application/json"), ("Content-Length", str(len(body)))]
-    request = http.send(h11.Request(method=method, target=path, headers=headers)) or b""
-    if body is not None:
-        request += http.send(h11.Data(data=body)) or b""
-    request += http.send(h11.EndOfMessage()) or b""
-    reader, writer = await _connect(address, credentials)
+            await _http_request(address, ANONYMOUS, "GET", "/livez")
+        headers["Authorization"] = f"Bearer {token}"
+    if body:
+        headers["Content-Type"] = "application/json"
+    connection = HttpConnection(*await _connect(address, credentials), MAX_RESPONSE_BYTES)
     try:
         on_connected()
-        writer.write(request)
-        status = size = 0
-        while True:
-            event = http.next_event()
-            if event is h11.NEED_DATA:
-                http.receive_data(await reader.read(65536))
-            elif isinstance(event, h11.Response):
-                status = event.status_code
-            elif isinstance(event, h11.Data):
-                size += len(event.data)
-                if max_bytes is not None and size > max_bytes:
-                    raise AdminRequestError(f"the response is larger than {max_bytes} bytes")
-                on_data(status, bytes(event.data))
-            elif isinstance(event, h11.EndOfMessage | h11.ConnectionClosed):
-                return status
+        response = await connection.exchange(method, path, headers, body, on_data)
+        return response.status, response.body
     finally:
-        writer.close()
+        connection.close()
 
 
 async def _connect(address: Address, credentials: Credentials) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from struct import Struct
 from typing import Final, cast
 
 from quorate.client.zookeeper.errors import ConnectionLoss
+from quorate.net.framing import FrameDecoder, FrameError, with_length
 from quorate.wire.zookeeper.jute import JuteError, JuteReader
 from quorate.wire.zookeeper.protocol import (
     NOTIFICATION_XID,
@@ -26,7 +26,6 @@ from quorate.wire.zookeeper.protocol import (
     WatcherEvent,
 )
 
-_LENGTH: Final = Struct(">i")
 MAX_FRAME_BYTES: Final = 64 << 20
 
 
@@ -72,7 +71,7 @@ class ZooKeeperConnection(asyncio.Protocol):
         self._on_session_confirmed = on_session_confirmed
         """Called when a ping is acknowledged, with the loop time at which that ping was sent."""
         self._on_lost = on_lost
-        self._buffer = bytearray()
+        self._decoder = FrameDecoder(MAX_FRAME_BYTES)
         self._in_flight: deque[PendingRequest] = deque()
         self._ping_times: deque[float] = deque()
         """The send times of the unacknowledged pings."""
@@ -89,28 +88,16 @@ class ZooKeeperConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        frame = self._connect_request.encode()
-        self._transport.write(_LENGTH.pack(len(frame)) + frame)
+        self._transport.write(with_length(self._connect_request.encode()))
 
     def data_received(self, data: bytes) -> None:
         self.last_received_s = self._loop.time()
-        self._buffer += data
-        received = bytes(self._buffer)
-        offset = 0
         try:
-            while len(received) - offset >= 4:
-                size = _LENGTH.unpack_from(received, offset)[0]
-                if not 0 <= size <= MAX_FRAME_BYTES:
-                    raise JuteError(f"length of a frame: expected 0 to {MAX_FRAME_BYTES}, found {size}")
-                end = offset + 4 + size
-                if end > len(received):
-                    break
-                self._on_frame(received[offset + 4 : end])
-                offset = end
-        except JuteError as error:
+            for frame in self._decoder.frames(data):
+                self._on_frame(frame)
+        except (FrameError, JuteError) as error:
             self.is_broken = True
             self.abort(f"the server violated the ZooKeeper protocol: {error}")
-        del self._buffer[:offset]
 
     def connection_lost(self, exc: Exception | None) -> None:
         reason = self._close_reason if exc is None else str(exc)
@@ -164,8 +151,7 @@ class ZooKeeperConnection(asyncio.Protocol):
     def _write(self, xid: int, op: int, record: bytes) -> None:
         assert self._transport is not None
         self.last_sent_s = self._loop.time()
-        frame = REQUEST_HEADER.pack(xid, op) + record
-        self._transport.write(_LENGTH.pack(len(frame)) + frame)
+        self._transport.write(with_length(REQUEST_HEADER.pack(xid, op) + record))
 
     def abort(self, reason: str) -> None:
         """Close the connection immediately, with `reason` as the cause."""

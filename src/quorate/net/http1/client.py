@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -44,7 +44,7 @@ class HttpClient:
         self.url = f"{'http' if tls is None else 'https'}://{self.host}"
         self._address = (host, port)
         self._tls = tls
-        self._idle: list[_Connection] = []
+        self._idle: list[HttpConnection] = []
         self._connection_slots = asyncio.Semaphore(MAX_CONNECTIONS)
 
     async def request(self, method: str, path: str, headers: Mapping[str, str], body: bytes = b"") -> ClientResponse:
@@ -55,7 +55,7 @@ class HttpClient:
             OSError: The connection failed before the response was complete, or the response is not valid HTTP.
         """
         async with self._connection_slots:
-            connection = self._take_idle() or _Connection(*await self._connect())
+            connection = self._take_idle() or HttpConnection(*await self._connect())
             try:
                 return await connection.exchange(method, path, {"host": self.host, **headers}, body)
             except h11.RemoteProtocolError as error:
@@ -70,7 +70,7 @@ class HttpClient:
         """Send a GET on a new connection, ahead of any queued requests. Return None on failure or timeout."""
         try:
             async with asyncio.timeout(timeout_s):
-                connection = _Connection(*await self._connect())
+                connection = HttpConnection(*await self._connect())
                 try:
                     return await connection.exchange("GET", path, {"host": self.host, **headers}, b"")
                 finally:
@@ -78,7 +78,7 @@ class HttpClient:
         except (OSError, h11.RemoteProtocolError):
             return None
 
-    def _take_idle(self) -> _Connection | None:
+    def _take_idle(self) -> HttpConnection | None:
         while self._idle:
             connection = self._idle.pop()
             if not connection.is_closed:
@@ -103,14 +103,17 @@ class HttpClient:
                 await connection.writer.wait_closed()
 
 
-class _Connection:
+class HttpConnection:
     """One persistent HTTP/1.1 client connection, which carries one request at a time."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, max_body_bytes: int = MAX_RESPONSE_BYTES
+    ) -> None:
         self.writer = writer
         self.is_reusable = False
         """Whether the connection can carry another request."""
         self._reader = reader
+        self._max_body_bytes = max_body_bytes
 
     @property
     def is_closed(self) -> bool:
@@ -120,8 +123,18 @@ class _Connection:
     def close(self) -> None:
         self.writer.close()
 
-    async def exchange(self, method: str, path: str, headers: Mapping[str, str], body: bytes) -> ClientResponse:
-        """Send one request and return its response, and set `is_reusable` accordingly."""
+    async def exchange(
+        self,
+        method: str,
+        path: str,
+        headers: Mapping[str, str],
+        body: bytes,
+        on_data: Callable[[bytes], object] | None = None,
+    ) -> ClientResponse:
+        """Send one request and return its response, and set `is_reusable` accordingly.
+
+        If the status is 200, `on_data` receives the body in chunks, without a size limit, and none is returned.
+        """
         self.is_reusable = False
         fields = [*headers.items(), ("content-length", str(len(body)))]
         request_line = f"{method} {path} HTTP/1.1"
@@ -131,7 +144,7 @@ class _Connection:
         else:
             self.writer.write(encode_head(request_line, [*fields, ("expect", "100-continue")]))
             data = await self._send_body_after_continue(body)
-        parsed = parse_simple_response(data)
+        parsed = parse_simple_response(data) if on_data is None else None
         if parsed is not None:
             self.is_reusable = True
             return ClientResponse(*parsed)
@@ -140,7 +153,7 @@ class _Connection:
         for event in (h11.Request(method=method, target=path, headers=fields), h11.Data(data=body), h11.EndOfMessage()):
             parser.send(event)
         parser.receive_data(data)
-        return await self._read_response(parser)
+        return await self._read_response(parser, on_data)
 
     async def _send_body_after_continue(self, body: bytes) -> bytes:
         """Send `body` unless the server rejects it first, and return the first bytes of the final response.
@@ -159,7 +172,7 @@ class _Connection:
         self.writer.write(body)
         return rest or await self._reader.read(READ_BYTES)
 
-    async def _read_response(self, parser: h11.Connection) -> ClientResponse:
+    async def _read_response(self, parser: h11.Connection, on_data: Callable[[bytes], object] | None) -> ClientResponse:
         status, headers, body = 0, {}, bytearray()
         while True:
             event = parser.next_event()
@@ -168,10 +181,12 @@ class _Connection:
             elif isinstance(event, h11.Response):
                 status = event.status_code
                 headers = {name.decode("ascii"): value.decode("latin-1") for name, value in event.headers}
+            elif isinstance(event, h11.Data) and on_data is not None and status == 200:
+                on_data(bytes(event.data))
             elif isinstance(event, h11.Data):
                 body += event.data
-                if len(body) > MAX_RESPONSE_BYTES:
-                    raise ConnectionError(f"the response is larger than {MAX_RESPONSE_BYTES} bytes")
+                if len(body) > self._max_body_bytes:
+                    raise ConnectionError(f"the response is larger than {self._max_body_bytes} bytes")
             elif isinstance(event, h11.EndOfMessage):
                 break
             elif isinstance(event, h11.ConnectionClosed):

@@ -20,8 +20,8 @@ from quorate.net.peer.handshake_messages import ConnectionPurpose, HandshakeErro
 from quorate.net.peer.shared_secret_auth import AuthChallenge, ServerAuthenticator
 from quorate.net.server.acceptor import ProtocolFactory, listen
 from quorate.net.server.input_scheduler import InputScheduler
-from quorate.net.server.rejection_log import RejectionLogThrottle
 from quorate.net.tls.server import TlsAcceptor
+from quorate.runtime.log_throttle import RejectionLogThrottle
 from quorate.security.principal import ANONYMOUS, principal_of
 
 _log = logging.getLogger(__name__)

@@ -14,6 +14,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Final
 
+from quorate.runtime.log_throttle import RejectionLogThrottle
+
 _log = logging.getLogger(__name__)
 
 BACKLOG: Final = 4096
@@ -26,7 +28,7 @@ MAX_ACCEPT_ATTEMPTS: Final = 256
 """Limit on `accept` calls per iteration. In a flood, many connections are already closed and are cheap to discard."""
 ACCEPT_BUDGET_S: Final = 0.002
 """Time limit per iteration for discarding closed connections, which matters on slow machines."""
-LOG_INTERVAL_S: Final = 60.0
+
 TCP_KEEPALIVE_OPTIONS: Final = (("TCP_KEEPIDLE", 60), ("TCP_KEEPINTVL", 10), ("TCP_KEEPCNT", 3))
 """TCP keep-alive settings (times in seconds), applied if the platform has them. They are the only way to detect a dead
 client that just reads, such as that of a JSON watch.
@@ -131,7 +133,7 @@ class _BatchAcceptor:
         self._loop = asyncio.get_running_loop()
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._is_scheduled = False
-        self._last_logged_s: float | None = None
+        self._log_throttle = RejectionLogThrottle()
 
     def create_protocol(self) -> asyncio.BaseProtocol:
         """Return the protocol for a connection that the loop has accepted, and schedule a batch of further accepts."""
@@ -167,9 +169,7 @@ class _BatchAcceptor:
         except (BlockingIOError, ConnectionAbortedError):
             pass
         except OSError as error:
-            now_s = self._loop.time()
-            if self._last_logged_s is None or now_s - self._last_logged_s > LOG_INTERVAL_S:
-                self._last_logged_s = now_s
+            if self._log_throttle.should_log(None, "accept"):
                 _log.error("cannot accept connections: %s", error)
         finally:
             listener.detach()  # The server owns the descriptor.

@@ -21,8 +21,8 @@ from collections.abc import Callable
 from typing import Any, Final, cast
 
 from quorate.net.server.input_scheduler import InputScheduler
-from quorate.net.server.rejection_log import RejectionLogThrottle
 from quorate.net.tls.credentials import TlsCredentials
+from quorate.runtime.log_throttle import RejectionLogThrottle
 
 _log = logging.getLogger(__name__)
 

@@ -27,6 +27,8 @@ from msgspec.structs import replace
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.registry import PROTOCOLS
 from quorate.runtime import format_version
+from quorate.services.api import SnapshotChunks
+from quorate.services.common.snapshot_loaders import BlobLoader
 from quorate.services.membership.addresses import normalize_address
 from quorate.services.membership.commands import (
     NO_NODE,
@@ -314,11 +316,12 @@ class ClusterStore:
         self.removed, self.group_versions = state.removed, state.group_versions
         self.directory = state.directory
 
-    def snapshot(self) -> _SnapshotChunks:
-        return _SnapshotChunks(self.serialize())
+    def snapshot(self) -> SnapshotChunks:
+        """Return a snapshot with a single chunk, which is encoded during this call."""
+        return (chunk for chunk in [self.serialize()])
 
-    def restore(self) -> _SnapshotLoader:
-        return _SnapshotLoader(self)
+    def restore(self) -> BlobLoader:
+        return BlobLoader(self.load)
 
     def checksum_parts(self) -> Iterator[bytes]:
         """Yield a single part, which covers the whole state."""
@@ -770,34 +773,3 @@ class ClusterStore:
 
 def _format_ids(nodes: Sequence[int]) -> str:
     return ", ".join(map(str, nodes)) or "none"
-
-
-class _SnapshotChunks:
-    """A snapshot of the membership store, which consists of a single chunk that is already encoded."""
-
-    def __init__(self, data: bytes) -> None:
-        self._data = data
-
-    def __iter__(self) -> Iterator[bytes]:
-        yield self._data
-
-    def close(self) -> None:
-        """Do nothing, because the store retains no state for the snapshot."""
-
-
-class _SnapshotLoader:
-    """Loads a single-chunk snapshot into the membership store."""
-
-    def __init__(self, store: ClusterStore) -> None:
-        self._store = store
-        self._data = b""
-
-    def feed(self, chunk: bytes) -> None:
-        if self._data:
-            raise ValueError("a snapshot of the cluster group must have one chunk, but it has more")
-        self._data = chunk
-
-    def finish(self) -> None:
-        if not self._data:
-            raise ValueError("a snapshot of the cluster group must have one chunk, but it has none")
-        self._store.load(self._data)

@@ -14,6 +14,7 @@ from itertools import islice
 from types import MappingProxyType
 from typing import Any, Final, cast
 
+from quorate.net.framing import FrameDecoder, FrameError
 from quorate.services.api import AuditSink
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.wire.zookeeper.errors import ErrorCode
@@ -141,26 +142,18 @@ class _FrameSplitter:
     """Splits one direction of a ZooKeeper connection into frames for the audit log, and skips the handshake."""
 
     def __init__(self) -> None:
-        self._buffer = bytearray()
+        self._decoder: FrameDecoder | None = FrameDecoder(MAX_FRAME_BYTES)
+        """None once the stream has turned out to be text."""
         self._is_past_handshake = False
-        self._is_text = False
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        buffer = self._buffer
-        if not self._is_text:
-            buffer += data
-        while len(buffer) >= 4:
-            end = 4 + int.from_bytes(buffer[:4], "big")
-            if end > MAX_FRAME_BYTES:
-                self._is_text = True
-                buffer.clear()
-            if len(buffer) < end:
-                return
-            frame = bytes(buffer[4:end])
-            del buffer[:end]
-            if self._is_past_handshake:
-                yield frame
-            self._is_past_handshake = True
+        try:
+            for frame in () if self._decoder is None else self._decoder.frames(data):
+                if self._is_past_handshake:
+                    yield frame
+                self._is_past_handshake = True
+        except FrameError:
+            self._decoder = None
 
 
 def _describe_target(op: int, frame: bytes) -> object:

@@ -11,8 +11,9 @@ from types import TracebackType
 from typing import Final, cast
 
 from quorate.errors import OutcomeUnknown, Refused
+from quorate.net.framing import FrameDecoder
 from quorate.runtime.random_source import RandomSource
-from quorate.simulation.harness.framed_wire import REPLY_HEADER, FrameDecoder, FrameError, ReplyStatus, encode_request
+from quorate.simulation.harness.framed_wire import REPLY_HEADER, ReplyStatus, encode_request
 
 CONNECT_TIMEOUT_S: Final = 1.0
 """Timeout for connecting to one server, after which the next one is tried."""
@@ -122,7 +123,7 @@ class _Connection(asyncio.Protocol):
 
     def __init__(self) -> None:
         self.is_open = False
-        self._decoder = FrameDecoder(REPLY_HEADER)
+        self._decoder = FrameDecoder(min_frame_bytes=REPLY_HEADER.size)
         self._pending: dict[int, asyncio.Future[tuple[ReplyStatus, bytes]]] = {}
         self._retired = False
 
@@ -149,14 +150,13 @@ class _Connection(asyncio.Protocol):
         self.is_open = True
 
     def data_received(self, data: bytes) -> None:
-        self._decoder.feed(data)
         try:
-            while (body := self._decoder.next_frame()) is not None:
+            for body in self._decoder.frames(data):
                 request_id, status = REPLY_HEADER.unpack_from(body)
                 response = self._pending.get(request_id)
                 if response is not None and not response.done():
                     response.set_result((ReplyStatus(status), body[REPLY_HEADER.size :]))
-        except (FrameError, ValueError):
+        except ValueError:
             self.transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:

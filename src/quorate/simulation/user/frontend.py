@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, cast
 
 from quorate.consensus.api.replica import Leadership, NodeId
+from quorate.net.framing import FrameDecoder, FrameError
 from quorate.services.api import FrontendConfig, Group, RejectReason
-from quorate.simulation.harness.framed_wire import REQUEST_HEADER, FrameDecoder, FrameError, ReplyStatus, encode_reply
+from quorate.simulation.harness.framed_wire import REQUEST_HEADER, ReplyStatus, encode_reply
 
 LOG: Final = logging.getLogger("quorate.statemachine")
 
@@ -173,6 +175,7 @@ class Connection(asyncio.Protocol):
         "_is_reading",
         "_is_writing_paused",
         "_pending_replies",
+        "_requests",
         "frontend",
         "in_flight",
         "is_open",
@@ -186,7 +189,9 @@ class Connection(asyncio.Protocol):
         self.in_flight = 0
         """The number of commands that were accepted and have no reply yet."""
         self.is_open = True
-        self._frames = FrameDecoder(REQUEST_HEADER, frontend.config.limits.max_request_bytes)
+        self._frames = FrameDecoder(frontend.config.limits.max_request_bytes, REQUEST_HEADER.size)
+        self._requests: deque[bytes] = deque()
+        """Received frames that have not been accepted yet. Reading is paused while they cannot be."""
         self._pending_replies: list[bytes] = []
         self._is_reading = True
         self._is_writing_paused = False
@@ -215,20 +220,23 @@ class Connection(asyncio.Protocol):
         self.process_input()
 
     def data_received(self, data: bytes) -> None:
-        self._frames.feed(data)
+        try:
+            for body in self._frames.frames(data):
+                self._requests.append(body)
+        except FrameError as error:
+            self.process_input()
+            self.abort(f"sent an invalid frame: {error}")
         self.process_input()
 
     # --- commands ------------------------------------------------------------------------------
 
     def process_input(self) -> None:
         """Enqueue as many of the received commands as the limits allow."""
-        try:
-            while self._can_accept_command() and (body := self._frames.next_frame()) is not None:
-                (request_id,) = REQUEST_HEADER.unpack_from(body)
-                self.in_flight += 1
-                self.frontend.enqueue(body[REQUEST_HEADER.size :], PendingRequest(self, request_id))
-        except FrameError as error:
-            self.abort(f"sent {error}")
+        while self._requests and self._can_accept_command():
+            body = self._requests.popleft()
+            (request_id,) = REQUEST_HEADER.unpack_from(body)
+            self.in_flight += 1
+            self.frontend.enqueue(body[REQUEST_HEADER.size :], PendingRequest(self, request_id))
         self.update_reading()
 
     def _can_accept_command(self) -> bool:

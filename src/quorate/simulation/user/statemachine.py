@@ -22,7 +22,8 @@ from typing import Final, NoReturn
 
 from quorate.consensus.api.replica import NodeId
 from quorate.runtime.format_version import UNVERSIONED
-from quorate.services.api import Service, SnapshotLoader
+from quorate.services.api import Service, SnapshotChunks, SnapshotLoader
+from quorate.services.common.snapshot_loaders import BlobLoader
 from quorate.simulation.harness.framed_wire import describe
 from quorate.simulation.harness.workload import Scenario, SimulatedService
 from quorate.simulation.invariants.state_hash import StateHashChecker
@@ -168,13 +169,23 @@ class StateMachineStore:
         self._comparator.check_snapshot(self._node, self.applied_count, state)
         return state
 
-    def snapshot(self) -> BufferedSnapshotChunks:
+    def snapshot(self) -> SnapshotChunks:
         """Return the snapshot as chunks. It is serialized in a single call, so later commands cannot affect it."""
         state = self.check_state()
-        return BufferedSnapshotChunks(SNAPSHOT_HEADER.pack(self.applied_count, len(state)) + state)
+        data = SNAPSHOT_HEADER.pack(self.applied_count, len(state)) + state
+        return (data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES))
 
     def restore(self) -> SnapshotLoader:
-        return _Loader(self)
+        return BlobLoader(self._load)
+
+    def _load(self, data: bytes) -> None:
+        if len(data) < SNAPSHOT_HEADER.size:
+            raise ValueError(f"the snapshot has {len(data)} bytes, expected at least {SNAPSHOT_HEADER.size}")
+        applied_count, size = SNAPSHOT_HEADER.unpack_from(data)
+        state = data[SNAPSHOT_HEADER.size :]
+        if len(state) != size:
+            raise ValueError(f"the snapshot has {len(state)} bytes of state, expected {size}")
+        self.install(applied_count, state)
 
     def install(self, applied_count: int, state: bytes) -> None:
         """Restore the state from a snapshot, and check that the restored state produces the same snapshot."""
@@ -210,40 +221,6 @@ class StateMachineStore:
 
     def stats(self) -> dict[str, int]:
         return {"commands": self.applied_count}
-
-
-class BufferedSnapshotChunks:
-    """Splits the in-memory snapshot of a user's simulated state machine into fixed-size chunks."""
-
-    def __init__(self, data: bytes) -> None:
-        self._data = data
-
-    def __iter__(self) -> Iterator[bytes]:
-        for begin in range(0, len(self._data), CHUNK_BYTES):
-            yield self._data[begin : begin + CHUNK_BYTES]
-
-    def close(self) -> None:
-        self._data = b""
-
-
-class _Loader:
-    """A `SnapshotLoader` that buffers the snapshot of a user's simulated state machine and then installs it."""
-
-    def __init__(self, store: StateMachineStore) -> None:
-        self._store = store
-        self._data = bytearray()
-
-    def feed(self, chunk: bytes) -> None:
-        self._data += chunk
-
-    def finish(self) -> None:
-        if len(self._data) < SNAPSHOT_HEADER.size:
-            raise ValueError(f"the snapshot has {len(self._data)} bytes, expected at least {SNAPSHOT_HEADER.size}")
-        applied_count, size = SNAPSHOT_HEADER.unpack_from(self._data)
-        state = bytes(self._data[SNAPSHOT_HEADER.size :])
-        if len(state) != size:
-            raise ValueError(f"the snapshot has {len(state)} bytes of state, expected {size}")
-        self._store.install(applied_count, state)
 
 
 def simulated_state_machine(

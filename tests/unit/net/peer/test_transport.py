@@ -14,7 +14,7 @@ from quorate.net.peer.connection import Direction
 from quorate.net.peer.handshake_messages import RejectionCode
 from quorate.net.peer.listener import MAX_PENDING_HANDSHAKES, PeerListener
 from quorate.net.peer.transport import PeerTransport
-from quorate.net.server.rejection_log import LOG_INTERVAL_S, MAX_ENTRIES, RejectionLogThrottle
+from quorate.runtime.log_throttle import MAX_CATEGORIES, RejectionLogThrottle
 from quorate.simulation.runtime.scheduler import Simulation, UnhandledError
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity, incarnation
 
@@ -210,9 +210,9 @@ def test_silent_connections_do_not_block_peers() -> None:
 def test_rejection_logging_is_throttled() -> None:
     async def flood() -> None:
         throttle, address = RejectionLogThrottle(), ("10.0.0.9", 1)
-        logged = [throttle.should_log(address, str(number)) for number in range(2 * MAX_ENTRIES)]
-        assert sum(logged) == MAX_ENTRIES
-        await asyncio.sleep(LOG_INTERVAL_S)
+        logged = [throttle.should_log(address, str(number)) for number in range(2 * MAX_CATEGORIES)]
+        assert sum(logged) == MAX_CATEGORIES
+        await asyncio.sleep(61)
         assert throttle.should_log(address, "0")
 
     simulation = Simulation()

@@ -463,14 +463,12 @@ def test_malformed_command_returns_an_error_result(data: bytes) -> None:
 def test_invalid_snapshot_is_rejected_and_leaves_store_unchanged() -> None:
     harness = MembershipHarness(3)
     before = harness.store.serialize()
-    with pytest.raises(ValueError, match="but it has none"):
-        harness.store.restore().finish()
-    loader = harness.store.restore()
-    loader.feed(before[:-1])
-    with pytest.raises(ValueError, match="but it has more"):
-        loader.feed(before)
-    with pytest.raises(ValueError, match="invalid membership state"):
-        loader.finish()
+    for chunks in ([], [before[:-1]], [before, before]):
+        loader = harness.store.restore()
+        for chunk in chunks:
+            loader.feed(chunk)
+        with pytest.raises(ValueError, match="invalid membership state"):
+            loader.finish()
     other = harness.store.restore()
     other.feed(before.replace(b"\x01", b"\x09", 1))
     with pytest.raises(UnknownFormatError, match="the list of members has format 9"):

@@ -17,7 +17,7 @@ from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
-from quorate.runtime import format_version
+from quorate.services.common.snapshot_loaders import ChunkLoader
 from quorate.services.etcd.mvcc.compaction import Compactor
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.keyspace import Keyspace
@@ -82,7 +82,7 @@ class AuthChunk(msgspec.Struct, frozen=True, array_like=True, tag=4, forbid_unkn
     roles: list[Role]
 
 
-_Chunk: TypeAlias = SnapshotHeader | LeaseChunk | VersionChunk | AuthChunk
+_Chunk: TypeAlias = LeaseChunk | VersionChunk | AuthChunk
 
 
 class SnapshotWriter:
@@ -162,61 +162,37 @@ class LoadedState:
     alarms: tuple[Alarm, ...] = ()
 
 
-class SnapshotLoader:
+class SnapshotLoader(ChunkLoader[SnapshotHeader, _Chunk]):
     """Rebuilds and validates the etcd store's state from snapshot chunks, and then passes it to `install`."""
 
     def __init__(self, install: Callable[[LoadedState], None]) -> None:
+        super().__init__("the etcd snapshot", SnapshotHeader, _Chunk, FORMAT_VERSION)
         self._install = install
-        self._decode = msgspec.msgpack.Decoder(_Chunk).decode
-        self._header: SnapshotHeader | None = None
         self._keyspace_loader = KeyspaceLoader(Keyspace(), -1)
         self._version_count = 0
         self._users: list[User] = []
         self._roles: list[Role] = []
 
-    def feed(self, chunk: bytes) -> None:
-        """Load the next chunk.
-
-        Raises:
-            ValueError: The chunk is malformed or inconsistent with the earlier ones.
-            UnknownFormatError: This release cannot read the snapshot's format.
-        """
-        if self._header is None:
-            format_version.check_array_item("the etcd snapshot", chunk, 1, FORMAT_VERSION)
-        try:
-            decoded = self._decode(chunk)
-        except msgspec.MsgspecError as error:
-            raise ValueError(f"cannot decode a chunk of the etcd snapshot: {error}") from error
-        if isinstance(decoded, SnapshotHeader):
-            self._load_header(decoded)
-        elif self._header is None:
-            raise ValueError(f"snapshot: expected the header first, found {type(decoded).__name__}")
-        elif isinstance(decoded, LeaseChunk):
-            for lease_id, ttl_s, epoch in decoded.leases:
-                if not 1 <= epoch <= self._header.lease_epoch:
+    def load_chunk(self, header: SnapshotHeader, chunk: _Chunk) -> None:
+        if isinstance(chunk, LeaseChunk):
+            for lease_id, ttl_s, epoch in chunk.leases:
+                if not 1 <= epoch <= header.lease_epoch:
                     raise ValueError(f"snapshot: lease {lease_id:x} has epoch {epoch}, which was never assigned")
                 self._keyspace_loader.add_lease(Lease(lease_id, ttl_s, epoch))
-        elif isinstance(decoded, AuthChunk):
-            self._users += decoded.users
-            self._roles += decoded.roles
+        elif isinstance(chunk, AuthChunk):
+            self._users += chunk.users
+            self._roles += chunk.roles
         else:
-            for version in decoded.versions:
+            for version in chunk.versions:
                 self._keyspace_loader.add(version)
-            self._version_count += len(decoded.versions)
+            self._version_count += len(chunk.versions)
 
-    def _load_header(self, header: SnapshotHeader) -> None:
-        if self._header is not None:
-            raise ValueError(f"snapshot: found a second header: {header}")
+    def load_header(self, header: SnapshotHeader) -> None:
         if not header.compactor_revision <= max(header.compacted_revision, 0) <= header.revision:
             raise ValueError(f"snapshot: the compactor, compacted and current revisions are out of order: {header}")
-        self._header = header
         self._keyspace_loader = KeyspaceLoader(Keyspace(max(header.compacted_revision, 1)), header.compacted_revision)
 
-    def finish(self) -> None:
-        """Verify the loaded state and install it. Raise ValueError if the snapshot is incomplete or inconsistent."""
-        header = self._header
-        if header is None:
-            raise ValueError("snapshot: the header is missing")
+    def install(self, header: SnapshotHeader) -> None:
         if self._keyspace_loader.loaded_revision() != header.revision:
             loaded_revision = self._keyspace_loader.loaded_revision()
             raise ValueError(

@@ -57,10 +57,6 @@ def key_timestamp_ms(key: bytes) -> int:
     return int.from_bytes(key[:TIMESTAMP_BYTES], "big")
 
 
-def request_id_of(key: bytes) -> str:
-    return key[TIMESTAMP_BYTES:].decode()
-
-
 def request_fingerprint(target: ObjectName, call: Call) -> int:
     """Return a checksum of a request's content, which distinguishes a retry from another request with the same id."""
     return crc32(call.arguments, crc32(f"{target.type_name}/{target.key}/{call.method}".encode()))

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
-from quorate.runtime import format_version
+from quorate.services.common.snapshot_loaders import ChunkLoader
 from quorate.services.objects.store.table import Rows, Table
 
 FORMAT_VERSION: Final = 2
@@ -40,9 +40,6 @@ class RowChunk(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unkno
 
     rows: Rows
     table: int
-
-
-_Chunk: TypeAlias = SnapshotHeader | RowChunk
 
 
 class SnapshotWriter:
@@ -86,7 +83,7 @@ class SnapshotWriter:
                 yield encode(RowChunk(rows, table_index))
 
 
-class SnapshotLoader:
+class SnapshotLoader(ChunkLoader[SnapshotHeader, RowChunk]):
     """Rebuilds the objects store's tables from snapshot chunks, and passes them to `install` at the end."""
 
     def __init__(
@@ -95,40 +92,25 @@ class SnapshotLoader:
         on_rows: Mapping[int, Callable[[Rows], None]],
     ) -> None:
         """`on_rows` maps a table index to a callback that receives the table's rows as they arrive."""
+        super().__init__("the objects snapshot", SnapshotHeader, RowChunk, 1, FORMAT_VERSION)
         self._install = install
         self._on_rows = on_rows
-        self._decode = msgspec.msgpack.Decoder(_Chunk).decode
-        self._header: SnapshotHeader | None = None
         self._tables: tuple[Table, ...] = ()
 
-    def feed(self, chunk: bytes) -> None:
-        """Load the next chunk.
+    def load_header(self, header: SnapshotHeader) -> None:
+        self._tables = tuple(Table() for _ in header.row_counts)
 
-        Raises `ValueError` if it is invalid, or `UnknownFormatError` if its version is unsupported.
-        """
-        if self._header is None:
-            format_version.check_array_item("the objects snapshot", chunk, 1, 1, FORMAT_VERSION)
-        try:
-            decoded = self._decode(chunk)
-        except msgspec.MsgspecError as error:
-            raise ValueError(f"invalid chunk in the objects snapshot: {error}") from error
-        if isinstance(decoded, SnapshotHeader):
-            if self._header is not None:
-                raise ValueError(f"snapshot: expected only one header, found another: {decoded}")
-            self._header = decoded
-            self._tables = tuple(Table() for _ in decoded.row_counts)
-        elif not 0 <= decoded.table < len(self._tables):
+    def load_chunk(self, header: SnapshotHeader, chunk: RowChunk) -> None:
+        if not 0 <= chunk.table < len(self._tables):
             raise ValueError(
-                f"snapshot: found rows for table {decoded.table}, but there are only {len(self._tables)} tables"
+                f"snapshot: found rows for table {chunk.table}, but there are only {len(self._tables)} tables"
             )
-        else:
-            self._tables[decoded.table].load(decoded.rows)
-            if (on_rows := self._on_rows.get(decoded.table)) is not None:
-                on_rows(decoded.rows)
+        self._tables[chunk.table].load(chunk.rows)
+        if (on_rows := self._on_rows.get(chunk.table)) is not None:
+            on_rows(chunk.rows)
 
-    def finish(self) -> None:
-        """Install the loaded tables. Raises `ValueError` if chunks are missing."""
+    def install(self, header: SnapshotHeader) -> None:
         row_counts = tuple(map(len, self._tables))
-        if self._header is None or row_counts != self._header.row_counts:
-            raise ValueError(f"snapshot: expected {self._header}, found {row_counts} rows")
-        self._install(self._header, (*self._tables, *(Table() for _ in range(len(row_counts), TABLE_COUNT))))
+        if row_counts != header.row_counts:
+            raise ValueError(f"snapshot: expected {header}, found {row_counts} rows")
+        self._install(header, (*self._tables, *(Table() for _ in range(len(row_counts), TABLE_COUNT))))

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, cast
 
+from quorate.net.framing import FrameDecoder
 from quorate.services.common.browse import HOLDER_CHANGED
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.services.zookeeper.store.store import Store
@@ -22,22 +24,17 @@ class _LoopbackTransport:
     """An in-memory transport through which an operator's request reaches this node's ZooKeeper frontend."""
 
     def __init__(self) -> None:
-        self._received = bytearray()
+        self._decoder = FrameDecoder()
+        self._frames: deque[bytes] = deque()
         self._readable = asyncio.Event()
         self._is_closed = False
 
     async def read_frame(self) -> bytes:
         """Return the next frame without its length prefix, or empty bytes if the frontend closed the connection."""
-        while True:
-            length = int.from_bytes(self._received[:4], "big")
-            if len(self._received) >= 4 + length > 4:
-                frame = bytes(self._received[4 : 4 + length])
-                del self._received[: 4 + length]
-                return frame
-            if self._is_closed:
-                return b""
+        while not self._frames and not self._is_closed:
             self._readable.clear()
             await self._readable.wait()
+        return self._frames.popleft() if self._frames else b""
 
     # --- the part of asyncio.Transport that connections use ----------------------------------------------
 
@@ -45,7 +42,7 @@ class _LoopbackTransport:
         return ("console", 0) if name == "peername" else default
 
     def write(self, data: bytes) -> None:
-        self._received += data
+        self._frames += self._decoder.feed(data)
         self._readable.set()
 
     def writelines(self, parts: list[bytes]) -> None:

@@ -23,7 +23,7 @@ from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
-from quorate.runtime import format_version
+from quorate.services.common.snapshot_loaders import ChunkLoader
 from quorate.services.zookeeper.store.acls import AclCache
 from quorate.services.zookeeper.store.session import Session
 from quorate.services.zookeeper.store.tree import ZnodeTree
@@ -99,7 +99,7 @@ class PreimagesChunk(msgspec.Struct, frozen=True, array_like=True, tag=4):
     nodes: ZnodeColumns
 
 
-_Chunk: TypeAlias = HeaderChunk | SessionsChunk | ContainersChunk | ChildrenChunk | PreimagesChunk
+_Chunk: TypeAlias = SessionsChunk | ContainersChunk | ChildrenChunk | PreimagesChunk
 
 
 class _ChunkBuilder:
@@ -244,14 +244,13 @@ class LoadedState(msgspec.Struct, frozen=True):
     time_ms: int
 
 
-class SnapshotLoader:
+class SnapshotLoader(ChunkLoader[HeaderChunk, _Chunk]):
     """Rebuilds the ZooKeeper store's state from snapshot chunks, and passes it to `install` when it is complete."""
 
     def __init__(self, acls: AclCache, install: Callable[[LoadedState], None]) -> None:
+        super().__init__("the ZooKeeper snapshot", HeaderChunk, _Chunk, *READABLE_VERSIONS)
         self._acls = acls
         self._install = install
-        self._decode = msgspec.msgpack.Decoder(_Chunk).decode
-        self._header: HeaderChunk | None = None
         self._sentinel = _placeholder()
         self._filled_count = 0
         self._placeholder_count = 0
@@ -261,42 +260,20 @@ class SnapshotLoader:
         self._containers: dict[bytes, None] = {}
         self._sessions: dict[int, Session] = {}
 
-    def feed(self, chunk: bytes) -> None:
-        """Load the next chunk.
-
-        Raises:
-            ValueError: The bytes are not a valid chunk of this snapshot.
-            UnknownFormatError: The snapshot has an unsupported format version.
-        """
-        if self._header is None:
-            format_version.check_array_item("the ZooKeeper snapshot", chunk, 1, *READABLE_VERSIONS)
-        try:
-            decoded = self._decode(chunk)
-        except msgspec.MsgspecError as error:
-            raise ValueError(f"invalid ZooKeeper snapshot chunk: {error}") from error
-        if isinstance(decoded, HeaderChunk):
-            if self._header is not None:
-                raise ValueError(f"snapshot: unexpected second header: {decoded}")
-            self._header = decoded
-        elif self._header is None:
-            raise ValueError(f"snapshot: expected the header first, found {type(decoded).__name__}")
-        elif isinstance(decoded, SessionsChunk):
-            self._sessions.update((session.session_id, session) for session in decoded.sessions)
-        elif isinstance(decoded, ContainersChunk):
-            self._containers.update(dict.fromkeys(decoded.paths))
-        elif isinstance(decoded, ChildrenChunk):
-            for parent_path, nodes in decoded.groups:
+    def load_chunk(self, header: HeaderChunk, chunk: _Chunk) -> None:
+        if isinstance(chunk, SessionsChunk):
+            self._sessions.update((session.session_id, session) for session in chunk.sessions)
+        elif isinstance(chunk, ContainersChunk):
+            self._containers.update(dict.fromkeys(chunk.paths))
+        elif isinstance(chunk, ChildrenChunk):
+            for parent_path, nodes in chunk.groups:
                 # A group is empty if the chunk ended before any of the parent's children was written.
                 if nodes.names:
-                    self._add_children(self._find_or_create(parent_path), parent_path + b"/", nodes, decoded.acl_table)
+                    self._add_children(self._find_or_create(parent_path), parent_path + b"/", nodes, chunk.acl_table)
         else:
-            self._add_preimages(decoded)
+            self._add_preimages(chunk)
 
-    def finish(self) -> None:
-        """Install the loaded state. Raise ValueError if chunks are missing."""
-        header = self._header
-        if header is None:
-            raise ValueError("snapshot: the header is missing")
+    def install(self, header: HeaderChunk) -> None:
         if self._filled_count != header.node_count or self._placeholder_count:
             actual = f"{self._filled_count}, and {self._placeholder_count} missing parents"
             raise ValueError(f"snapshot: expected {header.node_count} znodes, found {actual}")

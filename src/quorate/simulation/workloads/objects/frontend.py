@@ -10,10 +10,11 @@ from typing import Final, cast
 
 import msgspec
 
+from quorate.net.framing import FrameDecoder, FrameError
 from quorate.objects.protocol.messages import ObjectName, Problem
 from quorate.services.api import ConsistencyLevel, FrontendConfig, ReadOptions
 from quorate.services.objects.frontend import ObjectsFrontend
-from quorate.simulation.harness.framed_wire import REQUEST_HEADER, FrameDecoder, FrameError, ReplyStatus, encode_reply
+from quorate.simulation.harness.framed_wire import REQUEST_HEADER, ReplyStatus, encode_reply
 
 DEADLINE_S: Final = 2.0
 DELETE: Final = "delete"
@@ -112,16 +113,15 @@ class _Connection(asyncio.Protocol):
 
     def __init__(self, server: FramedServer) -> None:
         self._server = server
-        self._frames = FrameDecoder(REQUEST_HEADER)
+        self._frames = FrameDecoder(min_frame_bytes=REQUEST_HEADER.size)
         self._tasks: dict[asyncio.Task[None], None] = {}
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
-        self._frames.feed(data)
         try:
-            while (body := self._frames.next_frame()) is not None:
+            for body in self._frames.frames(data):
                 (request_id,) = REQUEST_HEADER.unpack_from(body)
                 task = asyncio.get_running_loop().create_task(self._respond(request_id, body[REQUEST_HEADER.size :]))
                 self._tasks[task] = None
