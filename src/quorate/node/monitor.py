@@ -66,7 +66,8 @@ class NodeMonitor:
             _log.warning("%s", message)
         if not led_groups or self._is_transferring:
             return None
-        advice = self.stall_detector.advise_transfer(now_ms, any(group.is_disk_behind_peers() for group in led_groups))
+        is_peer_ahead = self.stall_detector.is_sync_in_flight and any(g.is_disk_behind_peers() for g in led_groups)
+        advice = self.stall_detector.advise_transfer(now_ms, is_peer_ahead)
         self._is_transferring = advice is not None
         return advice
 

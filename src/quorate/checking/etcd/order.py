@@ -23,7 +23,7 @@ from quorate.checking.etcd.descriptions import (
     is_change,
     is_write,
 )
-from quorate.checking.etcd.model import RequestRejectedError, VersionedKeyspace
+from quorate.checking.etcd.model import RequestRejectedError, VersionedKeyspace, is_in_range
 from quorate.checking.etcd.records import ALL_KEYS, Call, EtcdViolation, History, Request, Response
 from quorate.checking.etcd.revision_bounds import RevisionBounds
 from quorate.wire.etcd import copying
@@ -189,7 +189,7 @@ class _OrderBuilder:
 
     def _can_explain(self, call: Call, revision: int, observed: tuple[Event, ...]) -> bool:
         """Return whether `call` could have been applied at `revision` and would have produced exactly these events."""
-        if self._bounds.lower_bound(call.invoked_at) >= revision:
+        if self._bounds.lower_bound(call.invoked_at) >= revision or not _may_produce(call.request, observed[0]):
             return False
         try:
             _, events = apply_write(self.order.keyspace, call.request, revision - 1)
@@ -237,6 +237,22 @@ class _OrderBuilder:
                     revision, f"every write that could explain it was already applied at another revision: {candidates}"
                 )
         self.order.inferred_revisions = assigned
+
+
+def _may_produce(request: Request, event: Event) -> bool:
+    """Return whether any branch of a write could produce `event`. This is far cheaper than running the model."""
+    key = event.kv.key
+    if isinstance(request, PutRequest):
+        return (
+            event.type == Event.PUT and request.key == key and (request.ignore_value or request.value == event.kv.value)
+        )
+    if isinstance(request, DeleteRangeRequest):
+        return event.type == Event.DELETE and is_in_range(key, request.key, request.range_end)
+    return isinstance(request, TxnRequest) and any(
+        _may_produce(getattr(op, kind), event)
+        for op in (*request.success, *request.failure)
+        if (kind := op.WhichOneof("request"))
+    )
 
 
 def _watched_events(history: History) -> dict[int, tuple[Event, ...]]:

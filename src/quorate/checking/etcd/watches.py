@@ -106,42 +106,43 @@ class _WatchChecker:
         # Clients may treat the header revision as the watch's progress, but only in the last fragment of a response.
         covered_revision = last if response.fragment else response.header.revision
         expected = list(expected_events(self._watch.request, self._keyspace, self._next_revision, covered_revision))
-        message = (
-            f"starting at revision {self._next_revision}, received {format_events(received)}, expected "
-            f"{format_events(expected)}"
-        )
         if len(received) != len(expected):
-            return message
+            return self._describe_mismatch(received, expected)
         for event, expected_event in zip(received, expected, strict=True):
             if (event.type, event.kv) != (expected_event.type, expected_event.kv):
-                return message
+                return self._describe_mismatch(received, expected)
             if problem := self._check_prev_kv(event, expected_event, delivery.at):
                 return problem
         self._next_revision = covered_revision + 1
         self._resume_revision = last + 1
         return ""
 
+    def _describe_mismatch(self, received: Sequence[Event], expected: Sequence[Event]) -> str:
+        return (
+            f"starting at revision {self._next_revision}, received {format_events(received)}, expected "
+            f"{format_events(expected)}"
+        )
+
     def _check_prev_kv(self, event: Event, expected_event: Event, at: float) -> str:
         """Check that `prev_kv` is the value at the previous revision.
 
         It may be missing if that revision may have been compacted.
         """
-        has_prev_kv = event.HasField("prev_kv")
-        message = f"received revision {event.kv.mod_revision} with prev_kv <{' '.join(str(event.prev_kv).split())}>"
+        has_prev_kv, had_value = event.HasField("prev_kv"), expected_event.HasField("prev_kv")
         if not self._watch.request.prev_kv:
-            return f"{message}, which it did not request" if has_prev_kv else ""
-        if has_prev_kv:
-            return (
-                ""
-                if expected_event.HasField("prev_kv") and event.prev_kv == expected_event.prev_kv
-                else f"{message}, expected " + (f"<{' '.join(str(expected_event.prev_kv).split())}>")
-            )
-        may_be_compacted = self._max_compact_revision(at) >= event.kv.mod_revision
-        return (
-            ""
-            if may_be_compacted or not expected_event.HasField("prev_kv")
-            else f"{message}, although the key had a previous value"
-        )
+            if not has_prev_kv:
+                return ""
+            problem = "which it did not request"
+        elif has_prev_kv:
+            if had_value and event.prev_kv == expected_event.prev_kv:
+                return ""
+            problem = f"expected <{' '.join(str(expected_event.prev_kv).split())}>"
+        elif not had_value or self._max_compact_revision(at) >= event.kv.mod_revision:
+            return ""
+        else:
+            problem = "although the key had a previous value"
+        prev_kv = " ".join(str(event.prev_kv).split())
+        return f"received revision {event.kv.mod_revision} with prev_kv <{prev_kv}>, {problem}"
 
     def _check_cancellation(self, delivery: WatchDelivery) -> str:
         response = delivery.response

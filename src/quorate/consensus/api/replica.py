@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
 import msgspec
@@ -275,29 +275,29 @@ class Leadership(msgspec.Struct, frozen=True):
     ready: bool = False
 
 
-@dataclass(slots=True)
-class Effects:
+class Effects(msgspec.Struct):
     """The output of one step of a consensus replica: records to persist, messages to send and entries to apply.
 
     Each list is ordered. The module docstring specifies the order of persisting, sending and applying.
     """
 
-    records: list[Record] = field(default_factory=list)
+    # Every step creates one, and a struct is several times faster to create than a dataclass.
+    records: list[Record] = msgspec.field(default_factory=list)
     ticket: int = 0
     """The ticket for `records` and `messages_after_persist`, or 0 if both are empty."""
-    messages: list[Send] = field(default_factory=list)
-    messages_after_persist: list[Send] = field(default_factory=list)
+    messages: list[Send] = msgspec.field(default_factory=list)
+    messages_after_persist: list[Send] = msgspec.field(default_factory=list)
     install: InstallSnapshot | None = None
     """A snapshot to install before applying `committed`."""
-    committed: list[Entry] = field(default_factory=list)
+    committed: list[Entry] = msgspec.field(default_factory=list)
     """The next entries to apply. They are contiguous and durable on this node, and each is delivered once per process.
 
     An entry with an empty payload only advances the applied index. Examples are a leader's no-op entry and a void
     Multi-Paxos entry, which has term 0.
     """
-    reads_confirmed: list[ReadIndexConfirmed] = field(default_factory=list)
-    reads_failed: list[int] = field(default_factory=list)
-    snapshots: list[SendSnapshot] = field(default_factory=list)
+    reads_confirmed: list[ReadIndexConfirmed] = msgspec.field(default_factory=list)
+    reads_failed: list[int] = msgspec.field(default_factory=list)
+    snapshots: list[SendSnapshot] = msgspec.field(default_factory=list)
     leadership: Leadership | None = None
     """Set if the role, leader, term or readiness changed in this step."""
     configuration: Configuration | None = None

@@ -64,14 +64,15 @@ class FramedConnection(asyncio.Protocol):
         self.decoder = FrameDecoder(MAX_HANDSHAKE_FRAME_BYTES)
         self.max_frame_bytes = max_frame_bytes
         self.last_received_s = 0.0
-        self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._loop = asyncio.get_running_loop()
+        self.closed: asyncio.Future[None] = self._loop.create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self.last_received_s = asyncio.get_running_loop().time()
+        self.last_received_s = self._loop.time()
 
     def data_received(self, data: bytes) -> None:
-        self.last_received_s = asyncio.get_running_loop().time()
+        self.last_received_s = self._loop.time()
         try:
             for body in self.decoder.feed(data):
                 if self.transport is None:

@@ -109,7 +109,7 @@ class StallDetector:
         """The longest slow fsync since the owner last reset this field."""
         self._loop_throttle = _StallLogThrottle()
         self._disk_throttle = _StallLogThrottle()
-        self._is_sync_in_flight = False
+        self.is_sync_in_flight = False
         self._sync_elapsed_ms = 0.0
         """How long the fsync in the thread had been running at the last tick, excluding event loop stalls."""
         self._sync_started_ms = 0.0
@@ -141,7 +141,7 @@ class StallDetector:
 
     def on_sync_started(self, now_ms: float) -> None:
         """Record that an fsync has started in a thread, while the event loop keeps running."""
-        self._is_sync_in_flight = True
+        self.is_sync_in_flight = True
         self._sync_elapsed_ms = 0.0
         self._sync_started_ms = now_ms
         self._is_sync_reported = False
@@ -150,8 +150,8 @@ class StallDetector:
     def on_sync_finished(self, now_ms: float, duration_ms: float) -> None:
         """Record that an fsync, inline or in a thread, has finished after `duration_ms`."""
         self._metrics.wal_fsync.observe(duration_ms / 1000)
-        if self._is_sync_in_flight:
-            self._is_sync_in_flight = False
+        if self.is_sync_in_flight:
+            self.is_sync_in_flight = False
             # Cap the duration at the time counted by ticks, because a completion delayed by an event loop stall says
             # nothing about the disk.
             duration_ms = min(duration_ms, self._sync_elapsed_ms + self._since_tick_ms(now_ms))
@@ -174,7 +174,7 @@ class StallDetector:
 
     def tick(self, now_ms: float) -> list[str]:
         """Advance the time, expire old stalls, and return the warnings to log."""
-        if self._is_sync_in_flight:
+        if self.is_sync_in_flight:
             self._sync_elapsed_ms += self._since_tick_ms(now_ms)
         self._last_tick_ms = now_ms
         while self._dangerous_stalls and now_ms - self._dangerous_stalls[0][0] > WINDOW_MS:
@@ -196,9 +196,9 @@ class StallDetector:
         Call this after `tick` on a leader.
 
         `is_peer_ahead` is true if, in a group that this node leads, another voter has persisted an entry that this node
-        has not.
+        has not. It matters only while `is_sync_in_flight` is true.
         """
-        if self._is_sync_in_flight and is_peer_ahead and self._peer_ahead_after_ms is None:
+        if self.is_sync_in_flight and is_peer_ahead and self._peer_ahead_after_ms is None:
             self._peer_ahead_after_ms = self._sync_elapsed_ms
         if now_ms < self._cooldown_until_ms:
             return None
@@ -215,7 +215,7 @@ class StallDetector:
                 f"{len(self._dangerous_stalls)} times in {window}, for up to {format_ms(longest_ms)}{cause_suffix}"
             )
             return TransferAdvice(cause, f"the event loop stalled {details}")
-        if not (self._is_sync_in_flight and is_peer_ahead):
+        if not (self.is_sync_in_flight and is_peer_ahead):
             return None
         longest_ms = max([duration_ms for _, duration_ms, _ in self._slow_syncs], default=0.0)
         if self._sync_elapsed_ms > max(self.dangerous_ms, 2 * longest_ms):
@@ -260,7 +260,7 @@ class StallDetector:
                     f"slow disk: {count} slow WAL fsyncs since the last warning, the slowest took "
                     f"{format_ms(longest_ms)}"
                 )
-        if self._is_sync_in_flight and not self._is_sync_reported and self._sync_elapsed_ms >= LONG_SYNC_MS:
+        if self.is_sync_in_flight and not self._is_sync_reported and self._sync_elapsed_ms >= LONG_SYNC_MS:
             self._is_sync_reported = True
             warnings.append(
                 f"slow disk: a WAL fsync that started {format_ms(self._sync_elapsed_ms)} ago has not finished"

@@ -212,7 +212,8 @@ class ProposalQueue:
         if self._pending and self._host.is_disk_full():
             # This applies to followers too: a node that cannot store a write's entry could never respond to it.
             self.reject_pending(RejectReason.DISK_FULL)
-        self._reject_stale_terms(leadership)
+        if self._pending:
+            self._reject_stale_terms(leadership)
         is_paused = self._pause is not None
         has_leader = leadership.role is Role.LEADER
         if has_leader:

@@ -8,9 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Final
+from zlib import crc32
+
+import msgspec
 
 from quorate.consensus.api.replica import NodeId
 from quorate.simulation.runtime.violation import Violation
+
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=repr).encode
+
+
+def checksum_of(*values: object) -> int:
+    """Return a checksum that is equal in all processes, unlike `hash`, and is much faster to compute than `repr`."""
+    return crc32(_encode(values))
 
 
 class StateHashChecker:

@@ -218,7 +218,7 @@ def run(plan: Plan, *, record: bool = False, service: SimulatedService | None = 
         result.trace = simulated_run.simulation.trace
         simulated_run.close()
         del simulated_run
-        gc.collect()
+        gc.collect(0)  # No collection ran during the run, so all of its objects are in the youngest generation.
     return result
 
 

@@ -21,6 +21,8 @@ import errno
 from dataclasses import dataclass, field
 from random import Random
 
+import msgspec
+
 from quorate.simulation.runtime.machine import Machine, MachineLost
 from quorate.storage.disk.api import DiskFullError
 
@@ -31,8 +33,7 @@ GROW_LATENCY_S = 1e-3
 SYNC_LATENCY_S = (5e-5, 3e-4)
 
 
-@dataclass(slots=True)
-class _UnsyncedWrite:
+class _UnsyncedWrite(msgspec.Struct, gc=False):
     """A write to a simulated file that is not yet synced. If `data` is None, the file is resized to `offset`."""
 
     offset: int
@@ -309,7 +310,7 @@ class SimulatedDisk:
             if self.ops_until_power_loss < 0:
                 self.ops_until_power_loss = None
                 machine.die()
-        machine.spend(duration_s)
+        machine.spent_s += duration_s
 
     def _drop_dirty_pages(self, inode: _Inode) -> None:
         """Simulate a failed sync: mark all unsynced changes as clean, although only some reach the device.
@@ -324,7 +325,8 @@ class SimulatedDisk:
         inode.unsynced.clear()
 
     def sample_sync_s(self) -> float:
-        return self._random.uniform(*self.sync_s)
+        min_s, max_s = self.sync_s
+        return min_s + (max_s - min_s) * self._random.random()
 
     def check_capacity(self, extra_bytes: int) -> None:
         if (

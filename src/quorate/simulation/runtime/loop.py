@@ -58,6 +58,28 @@ class _Handle(asyncio.Handle):
         self._cancelled = False
 
 
+class _TimerHandle(asyncio.TimerHandle):
+    """An `asyncio.TimerHandle` without debug mode."""
+
+    __slots__ = ()
+    _repr = _source_traceback = None
+
+    def __init__(
+        self,
+        when: float,
+        callback: Callable[..., object],
+        args: tuple[Any, ...],
+        loop: SimulatedLoop,
+        context: contextvars.Context,
+    ) -> None:
+        self._when = when
+        self._callback = callback
+        self._args = args
+        self._loop = loop
+        self._context = context
+        self._cancelled = False
+
+
 class SimulatedLoop(LoopBase):
     """An asyncio event loop that runs in virtual time on one simulated machine.
 
@@ -265,7 +287,7 @@ class SimulatedLoop(LoopBase):
     def call_at(
         self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> asyncio.TimerHandle:
-        handle = asyncio.TimerHandle(when, callback, args, self, context)
+        handle = _TimerHandle(when, callback, args, self, contextvars.copy_context() if context is None else context)
         if self.machine.alive:
             self._check_closed()
             self._timer_count += 1

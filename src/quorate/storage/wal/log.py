@@ -316,7 +316,10 @@ class WriteAheadLog:
 
     def size_bytes(self) -> int:
         """Return the disk space used by all segments, including the spare."""
-        return sum(segment.size_bytes for segment in self.segments())
+        if self._recovered is not None:
+            return 0
+        open_sizes = [segment.size_bytes for segment in (self._active, self._spare) if segment is not None]
+        return sum(self._sealed_sizes.values()) + sum(open_sizes)
 
     def segments(self) -> list[SegmentInfo]:
         """Return all segment files, oldest first. The list is empty before `resume`."""

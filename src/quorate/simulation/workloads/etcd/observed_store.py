@@ -28,7 +28,7 @@ from quorate.services.etcd.service import create_service
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.snapshot import LoadedState, SnapshotWriter
 from quorate.services.etcd.store.store import Store
-from quorate.simulation.invariants.state_hash import StateHashChecker
+from quorate.simulation.invariants.state_hash import StateHashChecker, checksum_of
 from quorate.wire.etcd import etcd_pb2 as pb
 
 VERSIONS_PER_CHUNK: Final = 8
@@ -97,8 +97,7 @@ class ObservedStore(SmallChunkStore):
         for index, (command, response) in enumerate(
             zip(applied, responses, strict=True), self.applied_count - len(applied) + 1
         ):
-            # The built-in `hash` would differ between processes.
-            self._checker.check_batch(self._node, index, crc32(repr((command, time_ms, response)).encode()))
+            self._checker.check_batch(self._node, index, checksum_of(command, time_ms, response))
         return results
 
     def _check_revisions(self, revision: int, compacted: int, command_count: int) -> None:

@@ -59,7 +59,8 @@ class ObjectsHistory:
 
     def latest_observed_version(self, key: str, time_s: float) -> int:
         """Return the newest version of the cell that any client had observed before `time_s`."""
-        return max((version for observed_s, version in self._observed.get(key, ()) if observed_s < time_s), default=0)
+        # Versions increase along the list.
+        return next((version for at_s, version in reversed(self._observed.get(key, ())) if at_s < time_s), 0)
 
     # --- final checks ------------------------------------------------------------------------
 

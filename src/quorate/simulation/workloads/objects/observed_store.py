@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Final
-from zlib import crc32
 
 from quorate.consensus.api.replica import NodeId
 from quorate.services.api import SnapshotChunks, SnapshotLoader
@@ -12,7 +11,7 @@ from quorate.services.objects.store.snapshot import SnapshotHeader
 from quorate.services.objects.store.store import ApplyResult, Store
 from quorate.services.objects.store.table import Table
 from quorate.services.objects.store.task_index import QUEUE_COUNT, TaskIndex
-from quorate.simulation.invariants.state_hash import StateHashChecker
+from quorate.simulation.invariants.state_hash import StateHashChecker, checksum_of
 from quorate.simulation.workloads.etcd.observed_store import COMMAND_COUNT, CountedChunks, CountedLoader
 
 ROWS_PER_CHUNK: Final = 4
@@ -33,13 +32,13 @@ class ObservedStore(Store):
         before = self.revision, self.log_time_ms
         results = super().apply(commands, time_ms)
         self.applied_count += len(commands)
-        self._checker.check_batch(self._node, self.applied_count, crc32(repr((commands, time_ms, results)).encode()))
+        self._checker.check_batch(self._node, self.applied_count, checksum_of(commands, time_ms, results))
         self._check_order(before)
         return results
 
     def _check_order(self, before: tuple[int, int]) -> None:
         after = self.revision, self.log_time_ms
-        if any(later < earlier for earlier, later in zip(before, after, strict=True)):
+        if after[0] < before[0] or after[1] < before[1]:
             text = f"node {self._node}: (revision, log time) went backwards from {before} to {after}"
             self._checker.report_violation("revision order", text)
 
@@ -72,4 +71,4 @@ class ObservedStore(Store):
         due = [self.due_tasks(1 << 47, len(self.tasks), queue) for queue in range(QUEUE_COUNT)]
         expired_ranges = None if self.evicted is None else self.evicted.ranges
         state = (self.revision, self.time_ms, self.horizon_ms, rows, due, expired_ranges, self.opaque_bytes)
-        self._checker.check_state(self._node, self.applied_count, crc32(repr(state).encode()))
+        self._checker.check_state(self._node, self.applied_count, checksum_of(state))
