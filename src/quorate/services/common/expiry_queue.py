@@ -56,12 +56,12 @@ class ExpiryQueue:
     def renew(self, id_: int, now_ms: int) -> bool:
         """Record a keep-alive and restart the timeout. Return False if the id is unknown or already expiring.
 
-        The deadline never moves back. A new leader's margin must outlast a renewal, because the previous leader may
-        still confirm a later keep-alive.
+        The heap entry stays where it is, so a new leader's margin outlasts a renewal. That is necessary, because the
+        previous leader may still confirm a later keep-alive.
         """
         if id_ not in self._deadline_ms:
             return False
-        self._deadline_ms[id_] = max(self._deadline_ms[id_], now_ms - self._paused_ms + self._timeout_ms[id_])
+        self._deadline_ms[id_] = now_ms - self._paused_ms + self._timeout_ms[id_]
         return True
 
     def remove(self, id_: int) -> None:
