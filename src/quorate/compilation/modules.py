@@ -50,6 +50,7 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.runtime.scheduler",
         ),
         "quorate_node": (
+            "quorate.node.replication.admission",
             "quorate.node.replication.driver",
             "quorate.node.replication.group",
             "quorate.node.replication.outbox",

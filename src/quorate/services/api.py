@@ -15,9 +15,9 @@ back with the result, typically the connection and a request ID. Waiters never l
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.server.input_scheduler import InputScheduler
@@ -28,9 +28,6 @@ from quorate.runtime.scheduler import Scheduler
 from quorate.security.principal import Principal
 from quorate.services.common.browse import DataBrowser
 from quorate.services.settings import ClientLimits
-
-LARGE_COMMAND_BYTES: Final = 32 << 10
-"""Commands of at least this size are subject to backpressure. See `Group.followers_caught_up`."""
 
 Waiter: TypeAlias = Any
 Result: TypeAlias = Any
@@ -216,6 +213,46 @@ class RejectReason(enum.Enum):
     NO_LEADER = "no leader is known"
     DISK_FULL = "the disk is full"
     STOPPING = "the node is stopping"
+    OVERLOADED = "too many commands are queued"
+
+
+class Cost(NamedTuple):
+    """An estimate of the work that a command causes on every replica, beyond what its size suggests."""
+
+    operations: int
+    """The number of operations that each take about as long as a small write."""
+    scanned: int = 0
+    """The number of stored items that the command examines. Commands that scan are rate-limited."""
+
+
+CostFunction: TypeAlias = Callable[[bytes], Cost | None]
+"""Returns the cost of a command, or None if its size says enough."""
+
+
+@dataclass(frozen=True, slots=True)
+class Flows:
+    """Divides a frontend's commands into *flows*, which share the group's capacity fairly when commands must queue.
+
+    The group calls these functions only if it cannot admit a whole batch at once.
+
+    Example:
+        ```python
+        by_connection = Flows(lambda request: request.connection, lambda _, request: request.connection.is_open)
+        ```
+    """
+
+    flow_of: Callable[[Waiter], Hashable] = lambda _: None
+    """Returns the key of a waiter's flow, usually its connection."""
+    recheck: Callable[[bytes, Waiter], bool] = lambda _command, _waiter: True
+    """Called with a queued command and its waiter, at least once before the command leaves the queue. It returns False
+    to withdraw the command, whose waiter is then not returned in any other way. It must not submit commands.
+    """
+    is_ordered: bool = True
+    """If False, a small command without a cost may overtake the queued commands of its own flow."""
+
+
+SINGLE_FLOW: Final = Flows()
+"""Puts all commands in the flow with the key None."""
 
 
 class ConsistencyLevel(enum.Enum):
@@ -273,9 +310,9 @@ class Group(Protocol):
     Example:
         ```python
         # The result arrives in `Frontend.on_applied`, together with the waiter.
-        group.submit([command], [(connection, request_id)])
-        if group.is_overloaded():
-            connection.pause_reading()  # Resume in `Frontend.on_drain`.
+        group.submit([command], [request], flows=by_connection)
+        if group.defer_if_backlogged(request.connection, transport.resume_reading):
+            transport.pause_reading()
         ```
     """
 
@@ -283,11 +320,20 @@ class Group(Protocol):
     leadership: Leadership
     random: RandomSource
 
-    def submit(self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None = None) -> None:
+    def submit(
+        self,
+        commands: Sequence[bytes],
+        waiters: Sequence[Waiter],
+        term: int | None = None,
+        flows: Flows = SINGLE_FLOW,
+        cost: CostFunction | None = None,
+    ) -> bool:
         """Replicate commands and apply them on every node.
 
-        The commands of one frontend are applied in the order of submission. Each waiter is returned exactly once,
-        through `Frontend.on_applied`, `Frontend.on_rejected` or `Frontend.on_outcome_unknown`.
+        The commands of one flow are applied in the order of submission. Each waiter is returned exactly once, through
+        `Frontend.on_applied`, `Frontend.on_rejected` or `Frontend.on_outcome_unknown`. When a command is lost or finds
+        no leader or no room in the queue, the later commands that its flow has submitted by then fail too. A full disk
+        or an ended `term` can fail a single command, as an error result does.
 
         This works on any node, because followers forward commands to the leader. While no leader is known, commands
         wait for up to `limits.leader_wait_timeout_ms` and are then rejected.
@@ -298,6 +344,20 @@ class Group(Protocol):
             term: If given, the commands are valid only while this node is the leader in this term. Those that are not
                 yet in flight when that leadership ends are rejected. None of them can therefore be applied after a read
                 index of a later leader has completed.
+            flows: Assigns each command to a flow. One batch may mix many flows.
+            cost: Estimates the work of each command. Omit it if the batch has only simple commands, which is faster.
+
+        Returns:
+            False if a command had to be queued, so that its flow may now be backlogged.
+        """
+        ...
+
+    def defer_if_backlogged(self, flow: Hashable, resume: Callable[[], None]) -> bool:
+        """Return whether the frontend should stop reading from a flow's client, because too much is queued.
+
+        Args:
+            flow: The key of the flow.
+            resume: If the result is True, this is called once when the frontend may continue.
         """
         ...
 
@@ -340,21 +400,6 @@ class Group(Protocol):
 
         Args:
             reason: An explanation for the log.
-        """
-        ...
-
-    def is_overloaded(self) -> bool:
-        """Return whether so many commands are waiting that the frontend should stop reading from its clients.
-
-        `Frontend.on_drain` is called when this becomes false again.
-        """
-        ...
-
-    def followers_caught_up(self) -> bool:
-        """Return whether the other nodes have applied the last large command that this frontend submitted.
-
-        The frontend should delay its next large command until they have, because the writes of their clients would
-        otherwise queue behind both. `Frontend.on_drain` is called when this becomes true.
         """
         ...
 
@@ -460,13 +505,6 @@ class Frontend(Protocol):
 
     def on_restored(self) -> None:
         """Discard everything derived from the old state, because a snapshot from a peer has replaced the store."""
-        ...
-
-    def on_drain(self) -> None:
-        """Resume submitting commands after backpressure.
-
-        Called when `Group.is_overloaded` becomes false or `Group.followers_caught_up` becomes true.
-        """
         ...
 
     def on_leadership_change(self, leadership: Leadership) -> None:

@@ -34,7 +34,7 @@ class InProcessFrontend:
         self._on_change = on_change
         self._on_leadership = on_leadership
         self._has_capacity = asyncio.Event()
-        """This event is set unless the group is overloaded."""
+        """This event is set unless the commands are backlogged."""
         self._has_capacity.set()
         self._in_flight = 0
         self._pending_reads: dict[asyncio.Future[ReadInfo | None], None] = {}
@@ -45,7 +45,7 @@ class InProcessFrontend:
 
         Raises the state machine's `CommandError`, `Refused` or `OutcomeUnknown`.
         """
-        while self.group.is_overloaded() and not self._stopped:
+        while not self._stopped and self.group.defer_if_backlogged(None, self._has_capacity.set):
             self._has_capacity.clear()
             await self._has_capacity.wait()
         if self._stopped:
@@ -111,9 +111,6 @@ class InProcessFrontend:
 
     def on_restored(self) -> None:
         self._on_change()
-
-    def on_drain(self) -> None:
-        self._has_capacity.set()
 
     def on_leadership_change(self, leadership: Leadership) -> None:
         self._on_leadership(leadership)

@@ -72,11 +72,10 @@ MUTANTS: Final = (
         (
             Change(
                 _PROPOSALS,
-                "self._in_flight[self._sequence] = _InFlightBatch(waiters, weight_bytes, first.term)\n",
-                """self._in_flight[self._sequence] = _InFlightBatch(waiters, weight_bytes, first.term)
+                "self._in_flight[self._sequence] = _InFlightBatch(waiters, weight_bytes, first.term, charges)\n",
+                """self._in_flight[self._sequence] = _InFlightBatch(waiters, weight_bytes, first.term, charges)
         if self._held_until:
-            pending.appendleft(_Submission(commands, waiters, weight_bytes, first.term))
-            self._waiting_bytes += weight_bytes
+            pending.appendleft(_Submission(commands, waiters, weight_bytes, first.term, []))
             self._held_until = False
 """,
             ),

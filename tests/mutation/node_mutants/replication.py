@@ -152,18 +152,19 @@ MUTANTS: Final = (
             ),
             Change(
                 _PROPOSALS,
-                "self._in_flight[self._sequence] = _InFlightBatch(waiters, weight_bytes, first.term)",
-                "self._in_flight[self._sequence] = _InFlightBatch(waiters, weight_bytes, first.term, commands)",
+                "_InFlightBatch(waiters, weight_bytes, first.term, charges)",
+                "_InFlightBatch(waiters, weight_bytes, first.term, commands, charges)",
             ),
             Change(
                 _PROPOSALS,
-                """self._release(sum(item.weight_bytes for item in in_flight.values()))
-        for item in in_flight.values():
+                """for item in in_flight.values():
+            self._release(item.charges)
             self.callbacks.on_outcome_unknown(item.waiters)
         self.reject_pending(RejectReason.NO_LEADER)
 """,
                 """for item in reversed(in_flight.values()):
-            self._pending.appendleft(_Submission(item.commands, item.waiters, item.weight_bytes, item.term))
+            retry = _Submission(item.commands, item.waiters, item.weight_bytes, item.term, item.charges)
+            self._pending.appendleft(retry)
 """,
             ),
         ),

@@ -56,11 +56,11 @@ MUTANTS: Final = (
         "A rejected write has no effect: a write in flight during a leader change is reported as rejected",
         Change(
             _WRITE_QUEUE,
-            """self._fail_in_flight(
+            """self._fail_all(
             waiters, EtcdError.TIMEOUT_LEADER_FAILED if leader_changed else EtcdError.TIMEOUT_CONNECTION_LOST
         )
 """,
-            "self._fail_in_flight(waiters, EtcdError.NO_LEADER)\n",
+            "self._fail_all(waiters, EtcdError.NO_LEADER)\n",
         ),
     ),
     _etcd(

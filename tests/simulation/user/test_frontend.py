@@ -47,12 +47,14 @@ class FakeGroup(FakeGroupBase):
         self.commands: list[bytes] = []
         self.waiters: list[Any] = []
         self.overloaded = False
+        self.resume: Callable[[], None] = lambda: None
 
-    def submit(self, commands: Sequence[bytes], waiters: Sequence[Any], term: int | None = None) -> None:
+    def append(self, commands: Sequence[bytes], waiters: Sequence[Any], term: int | None) -> None:
         self.commands += commands
         self.waiters += waiters
 
-    def is_overloaded(self) -> bool:
+    def defer_if_backlogged(self, flow: object, resume: Callable[[], None]) -> bool:
+        self.resume = resume
         return self.overloaded
 
     def read_index(self, callback: Callable[[bool], None]) -> None:
@@ -62,9 +64,6 @@ class FakeGroup(FakeGroupBase):
         raise AssertionError
 
     def quorum_contact_ms(self) -> int | None:
-        raise AssertionError
-
-    def now_ms(self) -> int:
         raise AssertionError
 
     def wall_ms(self) -> int:
@@ -181,7 +180,7 @@ def test_overloaded_group_pauses_submission_until_drained() -> None:
     harness.settle()
     assert harness.group.commands == [b"first"]
     harness.group.overloaded = False
-    harness.on_server(harness.frontend.on_drain)
+    harness.on_server(harness.group.resume)
     assert harness.group.commands == [b"first", b"second"]
 
 

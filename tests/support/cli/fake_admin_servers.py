@@ -59,6 +59,8 @@ def make_group_status(group: int, service: str, node: int, voters: list[int], le
         "last_index": 1200,
         "snapshot_index": 0,
         "snapshot_bytes": 2048 * node,
+        "queued_write_cost": 0,
+        "in_flight_write_cost": 0,
         "voters": voters,
         "learners": [],
         "old_voters": [],

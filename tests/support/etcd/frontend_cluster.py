@@ -52,12 +52,11 @@ class FakeGroup(FakeGroupBase):
         self.node_id = node_id
         self.random: RandomSource = random.Random(node_id)
         self.leadership = cluster.leadership_of(node_id)
-        self.overloaded = False
         self.submissions: list[int] = []
         """The number of commands in each submission."""
         self.read_index_count = 0
 
-    def submit(self, commands: Sequence[bytes], waiters: Sequence[Any], term: int | None = None) -> None:
+    def append(self, commands: Sequence[bytes], waiters: Sequence[Any], term: int | None) -> None:
         self.submissions.append(len(commands))
         self._cluster.log.append(Submission(self.node_id, commands, waiters, term))
         self._cluster.schedule()
@@ -67,8 +66,8 @@ class FakeGroup(FakeGroupBase):
         self._cluster.pending_read_indexes.append(callback)
         self._cluster.schedule()
 
-    def is_overloaded(self) -> bool:
-        return self.overloaded
+    def on_not_admitted(self, waiters: Sequence[Any], reason: RejectReason) -> None:
+        self._cluster.nodes[self.node_id].frontend.on_rejected(waiters, reason)
 
     def send_message(self, node: int, message: bytes) -> None:
         self._cluster.deliver(self.node_id, node, message)
@@ -206,6 +205,7 @@ class FrontendCluster:
         if self._ticker is not None:
             self._ticker.cancel()
         for node in self.nodes:
+            node.group.admission.reject_queued(RejectReason.STOPPING)
             await node.frontend.stop()
 
     # --- Test controls -----------------------------------------------------------------------
@@ -253,9 +253,7 @@ class FrontendCluster:
             callback(False)
 
     def set_overloaded(self, node: int, overloaded: bool) -> None:
-        self.nodes[node].group.overloaded = overloaded
-        if not overloaded:
-            self.nodes[node].frontend.on_drain()
+        self.nodes[node].group.set_overloaded(overloaded)
 
     # --- Group implementation ------------------------------------------------------------------
 
@@ -274,6 +272,8 @@ class FrontendCluster:
 
     def _take_pending(self) -> list[Submission]:
         log, self.log = self.log, []
+        for submission in log:
+            self.nodes[submission.node].group.release(submission.waiters)
         return log
 
     def _apply(self) -> None:
@@ -296,11 +296,14 @@ class FrontendCluster:
         pending_read_indexes, self.pending_read_indexes = self.pending_read_indexes, []
         for callback in pending_read_indexes:
             callback(self.leader is not None)
+        for node in self.nodes:
+            node.group.admission.flush()
 
     def _tick(self) -> None:
         self._ticker = asyncio.get_running_loop().call_later(TICK_S, self._tick)
         for node in self.nodes:
             node.frontend.tick(node.group.now_ms())
+            node.group.admission.flush()
 
     def _record_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         self.errors.append(context.get("exception") or RuntimeError(context["message"]))

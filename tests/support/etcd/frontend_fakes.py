@@ -13,6 +13,7 @@ from quorate.net.grpc.status import Code
 from quorate.runtime.random_source import RandomSource
 from quorate.runtime.steps import Steps
 from quorate.security.principal import ANONYMOUS, AuthMethod, Principal
+from quorate.services.api import RejectReason
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.mvcc.response_parts import ResponseParts
 from quorate.services.etcd.pipeline.proposer import Proposal
@@ -100,9 +101,6 @@ class PipelineHarness(FakeGroupBase):
     def __init__(self, max_command_bytes: int = 100, quota_bytes: int = 2 << 30) -> None:
         self.random: RandomSource = random.Random(1)
         self.leadership = Leadership(Role.LEADER, 0, 1, True)
-        self.overloaded = False
-        self.overload_threshold_bytes: int | None = None
-        """The group becomes overloaded once more than this many bytes have been submitted in total."""
         self.time_ms = 1_000
         self.submitted: list[tuple[Sequence[bytes], Sequence[Any]]] = []
         self.read_index_callbacks: list[Callable[[bool], None]] = []
@@ -126,16 +124,13 @@ class PipelineHarness(FakeGroupBase):
         if scheduled_flushes:
             self.writes.flush()
             self.reads.flush()
-
-    def drain(self) -> None:
-        self.overloaded = False
-        self.writes.on_drain()
-        self.run_iteration()
+        self.admission.flush()
 
     def tick(self, after_ms: int) -> None:
         self.time_ms += after_ms
         self.writes.tick(self.time_ms)
         self.reads.tick(self.time_ms)
+        self.admission.drop_withdrawn()
 
     def propose(self, command: bytes = b"p") -> FakeUnaryCall:
         client = FakeUnaryCall()
@@ -188,21 +183,19 @@ class PipelineHarness(FakeGroupBase):
     def apply(self, *submissions: int, revision: int = 9) -> None:
         """Apply the submissions with the given indexes as one batch."""
         waiters = [waiter for index in submissions for waiter in self.submitted[index][1]]
+        self.release(waiters)
         self.writes.on_applied([Result(revision, b"")] * len(waiters), waiters)
 
     # --- services.api.Group -------------
 
-    def submit(self, commands: Sequence[bytes], waiters: Sequence[Any], term: int | None = None) -> None:
+    def append(self, commands: Sequence[bytes], waiters: Sequence[Any], term: int | None) -> None:
         self.submitted.append((list(commands), list(waiters)))
-        if self.overload_threshold_bytes is not None:
-            submitted_bytes = sum(len(command) for batch, _ in self.submitted for command in batch)
-            self.overloaded = submitted_bytes > self.overload_threshold_bytes
 
     def read_index(self, callback: Callable[[bool], None]) -> None:
         self.read_index_callbacks.append(callback)
 
-    def is_overloaded(self) -> bool:
-        return self.overloaded
+    def on_not_admitted(self, waiters: Sequence[Any], reason: RejectReason) -> None:
+        self.writes.on_rejected(waiters, reason)
 
     def send_message(self, node: int, message: bytes) -> None:
         raise AssertionError("the components under test must not send messages")

@@ -25,6 +25,8 @@ def group(service: str = "zookeeper", **changes: Any) -> dict[str, Any]:
         "match_indexes": {"1": 12345678911, "2": 12345678901, "3": 0},
         "snapshot_index": 12345670000,
         "snapshot_bytes": 4096,
+        "queued_write_cost": 0,
+        "in_flight_write_cost": 0,
         "corruption_checks": 21,
         "divergent_voters": [],
         "store": {"version": 4, "voters": 3} if service == "cluster" else {"znodes": 7, "sessions": 3},

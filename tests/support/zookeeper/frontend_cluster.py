@@ -50,18 +50,17 @@ class FakeGroup(FakeGroupBase):
         self.node_id = node_id
         self.random: RandomSource = random.Random(node_id)
         self.leadership = cluster.leadership_of(node_id)
-        self.overloaded = False
         self.submissions = 0
 
-    def submit(self, commands: Sequence[bytes], waiters: Sequence[Any], term: int | None = None) -> None:
+    def append(self, commands: Sequence[bytes], waiters: Sequence[Any], term: int | None) -> None:
         self.submissions += 1
         self.cluster.submit(self.node_id, list(commands), list(waiters), term)
 
     def read_index(self, callback: Callable[[bool], None]) -> None:
         self.cluster.read_index(callback)
 
-    def is_overloaded(self) -> bool:
-        return self.overloaded
+    def on_not_admitted(self, waiters: Sequence[Any], reason: RejectReason) -> None:
+        self.cluster.nodes[self.node_id].frontend.on_rejected(waiters, reason)
 
     def send_message(self, node: int, message: bytes) -> None:
         self.cluster.send_message(self.node_id, node, message)
@@ -192,10 +191,13 @@ class Cluster:
         """Discard all pending commands and report their outcome as unknown."""
         for submission in self._take_pending():
             self.nodes[submission.node_id].frontend.on_outcome_unknown(submission.waiters)
+        self.reject_pending(RejectReason.NO_LEADER)
 
     def reject_pending(self, reason: RejectReason) -> None:
         for submission in self._take_pending():
             self.nodes[submission.node_id].frontend.on_rejected(submission.waiters, reason)
+        for node in self.nodes.values():
+            node.group.admission.reject_queued(reason)
 
     def expire(self, session: int) -> None:
         """Submit the expiry of a session, as if it had timed out on the leader."""
@@ -206,12 +208,6 @@ class Cluster:
         for node in self.nodes.values():
             for connection in list(node.frontend.connections):
                 connection.transport.abort()
-
-    def set_overloaded(self, node_id: int, overloaded: bool) -> None:
-        node = self.nodes[node_id]
-        node.group.overloaded = overloaded
-        if not overloaded:
-            node.frontend.on_drain()
 
     # --- called by FakeGroup -------------------------------------------------------------------
 
@@ -238,6 +234,8 @@ class Cluster:
 
     def _take_pending(self) -> list[Submission]:
         log, self._log = self._log, []
+        for submission in log:
+            self.nodes[submission.node_id].group.release(submission.waiters)
         return log
 
     def _apply(self) -> None:
@@ -271,10 +269,13 @@ class Cluster:
                         yield
         for callback in read_callbacks:
             self._call_guarded(callback, self.leader is not None)
+        for node in self.nodes.values():
+            self._call_guarded(node.group.admission.flush)
 
     def _tick(self) -> None:
         for node in self.nodes.values():
             self._call_guarded(node.frontend.tick, node.group.now_ms())
+            self._call_guarded(node.group.admission.flush)
         self._ticker = self.loop.call_later(TICK_S, self._tick)
 
     def _call_guarded(self, call: Callable[..., None], *args: Any) -> None:

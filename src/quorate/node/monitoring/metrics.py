@@ -145,6 +145,8 @@ _GROUP_GAUGES: Final = MappingProxyType(
         "applied_index": ("applied_index", "Highest log index that this node has applied."),
         "snapshot_index": ("snapshot_index", "Log index of this node's latest snapshot."),
         "snapshot_bytes": ("snapshot_size_bytes", "Size of this node's latest snapshot."),
+        "queued_write_cost": ("write_cost_queued", "Cost of the writes that wait for admission, in byte equivalents."),
+        "in_flight_write_cost": ("write_cost_in_flight", "Cost of the writes that were admitted and not yet applied."),
         "membership_version": (
             "group_membership_version",
             "Membership version that the group has adopted, or -1 during a reconfiguration.",

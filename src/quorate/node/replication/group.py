@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
 
 from quorate.consensus.api.membership import CONFIG_PREFIX
@@ -27,7 +27,7 @@ from quorate.consensus.api.replica import (
 )
 from quorate.net.peer.connection import Direction
 from quorate.node.host.environment import NodeEnvironment
-from quorate.node.replication.apply_lag import ApplyLagGate
+from quorate.node.replication.admission import LARGE_COMMAND_BYTES, ApplyLagGate
 from quorate.node.replication.corruption_check import CorruptionChecker
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import (
@@ -44,7 +44,9 @@ from quorate.node.replication.read_consistency import ReadConsistencyGate
 from quorate.node.replication.snapshot_header import SnapshotHeader
 from quorate.runtime.random_source import RandomSource
 from quorate.services.api import (
-    LARGE_COMMAND_BYTES,
+    SINGLE_FLOW,
+    CostFunction,
+    Flows,
     Frontend,
     ReadInfo,
     ReadOptions,
@@ -119,7 +121,13 @@ class ReplicatedGroup:
         self._host = host
         self._codec = host.payload_codec
         self.proposals = ProposalQueue(
-            group_id, config.node_id, boot_id, host, leader_wait_timeout_ms, config.max_uncommitted_bytes
+            group_id,
+            config.node_id,
+            boot_id,
+            host,
+            leader_wait_timeout_ms,
+            config.max_uncommitted_bytes,
+            self._may_admit_large,
         )
         self._apply_lag = ApplyLagGate(group_id, config.node_id, self.replica, host)
         self._apply_limits = environment.apply_limits
@@ -155,7 +163,7 @@ class ReplicatedGroup:
 
     def attach(self, frontend: Frontend) -> None:
         self._frontend = frontend
-        self.proposals.attach(FrontendCallbacks(frontend.on_rejected, frontend.on_outcome_unknown, frontend.on_drain))
+        self.proposals.attach(FrontendCallbacks(frontend.on_rejected, frontend.on_outcome_unknown))
 
     async def open(self, timeout_ms: int) -> None:
         """Open the frontend to clients once this node has applied everything that was committed before this call.
@@ -179,9 +187,19 @@ class ReplicatedGroup:
 
     # --- services.api.Group ------------------------------------------------------------------
 
-    def submit(self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None = None) -> None:
-        self.proposals.submit(commands, waiters, term)
+    def submit(
+        self,
+        commands: Sequence[bytes],
+        waiters: Sequence[Waiter],
+        term: int | None = None,
+        flows: Flows = SINGLE_FLOW,
+        cost: CostFunction | None = None,
+    ) -> bool:
         self._host.mark_ready(self.group_id)
+        return self.proposals.admission.submit(commands, waiters, term, flows, cost)
+
+    def defer_if_backlogged(self, flow: Hashable, resume: Callable[[], None]) -> bool:
+        return self.proposals.admission.defer_if_backlogged(flow, resume)
 
     def read_index(self, callback: Callable[[bool], None]) -> None:
         self._queued_reads.append(callback)
@@ -198,12 +216,6 @@ class ReplicatedGroup:
 
     def transfer_leadership(self, reason: str) -> None:
         self._host.transfer_leadership(self.group_id, reason)
-
-    def is_overloaded(self) -> bool:
-        return self.proposals.is_overloaded()
-
-    def followers_caught_up(self) -> bool:
-        return self._apply_lag.followers_caught_up()
 
     def send_message(self, node: NodeId, message: bytes) -> None:
         if self._host.send(self.group_id, node, ServiceMessage(message)):
@@ -244,6 +256,8 @@ class ReplicatedGroup:
             "caught_up": list(status.caught_up),
             "snapshot_index": self.snapshot_index,
             "snapshot_bytes": self.snapshot_bytes,
+            "queued_write_cost": self.proposals.admission.queued_cost,
+            "in_flight_write_cost": self.proposals.admission.in_flight_cost(),
             "corruption_checks": self.corruption_checker.completed_checks,
             "divergent_voters": self.corruption_checker.divergent_voters(),
             "store": self.store.stats(),
@@ -303,9 +317,12 @@ class ReplicatedGroup:
             raise AssertionError(f"unexpected message for a group: {message!r}")
 
     def check_apply_lag(self) -> None:
-        """Notify the frontend if large commands may resume, because the other nodes caught up or the wait timed out."""
-        if self._apply_lag.just_caught_up() and not self.proposals.is_overloaded():
-            self.frontend.on_drain()
+        """Schedule a flush if commands are queued, because a node has applied more and a large one may now go."""
+        if self.proposals.admission.needs_flush():
+            self._host.schedule()
+
+    def _may_admit_large(self) -> bool:
+        return self._apply_lag.is_open(self.applied_index)
 
     def on_checksum_request(self, request: ChecksumRequest) -> None:
         """Compute the checksum when the store reaches the requested index.
@@ -407,7 +424,6 @@ class ReplicatedGroup:
 
     def tick(self, now_ms: int) -> None:
         self.proposals.tick(now_ms)
-        self.check_apply_lag()
         self.frontend.tick(now_ms)
 
     def is_installing(self) -> bool:
@@ -498,8 +514,9 @@ class ReplicatedGroup:
             self.bytes_since_snapshot += len(entry.payload)
         self.applied_index = entry.index
         self.applied_term = entry.term
-        if large_origins:
+        if len(entry.payload) >= LARGE_COMMAND_BYTES:
             self._apply_lag.notify_applied(large_origins)
+            self.check_apply_lag()
         if entry.index == self._checksum_index:
             self.corruption_checker.compute_checksum()
 

@@ -1,5 +1,7 @@
 """Batches submitted commands into log entries, or forwards them to the leader, and tracks their waiters.
 
+Commands arrive through the `AdmissionController`, and keep their order from then on.
+
 A batch is proposed or forwarded only once, because this layer cannot know whether a write that was in flight during a
 leader change took effect. Its waiters are notified through `on_outcome_unknown`. All commands still pending on this
 node are rejected at the same time, so that a client's later write never overtakes an earlier one whose outcome is
@@ -29,6 +31,7 @@ from typing import NamedTuple
 
 from quorate.consensus.api.replica import Leadership, NodeId, Propose, Rejection, Role
 from quorate.net.peer.connection import Direction
+from quorate.node.replication.admission import COMMAND_OVERHEAD_BYTES, AdmissionController, Charge
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import (
     Batch,
@@ -64,10 +67,6 @@ LINGER_MIN_COMMANDS = 32
 """While an entry with at least this many commands is in flight, new commands accumulate for the next entry."""
 LINGER_MS = 4
 """The maximum time that commands accumulate, so that entries are still pipelined to distant peers."""
-MAX_WAITING_BYTES = 8 << 20
-"""The size of a group's pending and in-flight commands on one node above which its frontend stops reading."""
-COMMAND_OVERHEAD_BYTES = 32
-"""Added to the size of each command, so that the number of tiny commands is bounded too."""
 MAX_LATENCY_SAMPLES = 256
 MAX_PAUSE_MS = 2_000
 """A paused node resumes after this time if it learns nothing more about the leadership transfer."""
@@ -81,6 +80,7 @@ class _Submission(NamedTuple):
     weight_bytes: int
     term: int | None
     """The only term in which this node, as leader, may propose the commands, or None if any leader may."""
+    charges: Sequence[Charge]
 
 
 @dataclass(slots=True)
@@ -91,6 +91,7 @@ class _InFlightBatch:
     weight_bytes: int
     term: int | None
     """The term restriction of the original submission."""
+    charges: Sequence[Charge]
 
 
 class _TransferPause(NamedTuple):
@@ -103,11 +104,10 @@ class _TransferPause(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class FrontendCallbacks:
-    """The frontend's callbacks for rejected commands, unknown outcomes and the end of backpressure."""
+    """The frontend's callbacks for rejected commands and unknown outcomes."""
 
     on_rejected: Callable[[Sequence[Waiter], RejectReason], None]
     on_outcome_unknown: Callable[[Sequence[Waiter]], None]
-    on_drain: Callable[[], None]
 
 
 class ProposalQueue:
@@ -121,7 +121,9 @@ class ProposalQueue:
         host: GroupHost,
         leader_wait_timeout_ms: int,
         max_uncommitted_bytes: int,
+        may_admit_large: Callable[[], bool],
     ) -> None:
+        self.admission = AdmissionController(self._on_admitted, self._on_not_admitted, may_admit_large, host.now_ms)
         self._group_id = group_id
         self._node_id = node_id
         self._boot_id = boot_id
@@ -155,10 +157,8 @@ class ProposalQueue:
         """The sequence number of the batch that is being timed. Only one batch is timed at once."""
         self._sample_start_s = 0.0
         """The time at which that batch was sent."""
-        self._waiting_bytes = 0
         self._leaderless_since_ms: int | None = None
         """The time since which commands have been pending with no reachable leader."""
-        self._overloaded = False
         self._pause: _TransferPause | None = None
         self._callbacks: FrontendCallbacks | None = None
 
@@ -171,31 +171,28 @@ class ProposalQueue:
         assert self._callbacks is not None, "the frontend must be attached before the group accepts commands"
         return self._callbacks
 
-    # --- called by the frontend --------------------------------------------------------------
-
-    def submit(self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None = None) -> None:
-        """Queue commands for the next flush, with one waiter each. See `Group.submit`."""
-        assert len(commands) == len(waiters) > 0
+    def _on_admitted(
+        self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None, charge: Charge
+    ) -> None:
+        """Queue commands for the next flush, in parts that fit in an entry. The last part carries the charge."""
         for start in range(0, len(commands), MAX_ENTRY_COMMANDS):
             end = start + MAX_ENTRY_COMMANDS
-            self._enqueue(commands[start:end], waiters[start:end], term)
-        if self._waiting_bytes > MAX_WAITING_BYTES:
-            self._overloaded = True
-        self._host.schedule()
+            self._enqueue(commands[start:end], waiters[start:end], term, [charge] if end >= len(commands) else [])
 
-    def _enqueue(self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None) -> None:
+    def _on_not_admitted(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
+        self.callbacks.on_rejected(waiters, reason)
+
+    def _enqueue(
+        self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None, charges: Sequence[Charge]
+    ) -> None:
         """Queue a submission, splitting it in half until each part is small enough or is a single command."""
         weight_bytes = sum(map(len, commands)) + COMMAND_OVERHEAD_BYTES * len(commands)
         if weight_bytes > LARGE_BATCH_BYTES and len(commands) > 1:
             half = len(commands) // 2
-            self._enqueue(commands[:half], waiters[:half], term)
-            self._enqueue(commands[half:], waiters[half:], term)
-            return
-        self._pending.append(_Submission(commands, waiters, weight_bytes, term))
-        self._waiting_bytes += weight_bytes
-
-    def is_overloaded(self) -> bool:
-        return self._overloaded
+            self._enqueue(commands[:half], waiters[:half], term, [])
+            self._enqueue(commands[half:], waiters[half:], term, charges)
+        else:
+            self._pending.append(_Submission(commands, waiters, weight_bytes, term, charges))
 
     def take_latencies_ms(self) -> list[float]:
         """Return the write latencies sampled since the last call.
@@ -209,6 +206,8 @@ class ProposalQueue:
 
     def flush(self, leadership: Leadership, uncommitted_bytes: Callable[[], int]) -> None:
         """Propose or forward the pending commands, as far as leadership, disk space and backpressure allow."""
+        if self.admission.needs_flush():
+            self.admission.flush()
         if self._pending and self._host.is_disk_full():
             # This applies to followers too: a node that cannot store a write's entry could never respond to it.
             self.reject_pending(RejectReason.DISK_FULL)
@@ -351,6 +350,7 @@ class ProposalQueue:
         pending = self._pending
         first = pending.popleft()
         commands, waiters, weight_bytes = list(first.commands), list(first.waiters), first.weight_bytes
+        charges = list(first.charges)
         while (
             pending
             and weight_bytes + pending[0].weight_bytes <= budget_bytes
@@ -361,9 +361,10 @@ class ProposalQueue:
             submission = pending.popleft()
             commands.extend(submission.commands)
             waiters.extend(submission.waiters)
+            charges.extend(submission.charges)
             weight_bytes += submission.weight_bytes
         self._sequence += 1
-        self._in_flight[self._sequence] = _InFlightBatch(waiters, weight_bytes, first.term)
+        self._in_flight[self._sequence] = _InFlightBatch(waiters, weight_bytes, first.term, charges)
         self._in_flight_bytes += weight_bytes
         if self._latencies_ms is not None and self._sampled_sequence not in self._in_flight:
             self._sampled_sequence, self._sample_start_s = self._sequence, self._host.clock()
@@ -384,7 +385,9 @@ class ProposalQueue:
         """Return a batch that could not be proposed or forwarded to the front of the pending queue."""
         in_flight = self._in_flight.pop(batch.sequence)
         self._in_flight_bytes -= in_flight.weight_bytes
-        self._pending.appendleft(_Submission(batch.commands, in_flight.waiters, in_flight.weight_bytes, in_flight.term))
+        self._pending.appendleft(
+            _Submission(batch.commands, in_flight.waiters, in_flight.weight_bytes, in_flight.term, in_flight.charges)
+        )
 
     def _reject_stale_terms(self, leadership: Leadership) -> None:
         """Reject the pending commands that are restricted to a term in which this node is no longer the leader."""
@@ -442,7 +445,11 @@ class ProposalQueue:
 
     def has_queued(self) -> bool:
         """Return whether `flush` has commands to propose or forward, or a wait for a leader to end."""
-        return bool(self._pending or self._forwarded) or self._leaderless_since_ms is not None
+        return (
+            bool(self._pending or self._forwarded)
+            or self.admission.needs_flush()
+            or self._leaderless_since_ms is not None
+        )
 
     def is_idle(self) -> bool:
         """Return whether no local batch is in flight and no forwarded batch is queued."""
@@ -460,7 +467,7 @@ class ProposalQueue:
         if in_flight is None:
             return
         self._in_flight_bytes -= in_flight.weight_bytes
-        self._release(in_flight.weight_bytes)
+        self._release(in_flight.charges)
         if rejection.disk_full:
             self.callbacks.on_rejected(in_flight.waiters, RejectReason.DISK_FULL)
         else:
@@ -478,7 +485,7 @@ class ProposalQueue:
         if in_flight is None:
             return None
         self._in_flight_bytes -= in_flight.weight_bytes
-        self._release(in_flight.weight_bytes)
+        self._release(in_flight.charges)
         if self._latencies_ms is not None and batch.sequence == self._sampled_sequence:
             self._latencies_ms.append((self._host.clock() - self._sample_start_s) * 1000)
         self._confirm_pause_if_drained()
@@ -507,8 +514,8 @@ class ProposalQueue:
             return
         in_flight, self._in_flight = self._in_flight, {}
         self._in_flight_bytes = 0
-        self._release(sum(item.weight_bytes for item in in_flight.values()))
         for item in in_flight.values():
+            self._release(item.charges)
             self.callbacks.on_outcome_unknown(item.waiters)
         self.reject_pending(RejectReason.NO_LEADER)
 
@@ -516,10 +523,11 @@ class ProposalQueue:
         """Reject all commands that have not been proposed or forwarded yet."""
         pending, self._pending = self._pending, deque()
         self._reject(pending, reason)
+        self.admission.reject_queued(reason)
 
     def _reject(self, submissions: Collection[_Submission], reason: RejectReason) -> None:
-        self._release(sum(pending.weight_bytes for pending in submissions))
         for pending in submissions:
+            self._release(pending.charges)
             self.callbacks.on_rejected(pending.waiters, reason)
 
     def tick(self, now_ms: int) -> None:
@@ -530,17 +538,18 @@ class ProposalQueue:
             # Retry periodically, because no event signals that the replica has abandoned a leadership transfer.
             self._propose_limit_bytes = self._max_uncommitted_bytes
             self._host.schedule()
+        if self.admission.needs_flush():
+            self.admission.drop_withdrawn()
+            self._host.schedule()  # No event signals that a scan or a large command has waited long enough.
         since_ms = self._leaderless_since_ms
         if since_ms is not None and now_ms - since_ms > self._leader_wait_timeout_ms:
             self._leaderless_since_ms = None
             self.reject_pending(RejectReason.NO_LEADER)
 
-    def _release(self, weight_bytes: int) -> None:
-        """Subtract completed commands from the backlog, and end backpressure once it is below half the limit."""
-        self._waiting_bytes -= weight_bytes
-        if self._overloaded and self._waiting_bytes < MAX_WAITING_BYTES // 2:
-            self._overloaded = False
-            self.callbacks.on_drain()
+    def _release(self, charges: Sequence[Charge]) -> None:
+        self.admission.release(charges)
+        if self.admission.needs_flush():
+            self._host.schedule()
 
 
 def _count_commands(batches: Sequence[Batch]) -> int:

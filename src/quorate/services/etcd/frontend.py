@@ -310,9 +310,6 @@ class EtcdFrontend:
     def on_outcome_unknown(self, waiters: Sequence[Waiter]) -> None:
         self._write_queue.on_outcome_unknown(waiters)
 
-    def on_drain(self) -> None:
-        self._write_queue.on_drain()
-
     def on_restored(self) -> None:
         self._watch_manager.on_restored()
         self._lessor.on_restored()

@@ -93,9 +93,6 @@ class ClusterFrontend:
     def on_restored(self) -> None:
         self._notify_listeners()
 
-    def on_drain(self) -> None:
-        """Do nothing, because membership commands are too rare to need backpressure."""
-
     def on_leadership_change(self, leadership: Leadership) -> None:
         self.leadership = leadership
 

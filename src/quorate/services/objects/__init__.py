@@ -18,7 +18,7 @@ A call such as `POST /stock/apples/take` takes this path:
 2. `execution.leader_forwarder` assigns a request id if there is none, and sends the call to the leader.
 3. On the leader, `execution.call_queues` batches it with other waiting calls to the same object.
 4. `workers.client` sends the batch to a worker process, where `quorate.objects.worker.executor` runs the method.
-5. The leader proposes the new state and the results as one `Commit`, through `execution.write_throttle`.
+5. The leader proposes the new state and the results as one `Commit`, through `execution.commits`.
 6. Every replica applies the commit in `store.store`. The leader then responds, through the node that received the call.
 
 Transactions start on the node that received them (`execution.transactions`), and reads are served there

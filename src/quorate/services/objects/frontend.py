@@ -25,6 +25,7 @@ from quorate.services.api import FrontendConfig, Group, ReadInfo, ReadOptions, R
 from quorate.services.objects.browse import ObjectsBrowser
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.call_queues import CallQueues, QueuedCall
+from quorate.services.objects.execution.commits import COMMIT_FLOW, Waiter
 from quorate.services.objects.execution.leader_forwarder import MAX_ID_ATTEMPTS, LeaderForwarder
 from quorate.services.objects.execution.messages import ForwardRequest, PeerMessenger
 from quorate.services.objects.execution.quota import Quota, opaque_key_bytes
@@ -41,7 +42,6 @@ from quorate.services.objects.execution.speculative_state import SpeculativeStat
 from quorate.services.objects.execution.sweeper import Sweeper
 from quorate.services.objects.execution.task_scheduler import TASK_TIMEOUT_MS, TaskScheduler
 from quorate.services.objects.execution.transactions import TransactionExecutor
-from quorate.services.objects.execution.write_throttle import Waiter, WriteThrottle
 from quorate.services.objects.store.commands import (
     OPAQUE_PREFIX,
     SWEEP_FORMAT,
@@ -93,14 +93,13 @@ class ObjectsFrontend:
         self._group: Final = group
         self._worker: Final = WorkerClient(worker, group.format)
         self._messenger: Final = PeerMessenger(group)
-        self._throttle: Final = WriteThrottle(group, self.on_drain)
         speculative, quota = SpeculativeState(store), Quota(store, config.limits.quota_bytes)
         self._quota: Final = quota
-        self._call_queues: Final = CallQueues(store, group, self._throttle, self._worker, speculative, quota)
+        self._call_queues: Final = CallQueues(store, group, self._worker, speculative, quota)
         self._read_only_calls: Final = ReadOnlyCalls(store, group, self._worker)
         self._forwarder: Final = LeaderForwarder(store, group, self._execute_as_leader, self._messenger)
         self._transactions: Final = TransactionExecutor(
-            store, group, self._throttle, self._worker, speculative, self._call_queues, self._forwarder, quota
+            store, group, self._worker, speculative, self._call_queues, self._forwarder, quota
         )
         self._scheduler: Final = TaskScheduler(store, group, self._worker, self._call_queues, self._run_task)
         self._idempotency_cache_bytes: Final = settings.idempotency_cache_bytes
@@ -418,14 +417,6 @@ class ObjectsFrontend:
     def on_restored(self) -> None:
         """Do nothing, because the components always read the store's current tables."""
 
-    def on_drain(self) -> None:
-        self._throttle.resume()
-        if not self._is_overloaded():
-            self._has_capacity.set()
-
-    def _is_overloaded(self) -> bool:
-        return self._group.is_overloaded() or self._throttle.is_overloaded()
-
     def on_leadership_change(self, leadership: Leadership) -> None:
         self._call_queues.on_leadership_change(leadership)
         self._scheduler.on_leadership_change()
@@ -441,7 +432,7 @@ class ObjectsFrontend:
                 self._forwarder.on_response(peer_message)
 
     def tick(self, now_ms: int) -> None:
-        if self._is_overloaded():
+        if self._group.defer_if_backlogged(COMMIT_FLOW, self._has_capacity.set):
             self._has_capacity.clear()
         self._call_queues.tick()
         self._read_only_calls.tick(now_ms)

@@ -4,7 +4,7 @@ The frontend connects these parts:
 
 - `Connection` parses requests and answers reads, using the shared `ServerContext`.
 - `ConnectionScheduler` batches the work of all connections once per event loop iteration.
-- `CommandSubmitter` submits writes to the replication group.
+- `WriteBatcher` submits writes to the replication group.
 - `ConnectionRegistry` tracks the open connections.
 - `SessionManager` opens sessions, and its `ExpiryManager` keeps them alive and expires them.
 
@@ -47,7 +47,7 @@ from quorate.services.zookeeper.server.handlers import encode_event
 from quorate.services.zookeeper.server.pending_requests import PendingConnect, PendingExpiry, Waiter
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.server.session_manager import SessionManager
-from quorate.services.zookeeper.server.submitter import CommandSubmitter
+from quorate.services.zookeeper.server.write_batcher import WriteBatcher
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.tree import EventItem, Result
@@ -60,6 +60,7 @@ REJECTION_CODES: Final[Mapping[RejectReason, ErrorCode | None]] = MappingProxyTy
         # or stops.
         RejectReason.NO_LEADER: None,
         RejectReason.STOPPING: None,
+        RejectReason.OVERLOADED: None,
         # The write was definitely not applied, and the connection is healthy. ZooKeeper stops when its disk is full,
         # but this server continues to serve reads. The write therefore gets an error that no recipe treats specially.
         RejectReason.DISK_FULL: ErrorCode.SYSTEM_ERROR,
@@ -82,13 +83,10 @@ class ZooKeeperFrontend:
         self.context: ServerContext[Connection] = ServerContext(store, group, config)
         self.watches = self.context.watches
         self.counters = self.context.counters
-        self.pipeline = self.context.pipeline
         self.scheduler = ConnectionScheduler(store, self.context.input_scheduler, self._submit_pending)
         self.connections = ConnectionRegistry(self.context)
-        self._submitter = CommandSubmitter(self.context)
-        self.sessions = SessionManager(
-            self.context, self.connections, self.scheduler, self._submitter, session_timeouts
-        )
+        self._writes = WriteBatcher(self.context)
+        self.sessions = SessionManager(self.context, self.connections, self.scheduler, self._writes, session_timeouts)
         self.expiry = self.sessions.expiry
         self.container_reaper = ContainerReaper()
         self.opened_ms = 0
@@ -130,15 +128,13 @@ class ZooKeeperFrontend:
         if self.expiry.is_tracking():
             self._reap_containers(now_ms)
         self.connections.abort_overdue(now_ms)
-        if self._submitter.large_writes:
-            self.scheduler.wake()  # The client of the large write in flight may have disconnected.
         self.sessions.check_limits(now_ms)
 
     def _reap_containers(self, now_ms: int) -> None:
         """Propose the deletion of empty containers. If a proposal is lost, the next scan finds the container again."""
         paths = self.container_reaper.find_deletable(self.store, now_ms)
         if paths:
-            self.pipeline.submit([commands.delete_container(path) for path in paths], [None] * len(paths))
+            self._writes.submit_now([commands.delete_container(path) for path in paths], [None] * len(paths))
 
     def is_idle(self) -> bool:
         return not (self.store.sessions or len(self.connections) or self.store.tree.containers)
@@ -169,11 +165,6 @@ class ZooKeeperFrontend:
     def on_message(self, sender: NodeId, message: bytes) -> None:
         self.expiry.on_message(sender, message)
 
-    def on_drain(self) -> None:
-        if self._submitter.large_writes:
-            self.scheduler.wake()
-        self._submitter.resume_paused()
-
     def expire(self, sessions: Iterable[int]) -> None:
         """Expire these sessions as if they had timed out.
 
@@ -183,7 +174,7 @@ class ZooKeeperFrontend:
 
     def _submit_pending(self) -> None:
         """Submit the pending commands and report pings. The scheduler calls this before it flushes connections."""
-        self._submitter.submit()
+        self._writes.flush()
         if self.context.keepalives.is_urgent:
             self.expiry.report_pings()
 
@@ -201,7 +192,7 @@ class ZooKeeperFrontend:
             if scheduler.store_waiters:
                 scheduler.resume_store_waiters()
             return
-        self.pipeline.record_completed(len(waiters))
+        self.counters.record_completed(len(waiters), self.group.now_ms())
         pack = REPLY_FRAME_HEADER.pack
         for (error, zxid, body, events), waiter in zip(results, waiters, strict=True):
             if events and not (has_no_watches and events[-1][0] < commands.SESSION_OPENED):
@@ -237,7 +228,7 @@ class ZooKeeperFrontend:
             self.expiry.retry(waiter.session)
 
     def on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
-        self.pipeline.record_completed(len(waiters))
+        self.counters.record_completed(len(waiters), self.group.now_ms())
         code = REJECTION_CODES[reason]
         to_close: dict[Connection, None] = {}
         for waiter in waiters:
@@ -250,7 +241,7 @@ class ZooKeeperFrontend:
         self._abort_after_lost_writes(to_close, f"{len(waiters)} requests cannot be served: {reason.value}")
 
     def on_outcome_unknown(self, waiters: Sequence[Waiter]) -> None:
-        self.pipeline.record_completed(len(waiters))
+        self.counters.record_completed(len(waiters), self.group.now_ms())
         to_close: dict[Connection, None] = {}
         for waiter in waiters:
             if isinstance(waiter, PendingExpiry):
@@ -261,7 +252,7 @@ class ZooKeeperFrontend:
 
     def _abort_after_lost_writes(self, connections: dict[Connection, None], reason: str) -> None:
         """Abort connections that lost a write, and discard their later writes, even if the client has disconnected."""
-        self._submitter.discard_writes(connections)
+        self._writes.discard_writes(connections)
         self.connections.abort(connections, reason)
 
     def on_restored(self) -> None:
@@ -300,7 +291,6 @@ class ZooKeeperFrontend:
         self.connections.add(connection)
 
     def connection_lost(self, connection: Connection) -> None:
-        self._submitter.connection_lost(connection)
         self.context.output_budget.update(connection, 0)
         self.scheduler.start_task(self.watches.remove_watcher(connection))
         self.sessions.connection_lost(connection)
@@ -311,9 +301,6 @@ class ZooKeeperFrontend:
 
     def open_session(self, connection: Connection, request: ConnectRequest) -> None:
         self.sessions.open_session(connection, request)
-
-    def defer_large_write(self, command: bytes, write: PendingWrite) -> None:
-        self._submitter.large_writes.add(command, write)
 
     def run_four_letter_command(self, word: bytes) -> bytes | None:
         if word not in four_letter.COMMANDS:

@@ -100,7 +100,7 @@ class StateMachineFrontend:
     def on_restored(self) -> None:
         """Do nothing: this frontend caches nothing from the state."""
 
-    def on_drain(self) -> None:
+    def _resume_reading(self) -> None:
         self.is_overloaded = False
         for connection in list(self._connections):
             connection.process_input()
@@ -157,7 +157,7 @@ class StateMachineFrontend:
             commands, self._commands = self._commands, []
             waiters, self._waiters = self._waiters, []
             self.group.submit(commands, waiters)
-            if self.group.is_overloaded():
+            if self.group.defer_if_backlogged(None, self._resume_reading):
                 self.is_overloaded = True
                 for connection in self._connections:
                     connection.update_reading()

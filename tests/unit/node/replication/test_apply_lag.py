@@ -5,9 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, cast
 
-from quorate.node.replication.apply_lag import MAX_APPLY_WAIT_MS, ApplyLagGate
+from quorate.node.replication.admission import LARGE_COMMAND_BYTES, MAX_APPLY_WAIT_MS, ApplyLagGate
 from quorate.node.replication.messages import Batch
-from quorate.services.api import LARGE_COMMAND_BYTES
 
 NODE, PEER, SLOW = 1, 2, 3
 LARGE = bytes(LARGE_COMMAND_BYTES)
@@ -42,17 +41,18 @@ def make_gate(host: FakeHost) -> ApplyLagGate:
 def test_gate_opens_when_all_peers_have_applied_or_after_a_timeout() -> None:
     host = FakeHost(applied={PEER: 4, SLOW: 4})
     gate = make_gate(host)
-    assert gate.followers_caught_up() and not gate.just_caught_up()
+    assert gate.is_open(4)
     assert gate.before_apply(5, [Batch(NODE, 1, 1, [b"small", LARGE])]) == []
     host.applied[PEER] = 5
-    assert not gate.just_caught_up()
+    assert not gate.is_open(5)
     host.applied[SLOW] = 6
-    assert gate.just_caught_up() and gate.followers_caught_up() and not gate.just_caught_up()
+    assert not gate.is_open(4), "this node is still applying the command"
+    assert gate.is_open(5)
     gate.before_apply(7, [Batch(NODE, 1, 2, [LARGE])])
     host.now += MAX_APPLY_WAIT_MS - 1
-    assert not gate.followers_caught_up()
+    assert not gate.is_open(7)
     host.now += 1
-    assert gate.followers_caught_up()
+    assert gate.is_open(7)
 
 
 def test_origin_of_a_large_command_is_notified_when_it_is_applied() -> None:
@@ -60,4 +60,4 @@ def test_origin_of_a_large_command_is_notified_when_it_is_applied() -> None:
     batches = [Batch(PEER, 1, 1, [LARGE]), Batch(SLOW, 1, 1, [b"small"] * 10_000), Batch(SLOW, 1, 2, [])]
     gate = make_gate(host)
     gate.notify_applied(gate.before_apply(5, batches))
-    assert host.notified == [PEER] and gate.followers_caught_up()
+    assert host.notified == [PEER] and gate.is_open(7)

@@ -9,18 +9,18 @@ import pytest
 
 from quorate.consensus.api.replica import Effects, Event, Leadership, Message, Propose, Rejection, Role
 from quorate.net.peer.connection import Direction
+from quorate.node.replication.admission import BACKLOG_BYTES, WINDOW
 from quorate.node.replication.messages import Batch, Forward, ForwardRejected, Payload, PayloadCodec
 from quorate.node.replication.proposals import (
     LARGE_BATCH_BYTES,
     LINGER_MIN_COMMANDS,
     LINGER_MS,
     MAX_ENTRY_COMMANDS,
-    MAX_WAITING_BYTES,
     FrontendCallbacks,
     ProposalQueue,
 )
 from quorate.runtime.format_version import NEWEST
-from quorate.services.api import RejectReason, Waiter
+from quorate.services.api import SINGLE_FLOW, RejectReason, Waiter
 
 NODE, PEER, BOOT = 0, 1, 77
 LEADER = Leadership(Role.LEADER, NODE, 5, ready=True)
@@ -46,10 +46,10 @@ class QueueHarness:
     payload_codec: PayloadCodec = field(default_factory=PayloadCodec)
 
     def __post_init__(self) -> None:
-        self.proposals = ProposalQueue(1, NODE, BOOT, self, leader_wait_timeout_ms=500, max_uncommitted_bytes=1000)
-        self.proposals.attach(
-            FrontendCallbacks(self._on_rejected, self._on_lost, lambda: self.outcomes.append(("drained", None)))
+        self.proposals = ProposalQueue(
+            1, NODE, BOOT, self, leader_wait_timeout_ms=500, max_uncommitted_bytes=1000, may_admit_large=lambda: True
         )
+        self.proposals.attach(FrontendCallbacks(self._on_rejected, self._on_lost))
 
     def _on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
         self.outcomes += [(reason.name, waiter) for waiter in waiters]
@@ -126,7 +126,13 @@ class QueueHarness:
         return self.full or self.quorum_full
 
     def submit(self, *commands: bytes, term: int | None = None) -> None:
-        self.proposals.submit(list(commands), [command.decode() for command in commands], term)
+        self.proposals.admission.submit(commands, [command.decode() for command in commands], term, SINGLE_FLOW, None)
+
+    def is_backlogged(self) -> bool:
+        return self.proposals.admission.defer_if_backlogged(None, self._on_resumed)
+
+    def _on_resumed(self) -> None:
+        self.outcomes.append(("resumed", None))
 
     def flush(self, leadership: Leadership) -> None:
         self.proposals.flush(leadership, lambda: self.uncommitted)
@@ -191,6 +197,7 @@ def test_large_command_gets_its_own_entry_and_waits_for_in_flight_entries() -> N
     harness.submit(b"a", large, b"b")
     harness.flush(LEADER)
     assert [batch.commands for payload in harness.proposed for batch in payload.batches] == [[b"a"], [large], [b"b"]]
+    harness.proposals.take_waiters(harness.proposed[1].batches[0])  # Make room for the next large command.
     harness.uncommitted = 100
     harness.submit(large)
     harness.proposals.on_forward(PEER, Forward(5, Batch(PEER, 9, 1, [large])), LEADER)
@@ -204,20 +211,18 @@ def test_large_command_gets_its_own_entry_and_waits_for_in_flight_entries() -> N
     assert commands == [[[large]], [[b"behind it"]], [[large]]]
 
 
-def test_large_commands_are_pipelined_when_commits_are_slow() -> None:
+def test_large_commands_of_different_nodes_are_pipelined_when_commits_are_slow() -> None:
     harness = QueueHarness()
     large = bytes(LARGE_BATCH_BYTES)
-    for leadership in (LEADER, FOLLOWER):
-        harness.submit(large)
-        harness.flush(leadership)
-        harness.submit(large)
-        harness.uncommitted = 100
-        harness.flush(leadership)
-        assert len(harness.proposed) + len(harness.sent) == 1
-        harness.now += harness.scheduled_in_ms[-1]
-        harness.flush(leadership)
-        assert len(harness.proposed) + len(harness.sent) == 2
-        harness = QueueHarness()
+    harness.submit(large)
+    harness.flush(LEADER)
+    harness.proposals.on_forward(PEER, Forward(5, Batch(PEER, 9, 1, [large])), LEADER)
+    harness.uncommitted = 100
+    harness.flush(LEADER)
+    assert len(harness.proposed) == 1
+    harness.now += harness.scheduled_in_ms[-1]
+    harness.flush(LEADER)
+    assert len(harness.proposed) == 2
 
 
 def test_follower_forwards_commands_once_and_in_order() -> None:
@@ -408,24 +413,26 @@ def test_proposal_rejected_by_the_replica_is_forwarded_to_the_next_leader() -> N
     assert isinstance(forward, Forward) and forward.batch.commands == [b"a", b"b"]
 
 
-def test_backpressure_lasts_until_half_of_the_queue_has_drained() -> None:
+@pytest.mark.parametrize("failure", ["lost", "NO_LEADER"])
+def test_failure_rejects_the_commands_that_wait_for_admission_and_frees_the_window(failure: str) -> None:
     harness = QueueHarness()
-    big = b"x" * (MAX_WAITING_BYTES // 4)
-    for _ in range(4):
-        harness.submit(big)
-    assert harness.proposals.is_overloaded()
-    harness.flush(LEADER)
-    assert len(harness.proposed) == 4, "the size of an entry must be limited"
-    for payload in harness.proposed[:3]:
-        harness.proposals.take_waiters(payload.batches[0])
-    assert not harness.proposals.is_overloaded()
-    assert harness.outcomes == [("drained", None)]
+    harness.submit(*[b"x" * WINDOW] * (BACKLOG_BYTES // WINDOW + 1), b"small")
+    assert harness.is_backlogged()
+    harness.flush(FOLLOWER)
+    if failure == "lost":
+        harness.proposals.abandon_in_flight()
+    else:
+        harness.proposals.on_forward_rejected(ForwardRejected(BOOT, 1, False))
+    expected = [failure, *["NO_LEADER"] * (BACKLOG_BYTES // WINDOW + 1), "resumed"]
+    assert [outcome for outcome, _ in harness.outcomes] == expected
+    assert harness.proposals.admission.in_flight_cost() == 0 and not harness.proposals.has_queued()
 
 
 def test_many_small_commands_also_trigger_backpressure() -> None:
     harness = QueueHarness()
-    harness.proposals.submit([b""] * 300_000, [None] * 300_000)
-    assert harness.proposals.is_overloaded()
+    for _ in range(275):
+        harness.submit(*[b""] * 1_000)
+    assert harness.is_backlogged()
 
 
 def test_continuously_forwarding_follower_never_hits_the_leader_timeout() -> None:
@@ -434,7 +441,7 @@ def test_continuously_forwarding_follower_never_hits_the_leader_timeout() -> Non
     completed = 0
     for _ in range(1_000):
         harness.now += 1
-        while not harness.proposals.is_overloaded():
+        while not harness.is_backlogged():
             harness.submit(b"%0100000d" % harness.now)
         harness.flush(FOLLOWER)
         if harness.now % 3 == 0 and completed < len(harness.sent):
@@ -453,9 +460,9 @@ def test_large_write_is_not_starved_by_other_writes(origin: int) -> None:
     """An entry of small commands also delays the next large command if it totals half a megabyte."""
     harness = QueueHarness()
     harness.proposals = ProposalQueue(
-        1, NODE, BOOT, harness, leader_wait_timeout_ms=500, max_uncommitted_bytes=64 << 20
+        1, NODE, BOOT, harness, leader_wait_timeout_ms=500, max_uncommitted_bytes=64 << 20, may_admit_large=lambda: True
     )
-    harness.proposals.attach(FrontendCallbacks(harness._on_rejected, harness._on_lost, lambda: None))
+    harness.proposals.attach(FrontendCallbacks(harness._on_rejected, harness._on_lost))
     for iteration in range(200):
         harness.now += 5
         for number in (2 * iteration, 2 * iteration + 1):

@@ -225,7 +225,11 @@ def _failure(future: grpc.Future[Any]) -> tuple[str, str]:
 def test_rejected_write_maps_to_etcd_error(reason: RejectReason, frontends: ClusterHarness) -> None:
     future = _start_pending_write(frontends)
     frontends.run_on_loop(frontends.cluster.reject_pending, reason)
-    errors_by_reason = {RejectReason.NO_LEADER: EtcdError.NO_LEADER, RejectReason.DISK_FULL: EtcdError.NO_SPACE}
+    errors_by_reason = {
+        RejectReason.OVERLOADED: EtcdError.TOO_MANY_REQUESTS,
+        RejectReason.NO_LEADER: EtcdError.NO_LEADER,
+        RejectReason.DISK_FULL: EtcdError.NO_SPACE,
+    }
     assert _failure(future) == expected_status(errors_by_reason.get(reason, EtcdError.STOPPED))
 
 
@@ -282,12 +286,9 @@ def test_cancelled_calls_do_not_affect_later_requests(frontends: ClusterHarness)
 
 def test_writes_wait_while_group_is_overloaded(frontends: ClusterHarness) -> None:
     frontends.run_on_loop(frontends.cluster.set_overloaded, 0, True)
-    frontends.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
     pending = frontends.start_call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
-    frontends.wait_for(
-        lambda cluster: cluster.nodes[0].frontend.stats()["in_flight"] == 1, "the second write is queued"
-    )
-    assert frontends.run_on_loop(lambda: len(frontends.cluster.nodes[0].group.submissions)) == 1
+    frontends.wait_for(lambda cluster: cluster.nodes[0].frontend.stats()["in_flight"] == 1, "the write is queued")
+    assert frontends.run_on_loop(lambda: len(frontends.cluster.nodes[0].group.submissions)) == 0
     frontends.run_on_loop(frontends.cluster.set_overloaded, 0, False)
     pending.result()
 
@@ -421,10 +422,7 @@ def test_shutdown_fails_pending_reads_and_watches() -> None:
 def test_shutdown_rejects_writes_queued_by_backpressure() -> None:
     with running_frontends() as frontends:
         frontends.run_on_loop(frontends.cluster.set_overloaded, 0, True)
-        frontends.call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
         pending = frontends.start_call(PUT, pb.PutRequest(key=b"k"), pb.PutResponse)
-        frontends.wait_for(
-            lambda cluster: cluster.nodes[0].frontend.stats()["in_flight"] == 1, "the second write is queued"
-        )
+        frontends.wait_for(lambda cluster: cluster.nodes[0].frontend.stats()["in_flight"] == 1, "the write is queued")
         frontends.run(frontends.cluster.stop())
         assert _failure(pending) == expected_status(EtcdError.STOPPED)

@@ -37,7 +37,7 @@ class SingleNodeGroup(FakeGroupBase):
         self.outcome: RejectReason | str | None = None
         """The outcome of submitted commands: a rejection reason, "lost", or None to apply them."""
 
-    def submit(self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None = None) -> None:
+    def append(self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None) -> None:
         asyncio.get_running_loop().call_soon(self._complete, list(commands), list(waiters))
 
     def _complete(self, commands: list[bytes], waiters: list[Waiter]) -> None:
@@ -50,9 +50,6 @@ class SingleNodeGroup(FakeGroupBase):
 
     def read_index(self, callback: Callable[[bool], None]) -> None:
         raise AssertionError("unexpected call")
-
-    def is_overloaded(self) -> bool:
-        return False
 
     def send_message(self, node: NodeId, message: bytes) -> None:
         raise AssertionError("unexpected call")

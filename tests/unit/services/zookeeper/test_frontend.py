@@ -6,15 +6,16 @@ import asyncio
 import logging
 import socket
 import struct
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
 import uvloop
 
+from quorate.node.replication.admission import BACKLOG_BYTES, MAX_QUEUED_BYTES
 from quorate.services.api import RejectReason
 from quorate.services.zookeeper.server import connection as connection_module
-from quorate.services.zookeeper.server.write_pipeline import MAX_OPERATIONS, WritePipeline
+from quorate.services.zookeeper.server.context import MAX_OUTSTANDING_WRITES
 from quorate.services.zookeeper.store.znode import NO_CHILDREN, Znode
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import NULL, JuteReader, pack_buffer
@@ -106,10 +107,8 @@ def test_pipelining_clients_do_not_starve_others_and_keep_their_order(operations
                 replies = [await raw.reply() for _ in xids]
                 assert [(xid, code) for xid, _, code, _ in replies] == [(xid, 0) for xid in xids]
                 before += operations * sum(zxid < light_zxid for _, zxid, _, _ in replies)
-            assert before < 1.2 * MAX_OPERATIONS
-            assert cluster.nodes[1].frontend.pipeline.has_capacity(0, [b""] * (MAX_OPERATIONS - 1)), (
-                "the pipeline must be empty again"
-            )
+            assert before < 1.2 * MAX_OUTSTANDING_WRITES
+            assert cluster.nodes[1].frontend.counters.outstanding_commands() == 0
 
     on_simulated_loop(work)
 
@@ -487,17 +486,55 @@ def test_reading_pauses_when_backlog_behind_pending_writes_is_full() -> None:
     on_simulated_loop(work)
 
 
-def test_writes_pause_while_group_is_overloaded_and_resume_on_drain() -> None:
+def test_backlogged_connection_is_paused_until_its_writes_are_admitted() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
+            raw, node = await RawClient.open(cluster.endpoints[0]), cluster.nodes[1]
+            cluster.hold()
+            for xid in range(1, 13):
+                raw.send(xid, Op.SET_DATA, SetData(b"/", bytes(1_000_000)).encode())
+            await asyncio.sleep(0.5)
+            assert BACKLOG_BYTES < node.group.admission.queued_bytes < BACKLOG_BYTES + 1_100_000
+            assert not any(connection.is_reading for connection in node.frontend.connections)
+            cluster.release()
+            assert [(await raw.reply())[:3:2] for _ in range(12)] == [(xid, 0) for xid in range(1, 13)]
+
+    on_simulated_loop(work)
+
+
+@pytest.mark.parametrize("cause", ["disconnect", "full queue"])
+def test_no_write_follows_a_queued_write_that_was_dropped(cause: str) -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            await RawClient.open(cluster.endpoints[0])
+            node = cluster.nodes[1]
+            (connection,) = node.frontend.connections
+            node.group.followers_lagging = True
+            if cause == "full queue":
+                node.group.admission.queued_bytes = MAX_QUEUED_BYTES
+            connection.process_input(_create_frame(1, b"/" + b"large" * 10_000))
+            node.frontend.scheduler.run()
+            connection.process_input(_create_frame(2, b"/later"))
+            if cause == "disconnect":
+                connection.connection_lost(None)
+            node.group.admission.flush()
+            await asyncio.sleep(0.1)
+            assert node.store.tree.get(b"/later") is None and not connection.is_active()
+            assert node.frontend.counters.outstanding_commands() == 0
+
+    on_simulated_loop(work)
+
+
+def test_quota_is_checked_again_when_a_queued_write_is_admitted() -> None:
+    async def work() -> None:
+        async with Cluster(quota_bytes=500_000) as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
-            cluster.set_overloaded(1, True)
-            raw.send_create(1, b"/a")
-            assert (await raw.reply())[0] == 1
-            raw.send_create(2, b"/b")
-            assert await raw.is_silent()
-            cluster.set_overloaded(1, False)
-            assert (await raw.reply())[0] == 2
+            cluster.hold()
+            raw.send_create(1, b"/a", bytes(600_000))
+            raw.send_create(2, b"/b", bytes(600_000))
+            await asyncio.sleep(0.1)
+            cluster.release()
+            assert [(await raw.reply())[:3:2] for _ in range(2)] == [(1, 0), (2, ErrorCode.QUOTA_EXCEEDED)]
 
     on_simulated_loop(work)
 
@@ -513,10 +550,8 @@ def test_large_writes_are_throttled_and_small_writes_overtake_them() -> None:
                 await asyncio.sleep(0.1)
             other.send_create(1, b"/other")
             await asyncio.sleep(0.1)
-            assert [len(command) > 1_000_000 for submitted in cluster._log for command in submitted.commands] == [
-                True,
-                False,
-            ]
+            admitted = [len(command) > 1_000_000 for submitted in cluster._log for command in submitted.commands]
+            assert admitted == [True, False, False], "the first client's two writes, and the other client's"
             disconnected.close()
             await asyncio.sleep(0.1)
             cluster.release()
@@ -530,7 +565,7 @@ def test_large_writes_are_throttled_and_small_writes_overtake_them() -> None:
     on_simulated_loop(work)
 
 
-def test_large_write_is_not_batched_beyond_the_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_write_is_not_batched_beyond_the_size_limit() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
             clients = [await RawClient.open(cluster.endpoints[0]) for _ in range(3)]
@@ -538,18 +573,10 @@ def test_large_write_is_not_batched_beyond_the_size_limit(monkeypatch: pytest.Mo
             for number, size_bytes in enumerate((100_000, 400_000, 900_000)):
                 clients[number].send_create(1, b"/%d" % number, bytes(size_bytes))
                 await asyncio.sleep(0.1)
+            assert len(cluster._log) == 2
             cluster.release()
             assert [(await raw.reply())[2] for raw in clients] == [0, 0, 0]
-            assert max(sum(map(len, commands)) for commands in submitted) < 1_000_000
 
-    submitted: list[Sequence[bytes]] = []
-    submit = WritePipeline.submit
-
-    def spy(pipeline: WritePipeline, commands: Sequence[bytes], *args: Any) -> None:
-        submitted.append(commands)
-        submit(pipeline, commands, *args)
-
-    monkeypatch.setattr(WritePipeline, "submit", spy)
     on_simulated_loop(work)
 
 

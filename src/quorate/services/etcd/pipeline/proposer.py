@@ -16,8 +16,8 @@ from collections.abc import Sequence
 from typing import Protocol, TypeAlias
 
 from quorate.net.grpc.api import Call
+from quorate.services.api import Cost
 from quorate.services.etcd.store.result import Result
-from quorate.services.etcd.store.txn import TxnCost
 from quorate.wire.etcd.errors import EtcdError
 
 
@@ -55,15 +55,15 @@ Waiter: TypeAlias = Call | Proposal
 class Proposer(Protocol):
     """The interface through which etcd's RPC handlers submit commands to consensus and receive each outcome once."""
 
-    def propose(self, command: bytes, waiter: Waiter, cost: TxnCost | None = None) -> None:
+    def propose(self, command: bytes, waiter: Waiter, cost: Cost | None = None) -> None:
         """Propose a validated command.
 
-        The waiter may fail before this method returns, if the queue is full or the command is too large.
+        The waiter may fail before this method returns, for example if the command is too large.
 
         Args:
             command: The command, encoded as defined in `quorate.services.etcd.store.commands`.
             waiter: Receives the outcome.
-            cost: The estimated cost of applying the command, if it is a transaction.
+            cost: The estimated cost of applying the command, if it is an expensive transaction.
         """
         ...
 

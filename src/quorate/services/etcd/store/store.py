@@ -25,6 +25,7 @@ from google.protobuf.message import DecodeError
 
 from quorate.runtime import format_version
 from quorate.runtime.steps import Steps, run_to_completion, sort_keys
+from quorate.services.api import Cost
 from quorate.services.etcd.mvcc.compaction import Compactor
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST, STEP_COST
 from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, KeyVersion, encode_key_value
@@ -54,7 +55,6 @@ from quorate.services.etcd.store.snapshot import (
     SnapshotWriter,
 )
 from quorate.services.etcd.store.txn import (
-    TxnCost,
     TxnExecutor,
     TxnPlan,
     TxnPlanner,
@@ -398,7 +398,7 @@ class Store:
         """
         return self._keyspace.sizes.total_bytes + added_bytes >= self.quota_bytes
 
-    def estimate_cost(self, request: pb.TxnRequest) -> TxnCost:
+    def estimate_cost(self, request: pb.TxnRequest) -> Cost | None:
         """Estimate the cost of applying a transaction now (see `txn.estimate_cost`)."""
         return estimate_cost(self._keyspace, request)
 

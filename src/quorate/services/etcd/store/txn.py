@@ -15,9 +15,10 @@ from dataclasses import dataclass
 from itertools import takewhile
 from operator import attrgetter
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from quorate.runtime.steps import SORT_CHUNK_SIZE, Steps, batches, sort_keys
+from quorate.services.api import Cost
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
 from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, KeyVersion
 from quorate.services.etcd.mvcc.keyspace import MAX_REVISION, Keyspace
@@ -46,7 +47,11 @@ ITEM_COST: Final = 4
 """The cost of a compare, a deletion, a put with `prev_kv` or a nested transaction, in compared versions."""
 MAX_UNTHROTTLED_VERSIONS: Final = 128
 MAX_UNTHROTTLED_OPERATIONS: Final = 32
-"""A transaction within both limits is not throttled (`pipeline.txn_throttle`). A range compare always exceeds them."""
+"""A transaction within both limits is admitted like a put. A range compare always exceeds them."""
+MIN_SCAN_OPERATIONS: Final = 250
+"""A transaction that exceeds the first limit counts as at least this many operations. Its estimate may be far too low,
+because earlier commands can fill a range before the compare is applied.
+"""
 _MIN_PUT_BYTES: Final = 4
 """The encoded size of the smallest put operation in a transaction, which has an empty key."""
 LAZY_DELETE_SPEEDUP: Final = 5
@@ -126,27 +131,12 @@ def _branch_bytes(operations: Iterable[pb.RequestOp]) -> int:
     return total
 
 
-class TxnCost(NamedTuple):
-    """An estimate of the work that a transaction causes on every replica, counting both branches."""
+def estimate_cost(keyspace: Keyspace, request: pb.TxnRequest) -> Cost | None:
+    """Estimate the cost of both branches if the transaction were applied now. Return None if it is negligible.
 
-    operations: int
-    """The number of operations, including compares and nested operations."""
-    versions: int
-    """The work in compared versions, up to about `MAX_STEPPED_COMPARE_COST`. Puts without `prev_kv`, reads and the
-    number of deleted keys do not count.
+    Scanning is measured in compared versions. Puts without `prev_kv`, reads and the number of deleted keys do not count
+    toward it.
     """
-
-    @property
-    def is_rate_limited(self) -> bool:
-        return self.versions > MAX_UNTHROTTLED_VERSIONS
-
-    @property
-    def is_unthrottled(self) -> bool:
-        return self.versions <= MAX_UNTHROTTLED_VERSIONS and self.operations <= MAX_UNTHROTTLED_OPERATIONS
-
-
-def estimate_cost(keyspace: Keyspace, request: pb.TxnRequest) -> TxnCost:
-    """Estimate the cost of the transaction if it were applied now."""
     operations = versions = 0
     pending = [request]
     while pending:
@@ -167,7 +157,9 @@ def estimate_cost(keyspace: Keyspace, request: pb.TxnRequest) -> TxnCost:
             elif kind == "request_txn":
                 versions += ITEM_COST
                 pending.append(operation.request_txn)
-    return TxnCost(operations, versions)
+    if versions > MAX_UNTHROTTLED_VERSIONS:
+        return Cost(max(operations, MIN_SCAN_OPERATIONS), min(versions, MAX_STEPPED_COMPARE_COST))
+    return Cost(operations) if operations > MAX_UNTHROTTLED_OPERATIONS else None
 
 
 def _range_cost(keyspace: Keyspace, compare: pb.Compare) -> int:

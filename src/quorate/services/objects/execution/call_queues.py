@@ -30,6 +30,7 @@ from quorate.consensus.api.replica import Leadership, Role
 from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
 from quorate.objects.protocol.messages import BatchResult, Call, CallResult, ObjectName
 from quorate.services.api import Group, RejectReason
+from quorate.services.objects.execution.commits import submit_commit
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.execution.result import (
     RequestResult,
@@ -43,7 +44,6 @@ from quorate.services.objects.execution.result import (
     unavailable,
 )
 from quorate.services.objects.execution.speculative_state import SpeculativeState
-from quorate.services.objects.execution.write_throttle import WriteThrottle
 from quorate.services.objects.store.commands import (
     CachedResult,
     Commit,
@@ -228,14 +228,12 @@ class CallQueues:
         self,
         store: Store,
         group: Group,
-        throttle: WriteThrottle,
         worker: WorkerClient,
         speculative: SpeculativeState,
         quota: Quota,
     ) -> None:
         self._store: Final = store
         self._group: Final = group
-        self._throttle: Final = throttle
         self._worker: Final = worker
         self._speculative: Final = speculative
         self._quota: Final = quota
@@ -468,7 +466,7 @@ class CallQueues:
         if command is None:
             self._group.read_index(partial(self._on_read_index, batch))
         elif not self._quota.rejects(command):
-            self._throttle.submit(self._encode(command), batch, self._term, rows=len(command.tasks))
+            submit_commit(self._group, self._encode(command), batch, len(command.tasks), self._term)
         elif len(batch.calls) > 1:
             self._retry_unbatched(batch)
         else:

@@ -42,7 +42,7 @@ class Sweeper:
                 [msgspec.msgpack.encode(Sweep(expire_before_ms, wall_ms if sets_time else None))], [self]
             )
 
-    # --- write_throttle.Waiter -------------------------------------------------------------------------
+    # --- commits.Waiter --------------------------------------------------------------------------------
 
     def on_applied(self, result: ApplyResult) -> None:
         self._is_in_flight = False

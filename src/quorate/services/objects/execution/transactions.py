@@ -35,6 +35,7 @@ from quorate.objects.protocol.messages import (
 )
 from quorate.services.api import Group, RejectReason
 from quorate.services.objects.execution.call_queues import CallQueues, TransactionLock
+from quorate.services.objects.execution.commits import submit_commit
 from quorate.services.objects.execution.leader_forwarder import LeaderForwarder
 from quorate.services.objects.execution.prefetch import ReadSetPredictor
 from quorate.services.objects.execution.quota import Quota
@@ -51,7 +52,6 @@ from quorate.services.objects.execution.result import (
     unavailable,
 )
 from quorate.services.objects.execution.speculative_state import ReadVersion, SpeculativeState
-from quorate.services.objects.execution.write_throttle import WriteThrottle
 from quorate.services.objects.store.commands import (
     CachedResult,
     Commit,
@@ -239,7 +239,6 @@ class TransactionExecutor:
         self,
         store: Store,
         group: Group,
-        throttle: WriteThrottle,
         worker: WorkerClient,
         speculative: SpeculativeState,
         call_queues: CallQueues,
@@ -248,7 +247,6 @@ class TransactionExecutor:
     ) -> None:
         self._store: Final = store
         self._group: Final = group
-        self._throttle: Final = throttle
         self._worker: Final = worker
         self._speculative: Final = speculative
         self._call_queues: Final = call_queues
@@ -497,7 +495,7 @@ class TransactionExecutor:
         was_in_doubt, txn.in_doubt = txn.in_doubt, True
         is_dependent = any(isinstance(read_version, bytes) for read_version in attempt.reads.values())
         rows = len(command.writes) + len(command.tasks)
-        self._throttle.submit(msgspec.msgpack.encode(command), waiter, rows=rows, is_dependent=is_dependent)
+        submit_commit(self._group, msgspec.msgpack.encode(command), waiter, rows, is_dependent=is_dependent)
         if txn.task_id or not self._call_queues.is_leader():
             result = await waiter.future
         else:

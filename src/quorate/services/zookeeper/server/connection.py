@@ -27,7 +27,6 @@ from typing import Final, Protocol, cast
 from quorate.net.server.error_reporting import report_contained_error
 from quorate.runtime.steps import Steps
 from quorate.security.principal import ANONYMOUS, OBSERVER_DENIED_MESSAGE, principal_of
-from quorate.services.api import LARGE_COMMAND_BYTES
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, WRITE_OPS, ReplyParts, RequestError
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
@@ -79,8 +78,8 @@ class PauseReason:
     """A sync, or the creation or attachment of the session, is in progress."""
     BUDGET_EXHAUSTED: Final = 4
     """The connection has used up its budget for this event loop iteration."""
-    OVERLOADED: Final = 8
-    """The group is overloaded, so the frontend has stopped reading."""
+    BACKLOGGED: Final = 8
+    """The connection's writes are waiting in the group's queue, which is long."""
     SLOW_CLIENT: Final = 16
     """The client is not reading its replies fast enough."""
     CLOSING: Final = 32
@@ -89,9 +88,6 @@ class PauseReason:
     """The next request reads data that a partly applied command is changing."""
     BUILDING_REPLY: Final = 128
     """A reply is being built in steps. Nothing is flushed until it is complete."""
-
-
-_STOPS_READING: Final = PauseReason.OVERLOADED | PauseReason.SLOW_CLIENT
 
 
 class PendingWrite:
@@ -120,9 +116,6 @@ class ConnectionHost(Protocol):
 
     def open_session(self, connection: Connection, request: ConnectRequest) -> None:
         """Create or attach the session named in a connect request."""
-
-    def defer_large_write(self, command: bytes, write: PendingWrite) -> None:
-        """Queue a write behind the large writes that are in flight."""
 
     def run_four_letter_command(self, word: bytes) -> bytes | None:
         """Return the response to a four-letter command, or None if `word` is not one."""
@@ -199,9 +192,7 @@ class Connection(asyncio.Protocol):
         self.unsent_bytes = 0
         """Size of the replies that a slow client has not read yet."""
         self.held_input_bytes = 0
-        """Size of a large backlog or a deferred write. This and `unsent_bytes` count against the shared output
-        budget.
-        """
+        """Size of a large backlog. This and `unsent_bytes` count against the shared output budget."""
         self.pending_pings = 0
         self.request_count = 0
         self.identities: dict[tuple[bytes, bytes], None] = {}
@@ -338,7 +329,7 @@ class Connection(asyncio.Protocol):
         context = self.context
         read_znode = context.store.tree.read
         zxid = context.store.zxid
-        in_flight, pipeline = self.in_flight, context.pipeline
+        in_flight = self.in_flight
         append_output = self.output.append
         max_frame_bytes = context.config.limits.max_request_bytes
         unpack_header = FRAME_HEADER.unpack_from
@@ -379,16 +370,17 @@ class Connection(asyncio.Protocol):
                         append_output(znode.stat)
                         produced_bytes += reply_bytes
             elif op in WRITE_OPS:
-                pending = len(in_flight)
-                if pending >= pipeline.min_in_flight and not pipeline.has_capacity(pending, pipeline.commands):
+                if len(in_flight) >= context.min_in_flight and not context.has_write_capacity(len(in_flight)):
                     self.pause_reasons |= PauseReason.PENDING_WRITES
                     break
                 write = PendingWrite(self, xid)
                 in_flight.append(write)
-                pipeline.commands.append(self.command_prefix + data[offset + 8 : end])
-                pipeline.waiters.append(write)
-                if op == -11 or length >= LARGE_COMMAND_BYTES or (op == 14 and not pipeline.reserve_multi(length)):
-                    self._pause_after_write(write, op)
+                context.commands.append(self.command_prefix + data[offset + 8 : end])
+                context.waiters.append(write)
+                if op == 14:
+                    context.has_multi = True
+                elif op == -11:
+                    self.pause_reasons |= PauseReason.CLOSING
             elif op == 11:
                 # A ping may overtake writes in flight, because its reply is not ordered with the other replies.
                 self._ping()
@@ -413,17 +405,6 @@ class Connection(asyncio.Protocol):
         if not self.is_flush_scheduled:
             self.scheduler.schedule(self)
         return offset
-
-    def _pause_after_write(self, write: PendingWrite, op: int) -> None:
-        """Pause parsing after a write that closes the session or must be deferred to the queue of large writes."""
-        if op == -11:
-            self.pause_reasons |= PauseReason.CLOSING
-            return
-        self.pause_reasons |= PauseReason.PENDING_WRITES
-        command = self.context.pipeline.commands.pop()
-        self.context.pipeline.waiters.pop()
-        self.host.defer_large_write(command, write)
-        self._update_buffered_bytes(self.unsent_bytes, len(command))
 
     def _ping(self) -> None:
         self.pending_pings += 1
@@ -620,6 +601,9 @@ class Connection(asyncio.Protocol):
                 self.scheduler.resumable.append(self)
                 self.scheduler.schedule(self)
 
+    def end_backlog(self) -> None:
+        self.unpause(PauseReason.BACKLOGGED)
+
     def _wait_for_store(self) -> None:
         self.pause_reasons |= PauseReason.STORE_BUSY
         self.scheduler.store_waiters.append(self._on_store_ready)
@@ -655,7 +639,7 @@ class Connection(asyncio.Protocol):
         pause_reasons = self.pause_reasons
         should_read = not (
             self.has_queued_input
-            or pause_reasons & _STOPS_READING
+            or pause_reasons & PauseReason.SLOW_CLIENT
             or (pause_reasons and len(self.backlog) > MAX_BACKLOG_BYTES)
         )
         if (

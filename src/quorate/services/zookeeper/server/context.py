@@ -8,15 +8,20 @@ from typing import Final, Generic, TypeVar
 from quorate.net.server.output_budget import BufferBudget
 from quorate.net.server.standalone_input_scheduler import default_input_scheduler
 from quorate.runtime.log_throttle import LogLimiter
-from quorate.services.api import FrontendConfig, Group
+from quorate.services.api import FrontendConfig, Group, Waiter
 from quorate.services.common import keepalive_batches
 from quorate.services.zookeeper.server.background_work import ChildListCache
 from quorate.services.zookeeper.server.stats import ServerStats
 from quorate.services.zookeeper.server.watches import WatchManager
-from quorate.services.zookeeper.server.write_pipeline import WritePipeline
 from quorate.services.zookeeper.store.store import Store
 
 LOG: Final = logging.getLogger("quorate.zookeeper")
+MAX_OUTSTANDING_WRITES: Final = 2_048
+"""While the frontend has this many writes without a result, each connection may have only `MIN_IN_FLIGHT_WRITES`.
+Parsing a write is far cheaper than applying it, so clients that pipeline could otherwise queue seconds of work. It is
+two full log entries, so that one is applied while the next is replicated.
+"""
+MIN_IN_FLIGHT_WRITES: Final = 8
 
 C = TypeVar("C")
 
@@ -35,10 +40,21 @@ class ServerContext(Generic[C]):
         self.watches: WatchManager[C] = WatchManager()
         self.keepalives = keepalive_batches.KeepAliveBatcher()
         self.counters = ServerStats()
-        self.pipeline = WritePipeline(group, self.counters, config.limits.max_requests_in_flight)
+        self.commands: list[bytes] = []
+        """The commands that will be submitted at the end of this event loop iteration."""
+        self.waiters: list[Waiter] = []
+        """One waiter for each of `commands`."""
+        self.has_multi = False
+        """Whether `commands` contains a multi."""
+        self.min_in_flight = min(MIN_IN_FLIGHT_WRITES, config.limits.max_requests_in_flight)
         self.output_budget = BufferBudget()
         self.child_lists = ChildListCache()
         self._log_limiter = LogLimiter()
+
+    def has_write_capacity(self, in_flight: int) -> bool:
+        """Return whether a connection with `in_flight` writes may add another beyond `min_in_flight`."""
+        outstanding = self.counters.outstanding_commands() + len(self.commands)
+        return in_flight < self.config.limits.max_requests_in_flight and outstanding < MAX_OUTSTANDING_WRITES
 
     def log_throttled(self, kind: str, message: str, *args: object) -> None:
         """Log a warning, unless too many of this `kind` were logged recently."""

@@ -10,7 +10,6 @@ from struct import error as struct_error
 from typing import Final
 
 from quorate.services.zookeeper.server.connection import PendingWrite
-from quorate.services.zookeeper.server.pending_requests import Waiter
 from quorate.services.zookeeper.store.commands import COMMAND_HEADER
 from quorate.services.zookeeper.store.tree import ZnodeTree
 from quorate.wire.zookeeper.errors import ErrorCode
@@ -25,15 +24,12 @@ def is_exceeded(tree: ZnodeTree, quota_bytes: int) -> bool:
     return tree.data_bytes + tree.acl_bytes + ZNODE_OVERHEAD_BYTES * tree.node_count >= quota_bytes
 
 
-def reject_growing_writes(commands: list[bytes], waiters: list[Waiter]) -> tuple[list[bytes], list[Waiter]]:
-    """Fail the writes that could grow the tree with QUOTA_EXCEEDED. Return the remaining commands and their waiters."""
-    accepted: list[tuple[bytes, Waiter]] = []
-    for command, waiter in zip(commands, waiters, strict=True):
-        if isinstance(waiter, PendingWrite) and _may_grow_tree(command):
-            waiter.connection.reject_write(waiter, ErrorCode.QUOTA_EXCEEDED)
-        else:
-            accepted.append((command, waiter))
-    return [command for command, _ in accepted], [waiter for _, waiter in accepted]
+def reject_if_growing(command: bytes, write: PendingWrite) -> bool:
+    """Fail a write with QUOTA_EXCEEDED if it could grow the tree, and return whether it was failed."""
+    may_grow = _may_grow_tree(command)
+    if may_grow:
+        write.connection.reject_write(write, ErrorCode.QUOTA_EXCEEDED)
+    return may_grow
 
 
 def _may_grow_tree(command: bytes) -> bool:

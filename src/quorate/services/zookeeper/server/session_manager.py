@@ -18,7 +18,7 @@ from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.pending_requests import PendingConnect, PendingExpiry
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.server.session_limit import SessionLimit
-from quorate.services.zookeeper.server.submitter import CommandSubmitter
+from quorate.services.zookeeper.server.write_batcher import WriteBatcher
 from quorate.services.zookeeper.store import commands
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.protocol import PASSWORD_BYTES, ConnectRequest
@@ -37,7 +37,7 @@ class SessionManager:
         context: ServerContext[Connection],
         connections: ConnectionRegistry,
         scheduler: ConnectionScheduler,
-        submitter: CommandSubmitter,
+        writes: WriteBatcher,
         timeouts: ZooKeeperConfig,
     ) -> None:
         self.timeouts = timeouts
@@ -53,10 +53,9 @@ class SessionManager:
         self._store = context.store
         self._group = context.group
         self._keepalives = context.keepalives
-        self._pipeline = context.pipeline
         self._connections = connections
         self._scheduler = scheduler
-        self._submitter = submitter
+        self._writes = writes
         self._by_session: dict[int, Connection] = {}
         self._next_check_ms = 0
         self._session_limit = SessionLimit(context.store, context.group.node_id, context.config.limits.max_connections)
@@ -111,8 +110,8 @@ class SessionManager:
             command = commands.create_session(session, timeout_ms, password, node)
         else:
             command = commands.attach(session, password, timeout_ms, node)
-        self._pipeline.commands.append(command)
-        self._pipeline.waiters.append(PendingConnect(connection, session, password, request.has_read_only_flag))
+        self._context.commands.append(command)
+        self._context.waiters.append(PendingConnect(connection, session, password, request.has_read_only_flag))
         self._scheduler.wake()
 
     def finish_connect(self, pending: PendingConnect, error: int, body: bytes) -> None:
@@ -174,8 +173,7 @@ class SessionManager:
             record = self._store.sessions[session]
             LOG.info("session 0x%x was inactive for %d ms; proposing its expiry", session, record.timeout_ms)
             expiries.append(commands.expire_session(session, record.epoch))
-        self._submitter.submit()  # Submit any pending attach first, so that it saves its session.
-        self._pipeline.submit(expiries, [PendingExpiry(session) for session in ids], term)
+        self._writes.submit_now(expiries, [PendingExpiry(session) for session in ids], term)
 
     def on_confirmed(self, ids: list[int]) -> None:
         for session in ids:

@@ -6,9 +6,9 @@ from __future__ import annotations
 class ServerStats:
     """Counts a ZooKeeper frontend's requests and watch events, and samples its write latency in milliseconds.
 
-    Commands complete in the order in which they were submitted, so they need no individual timestamps. A sample records
-    the time and the number of commands submitted so far, and ends when that many have completed. Only one sample is in
-    progress at a time.
+    Most commands complete in the order in which they were submitted, so they need no individual timestamps. A sample
+    records the time and the number of commands submitted so far, and ends when that many have completed. Only one
+    sample is in progress at a time.
     """
 
     __slots__ = (
@@ -53,6 +53,9 @@ class ServerStats:
             self.latency_max_ms = max(latency_ms, self.latency_max_ms)
             self.latency_sum_ms += latency_ms
             self.latency_samples += 1
+
+    def outstanding_commands(self) -> int:
+        return self._submitted - self._completed
 
     def latency_average_ms(self) -> float:
         return self.latency_sum_ms / self.latency_samples if self.latency_samples else 0.0

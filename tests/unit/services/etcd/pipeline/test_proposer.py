@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.consensus.api.replica import Leadership, Role
+from quorate.node.replication.admission import BACKLOG_BYTES, MAX_QUEUED_BYTES, WINDOW
 from quorate.services.api import RejectReason
 from quorate.services.etcd.common.response_header import HeaderWriter, etcd_cluster_id, etcd_member_id
-from quorate.services.etcd.pipeline.write_queue import BATCH_BYTES, MAX_QUEUED_BYTES
 from quorate.services.etcd.store.result import Result
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
@@ -50,6 +50,7 @@ def test_oversized_command_is_not_submitted() -> None:
         (RejectReason.NO_LEADER, EtcdError.NO_LEADER),
         (RejectReason.DISK_FULL, EtcdError.NO_SPACE),
         (RejectReason.STOPPING, EtcdError.STOPPED),
+        (RejectReason.OVERLOADED, EtcdError.TOO_MANY_REQUESTS),
     ],
 )
 def test_reject_reason_maps_to_etcd_error(reason: RejectReason, error: EtcdError) -> None:
@@ -150,136 +151,107 @@ def test_internal_proposal_is_notified_of_failure() -> None:
 
 def test_commands_are_queued_while_group_is_overloaded() -> None:
     harness = PipelineHarness()
-    harness.overloaded = True
-    first = harness.propose()
-    harness.run_iteration()
+    harness.set_overloaded(True)
     queued, cancelled = harness.propose(b"held"), harness.propose(b"gone")
     harness.run_iteration()
-    assert len(harness.submitted) == 1
+    assert not harness.submitted
     cancelled.is_done = True
-    harness.overloaded = False
-    harness.writes.on_drain()
-    harness.run_iteration()
-    assert harness.submitted == [([b"p"], [first]), ([b"held"], [queued])]
+    harness.set_overloaded(False)
+    assert harness.submitted == [([b"held"], [queued])]
+    assert harness.writes.pending_count() == 1
 
 
-def test_queue_is_bounded_while_group_is_overloaded() -> None:
-    harness = PipelineHarness(max_command_bytes=1 << 20)
-    harness.overloaded = True
-    harness.propose()
-    harness.run_iteration()
-    queued_count = 0
-    while not (client := harness.propose(bytes(1 << 20))).responses:
-        queued_count += 1
+def test_queue_is_bounded_and_regains_its_capacity() -> None:
+    harness, large = PipelineHarness(max_command_bytes=1 << 20), bytes(1 << 20)
+    for _ in range(2):
+        harness.followers_lagging = True
+        clients = [harness.propose(large) for _ in range(MAX_QUEUED_BYTES >> 20)]
         harness.run_iteration()
-    assert client.responses == [EtcdError.TOO_MANY_REQUESTS.message]
-    assert queued_count == MAX_QUEUED_BYTES >> 20
-    harness.drain()
+        assert [client.responses for client in clients[-2:]] == [[], [EtcdError.TOO_MANY_REQUESTS.message]]
+        harness.followers_lagging = False
+        while harness.writes.pending_count():
+            harness.run_iteration()
+            harness.apply(-1)
+        assert all(client.responses == ["revision 9"] for client in clients[:-1])
+
+
+def test_write_burst_is_admitted_one_window_at_a_time() -> None:
+    harness, command = PipelineHarness(max_command_bytes=1 << 20), bytes(BACKLOG_BYTES // 400)
+    clients = [harness.propose(command) for _ in range(1_000)]
     while harness.writes.pending_count():
-        harness.apply(len(harness.submitted) - 1)
         harness.run_iteration()
-    assert sum(len(commands) for commands, _ in harness.submitted[1:]) == queued_count
-    # After draining, the queue has its full capacity again.
-    harness.overloaded = True
-    harness.propose()
-    harness.run_iteration()
-    for _ in range(queued_count):
-        assert harness.propose(bytes(1 << 20)).responses == []
-        harness.run_iteration()
-    assert harness.propose(bytes(1 << 20)).responses == [EtcdError.TOO_MANY_REQUESTS.message]
-
-
-def test_write_burst_is_submitted_in_batches_until_group_is_overloaded() -> None:
-    harness = PipelineHarness(max_command_bytes=1 << 20)
-    harness.overload_threshold_bytes = 5 * BATCH_BYTES
-    clients = [harness.propose(bytes(BATCH_BYTES // 32)) for _ in range(400)]
-    harness.run_iteration()
-    assert [len(commands) for commands, _ in harness.submitted] == [32] * 6
-    while harness.writes.pending_count():
+        assert 0 < sum(len(commands) for commands, _ in harness.submitted) <= 400
         harness.apply(*range(len(harness.submitted)))
         harness.submitted.clear()
-        harness.drain()
-        assert len(harness.submitted) <= 6
-    assert [client.responses for client in clients] == [["revision 9"]] * 400
+    assert [client.responses for client in clients] == [["revision 9"]] * 1_000
 
 
-def test_large_commands_are_submitted_one_at_a_time_after_small_ones() -> None:
-    harness = PipelineHarness(max_command_bytes=BATCH_BYTES)
-    large = bytes(BATCH_BYTES)
+def test_large_commands_are_submitted_one_at_a_time_and_small_ones_overtake_them() -> None:
+    harness = PipelineHarness(max_command_bytes=WINDOW)
+    large = bytes(WINDOW)
     for command in (large, large, b"1"):
-        harness.propose(command)
+        harness.propose(command).peer = "one connection"
     harness.run_iteration()
     harness.propose(b"2")
     harness.run_iteration()
-    assert [commands for commands, _ in harness.submitted] == [[b"1"], [large], [b"2"]]
-    harness.apply(0)
+    assert [commands for commands, _ in harness.submitted] == [[large], [b"1"], [b"2"]]
+    harness.apply(1)
     harness.run_iteration()
     assert len(harness.submitted) == 3
-    harness.apply(1)
+    harness.apply(0)
     harness.run_iteration()
     assert [commands for commands, _ in harness.submitted[3:]] == [[large]]
 
 
-def test_lost_large_command_unblocks_next_one() -> None:
-    harness = PipelineHarness(max_command_bytes=BATCH_BYTES)
-    first, _ = [harness.propose(bytes(BATCH_BYTES)) for _ in range(2)]
-    harness.run_iteration()
-    assert len(harness.submitted) == 1
-    harness.writes.on_outcome_unknown([first])
-    harness.run_iteration()
-    assert len(harness.submitted) == 2
-
-
 def test_new_command_does_not_overtake_queued_commands() -> None:
-    harness = PipelineHarness()
-    harness.overloaded = True
-    harness.propose(b"1")
+    harness = PipelineHarness(max_command_bytes=1 << 20)
+    while not harness.admission.queued_bytes:
+        harness.propose(bytes(30_000))
+        harness.run_iteration()
+    harness.apply(0)
+    harness.submitted.clear()
+    harness.propose(b"new")
     harness.run_iteration()
-    harness.propose(b"2")
-    harness.run_iteration()
-    harness.overloaded = False
-    harness.writes.on_drain()
-    harness.propose(b"3")
-    harness.run_iteration()
-    assert [commands for commands, _ in harness.submitted] == [[b"1"], [b"2"], [b"3"]]
+    assert [commands for commands, _ in harness.submitted] == [[bytes(30_000)], [b"new"]]
 
 
 def test_shutdown_rejects_queued_commands_without_submitting_them() -> None:
     harness = PipelineHarness()
-    harness.overloaded = True
     in_flight = harness.propose()
     harness.run_iteration()
+    harness.set_overloaded(True)
     queued, expiry = harness.propose(), FakeProposal()
     harness.writes.propose(b"e", expiry)
     harness.run_iteration()
     new = harness.propose()
+    harness.admission.reject_queued(RejectReason.STOPPING)
     harness.writes.stop()
     late = harness.propose()
-    harness.drain()
+    harness.set_overloaded(False)
     assert len(harness.submitted) == 1
     assert (queued.responses, new.responses, late.responses) == ([EtcdError.STOPPED.message],) * 3
     assert (in_flight.responses, expiry.outcomes) == ([], [EtcdError.STOPPED])
 
 
 def test_large_command_waits_for_lagging_followers_and_skips_cancelled_calls() -> None:
-    harness = PipelineHarness(max_command_bytes=BATCH_BYTES)
-    first, cancelled, second, late = [harness.propose(bytes(BATCH_BYTES)) for _ in range(4)]
-    cancelled.fail(EtcdError.TIMEOUT.code, "cancelled")
+    harness = PipelineHarness(max_command_bytes=WINDOW)
+    first, cancelled, second, late = [harness.propose(bytes(WINDOW)) for _ in range(4)]
     harness.run_iteration()
+    cancelled.fail(EtcdError.TIMEOUT.code, "cancelled")
     harness.followers_lagging = True
     harness.apply(0)
     short = harness.propose()
     harness.run_iteration()
     assert first.responses == ["revision 9"] and harness.submitted[1:] == [([b"p"], [short])]
     harness.followers_lagging = False
-    harness.drain()
+    harness.run_iteration()
     assert [waiters for _, waiters in harness.submitted[2:]] == [[second]]
     harness.tick(TIMEOUT_MS)
     assert late.responses == [EtcdError.TIMEOUT.message]
-    stopped = harness.propose(bytes(BATCH_BYTES))
+    stopped = harness.propose(bytes(WINDOW))
     harness.run_iteration()
     assert len(harness.submitted) == 3 and harness.writes.pending_count() == 3
-    harness.writes.stop()
+    harness.admission.reject_queued(RejectReason.STOPPING)
     assert stopped.responses == [EtcdError.STOPPED.message]
 
 
@@ -298,16 +270,14 @@ def test_each_in_flight_batch_has_its_own_deadline() -> None:
 
 def test_queued_write_times_out_while_group_is_overloaded() -> None:
     harness = PipelineHarness()
-    harness.overloaded = True
-    harness.propose()
-    harness.run_iteration()
+    harness.set_overloaded(True)
     queued, expiry = harness.propose(), FakeProposal()
     harness.writes.propose(b"e", expiry)
     harness.run_iteration()
     harness.tick(TIMEOUT_MS)
     assert queued.responses == ["etcdserver: request timed out"]
-    harness.drain()
-    assert harness.submitted[1:] == [([b"e"], [expiry])]
+    harness.set_overloaded(False)
+    assert harness.submitted == [([b"e"], [expiry])]
 
 
 # --- header -----------------------------------------------------------------------------------

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.services.etcd.pipeline.txn_throttle import (
-    MAX_IN_FLIGHT_OPS,
-    MAX_QUEUED_PER_CONNECTION,
-    MIN_RATE_LIMITED_OPS,
-    VERSIONS_PER_MS,
-)
+from quorate.node.replication.admission import OPERATION_COST, SCANNED_PER_MS, WINDOW
+from quorate.services.api import Cost, RejectReason
 from quorate.services.etcd.rpc.kv import KvServer
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.store import Store
@@ -17,17 +13,18 @@ from quorate.services.etcd.store.txn import (
     MAX_COMPARE_COST,
     MAX_UNTHROTTLED_OPERATIONS,
     MAX_UNTHROTTLED_VERSIONS,
-    TxnCost,
+    MIN_SCAN_OPERATIONS,
 )
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd.frontend_fakes import FakeUnaryCall, PipelineHarness
 
-HIGHEST_COST, LOW_COST = TxnCost(1, MAX_COMPARE_COST), TxnCost(1, MAX_UNTHROTTLED_VERSIONS + 1)
+MAX_IN_FLIGHT_OPS = WINDOW // OPERATION_COST
+HIGHEST_COST, LOW_COST = Cost(1, MAX_COMPARE_COST), Cost(MIN_SCAN_OPERATIONS, MAX_UNTHROTTLED_VERSIONS + 1)
 
 
 def propose(
-    harness: PipelineHarness, command: bytes, cost: TxnCost = HIGHEST_COST, peer: str = "hasty"
+    harness: PipelineHarness, command: bytes, cost: Cost | None = HIGHEST_COST, peer: str = "hasty"
 ) -> FakeUnaryCall:
     client = FakeUnaryCall()
     client.peer = peer
@@ -43,12 +40,12 @@ def submitted(harness: PipelineHarness) -> list[bytes]:
 def test_connections_are_served_round_robin_at_limited_rate() -> None:
     harness = PipelineHarness()
     for name in (b"a", b"b", b"c"):
-        propose(harness, name)
+        propose(harness, name, Cost(MIN_SCAN_OPERATIONS, MAX_COMPARE_COST))
     propose(harness, b"modest", LOW_COST, peer="other")
-    propose(harness, b"free", TxnCost(MAX_UNTHROTTLED_OPERATIONS, MAX_UNTHROTTLED_VERSIONS))
+    propose(harness, b"free", None)
     assert submitted(harness) == [b"a", b"free"]
     for expected in ([b"b"], [b"b", b"modest", b"c"]):
-        harness.tick(MAX_COMPARE_COST // VERSIONS_PER_MS)
+        harness.tick(MAX_COMPARE_COST // SCANNED_PER_MS)
         harness.run_iteration()
         assert submitted(harness)[2:] == expected
 
@@ -56,11 +53,11 @@ def test_connections_are_served_round_robin_at_limited_rate() -> None:
 def test_in_flight_txns_are_limited_even_with_low_estimated_cost() -> None:
     harness = PipelineHarness()
     clients = [propose(harness, b"a", LOW_COST) for _ in range(20)]
-    assert len(submitted(harness)) == MAX_IN_FLIGHT_OPS // MIN_RATE_LIMITED_OPS
+    assert len(submitted(harness)) == MAX_IN_FLIGHT_OPS // MIN_SCAN_OPERATIONS
     harness.apply(0)
-    harness.writes.on_outcome_unknown([clients[1]])
+    harness.release([clients[1]])
     harness.run_iteration()
-    assert len(submitted(harness)) == MAX_IN_FLIGHT_OPS // MIN_RATE_LIMITED_OPS + 2
+    assert len(submitted(harness)) == MAX_IN_FLIGHT_OPS // MIN_SCAN_OPERATIONS + 2
 
 
 @pytest.mark.parametrize("value_bytes", [0, 400], ids=["small", "large"])
@@ -85,8 +82,8 @@ def test_txns_with_many_operations_have_in_flight_limit_but_no_rate_limit(value_
 def test_a_small_transaction_does_not_wait_for_large_ones() -> None:
     harness = PipelineHarness(max_command_bytes=1 << 20)
     for _ in range(3):
-        propose(harness, bytes(40_000), TxnCost(MAX_IN_FLIGHT_OPS, 0))
-    propose(harness, b"small", TxnCost(MAX_UNTHROTTLED_OPERATIONS + 1, 0), peer="other")
+        propose(harness, bytes(40_000), Cost(MAX_IN_FLIGHT_OPS, 0))
+    propose(harness, b"small", Cost(MAX_UNTHROTTLED_OPERATIONS + 1, 0), peer="other")
     assert submitted(harness) == [bytes(40_000), b"small"]
     harness.apply(0)
     harness.run_iteration()
@@ -95,7 +92,7 @@ def test_a_small_transaction_does_not_wait_for_large_ones() -> None:
 
 def test_cancelled_command_does_not_use_in_flight_budget() -> None:
     harness = PipelineHarness()
-    full_budget = TxnCost(MAX_IN_FLIGHT_OPS, 0)
+    full_budget = Cost(MAX_IN_FLIGHT_OPS, 0)
     _, cancelled, _ = [propose(harness, name, full_budget) for name in (b"first", b"gone", b"last")]
     cancelled.is_done = True
     harness.apply(0)
@@ -103,15 +100,14 @@ def test_cancelled_command_does_not_use_in_flight_budget() -> None:
     assert submitted(harness) == [b"first", b"last"]
 
 
-def test_throttled_commands_fail_on_overflow_timeout_and_shutdown() -> None:
+def test_throttled_commands_fail_on_timeout_and_shutdown() -> None:
     harness = PipelineHarness()
-    *_, last, rejected = [propose(harness, b"a") for _ in range(MAX_QUEUED_PER_CONNECTION + 2)]
-    assert rejected.responses == [EtcdError.TOO_MANY_REQUESTS.message]
+    *_, last = [propose(harness, b"a") for _ in range(100)]
     harness.tick(60_000)
     harness.run_iteration()
     assert last.responses == [EtcdError.TIMEOUT.message]
     _, waiting = propose(harness, b"b"), propose(harness, b"c")
-    harness.writes.stop()
+    harness.admission.reject_queued(RejectReason.STOPPING)
     assert waiting.responses == [EtcdError.STOPPED.message]
     assert submitted(harness) == [b"a", b"b"]
 
@@ -126,3 +122,11 @@ def test_a_nested_compare_costs_as_much_as_its_range_has_keys() -> None:
         kv_server.txn(FakeUnaryCall(), pb.TxnRequest(failure=[pb.RequestOp(request_txn=inner)]).SerializeToString())
     harness.run_iteration()
     assert len(submitted(harness)) == 2
+
+
+def test_cost_estimate_is_omitted_for_cheap_txns_and_raised_for_range_compares() -> None:
+    put = pb.RequestOp(request_put=pb.PutRequest(key=b"k"))
+    assert Store().estimate_cost(pb.TxnRequest(success=[put] * MAX_UNTHROTTLED_OPERATIONS)) is None
+    assert Store().estimate_cost(pb.TxnRequest(success=[put] * 100)) == Cost(100)
+    cost = Store().estimate_cost(pb.TxnRequest(compare=[pb.Compare(key=b"k", range_end=b"l")]))
+    assert cost is not None and cost.operations == MIN_SCAN_OPERATIONS and cost.scanned

@@ -1,0 +1,33 @@
+"""Submits commits to the group with their cost, and defines the waiter that receives a command's outcome."""
+
+from __future__ import annotations
+
+from typing import Final, Protocol
+
+from quorate.services.api import Cost, Flows, Group, RejectReason
+from quorate.services.objects.store.store import ApplyResult
+
+MAX_SIMPLE_ROWS: Final = 32
+"""A commit that writes at most this many objects and tasks needs no `Cost`."""
+COMMIT_FLOW: Final = "commits"
+"""All commits share one flow, because a transaction may have read the writes of any earlier commit."""
+_DEPENDENT: Final = Flows(lambda _: COMMIT_FLOW)
+_INDEPENDENT: Final = Flows(lambda _: COMMIT_FLOW, is_ordered=False)
+
+
+class Waiter(Protocol):
+    """The callbacks that receive the outcome of a command that the objects service submitted. Exactly one runs."""
+
+    def on_applied(self, result: ApplyResult) -> None: ...
+
+    def on_rejected(self, reason: RejectReason) -> None: ...
+
+    def on_outcome_unknown(self) -> None: ...
+
+
+def submit_commit(
+    group: Group, command: bytes, waiter: Waiter, rows: int, term: int | None = None, *, is_dependent: bool = False
+) -> None:
+    """Submit a commit that writes `rows` objects and tasks. Unless it `is_dependent`, it may overtake large ones."""
+    cost = None if rows <= MAX_SIMPLE_ROWS else lambda _: Cost(rows)
+    group.submit([command], [waiter], term, _DEPENDENT if is_dependent else _INDEPENDENT, cost)

@@ -1,0 +1,97 @@
+"""Submits a ZooKeeper frontend's commands in one batch per event loop iteration, and enforces the quota.
+
+Each connection is a flow, so the group keeps its writes in order. This module keeps them free of gaps: once a write is
+lost or withdrawn, the connection's later writes are never submitted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from quorate.services.api import Cost, Flows
+from quorate.services.zookeeper.server import quota
+from quorate.services.zookeeper.server.connection import Connection, PauseReason, PendingWrite
+from quorate.services.zookeeper.server.context import ServerContext
+from quorate.services.zookeeper.server.pending_requests import Waiter
+from quorate.services.zookeeper.store.commands import COMMAND_HEADER
+from quorate.wire.zookeeper.protocol import Op
+
+BYTES_PER_OPERATION: Final = 32
+"""The frontend does not decode a multi, so it counts one operation per this many bytes."""
+
+
+class WriteBatcher:
+    """Submits the commands that a ZooKeeper frontend has collected in `ServerContext.commands`."""
+
+    def __init__(self, context: ServerContext[Connection]) -> None:
+        self._context = context
+        self._flows = Flows(_flow_of, self._recheck)
+        self._failed: dict[Connection, None] = {}
+        """Connections that lost a write, and whose later writes must be dropped before the next submission."""
+
+    def flush(self) -> None:
+        """Submit all collected commands in their order, and pause the connections that are backlogged."""
+        context = self._context
+        commands, waiters, has_multi = context.commands, context.waiters, context.has_multi
+        if not commands:
+            return
+        context.commands, context.waiters, context.has_multi = [], [], False
+        if self._failed or self._exceeds_quota():
+            accepted = [pair for pair in zip(commands, waiters, strict=True) if self._accept(*pair)]
+            self._failed.clear()
+            if not accepted:
+                return
+            commands, waiters = [command for command, _ in accepted], [waiter for _, waiter in accepted]
+        context.counters.record_submitted(len(commands), context.group.now_ms())
+        if not context.group.submit(commands, waiters, None, self._flows, _cost_of if has_multi else None):
+            for connection in dict.fromkeys(map(_flow_of, waiters)):
+                if connection is not None and context.group.defer_if_backlogged(connection, connection.end_backlog):
+                    connection.pause(PauseReason.BACKLOGGED)
+
+    def submit_now(self, commands: Sequence[bytes], waiters: Sequence[Waiter], term: int | None = None) -> None:
+        """Submit the server's own commands. The collected ones go first, so that a pending attach saves its session."""
+        self.flush()
+        self._context.counters.record_submitted(len(commands), self._context.group.now_ms())
+        self._context.group.submit(commands, waiters, term)
+
+    def discard_writes(self, connections: dict[Connection, None]) -> None:
+        """Drop the collected writes of connections that lost an earlier write.
+
+        A peer link can fail in the same poll that delivers the client's next write. Applying only that write would
+        leave a gap in the client's sequence.
+        """
+        if self._context.commands:
+            self._failed.update(connections)
+
+    def _exceeds_quota(self) -> bool:
+        return quota.is_exceeded(self._context.store.tree, self._context.config.limits.quota_bytes)
+
+    def _accept(self, command: bytes, waiter: Waiter) -> bool:
+        """Return whether a command may proceed. A write that the quota forbids gets its error here."""
+        if not isinstance(waiter, PendingWrite):
+            return True
+        if waiter.connection in self._failed:
+            return False
+        if not self._exceeds_quota():
+            return True
+        self._context.log_throttled("quota", "the znodes have reached limits.quota_bytes; only deletions are accepted")
+        return not quota.reject_if_growing(command, waiter)
+
+    def _recheck(self, command: bytes, waiter: Waiter) -> bool:
+        """Withdraw a queued write if its client has disconnected, or the quota was reached in the meantime."""
+        if isinstance(waiter, PendingWrite) and not waiter.connection.is_active():
+            self.discard_writes({waiter.connection: None})
+        elif self._accept(command, waiter):
+            return True
+        self._context.counters.record_completed(1, self._context.group.now_ms())
+        return False
+
+
+def _flow_of(waiter: Waiter) -> Connection | None:
+    """Return a write's connection. Session commands share the default flow, so an expiry never overtakes an attach."""
+    return waiter.connection if isinstance(waiter, PendingWrite) else None
+
+
+def _cost_of(command: bytes) -> Cost | None:
+    return Cost(len(command) // BYTES_PER_OPERATION) if COMMAND_HEADER.unpack_from(command)[2] == Op.MULTI else None

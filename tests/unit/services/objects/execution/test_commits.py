@@ -1,0 +1,58 @@
+"""Tests that large commits do not delay small ones, unless the small ones depend on them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, cast
+
+from quorate.node.replication.admission import BACKLOG_BYTES, WINDOW
+from quorate.services.objects.execution.commits import COMMIT_FLOW, submit_commit
+from tests.support.fake_groups import FakeGroupBase
+
+
+class FakeGroup(FakeGroupBase):
+    """A group that records the first byte of each admitted command."""
+
+    def __init__(self) -> None:
+        self.names = b""
+        self.waiters: list[Any] = []
+
+    def append(self, commands: Sequence[bytes], waiters: Sequence[Any], term: int | None) -> None:
+        self.names += commands[0][:1]
+        self.waiters += waiters
+
+    def commit(self, command: bytes, rows: int = 1, is_dependent: bool = False) -> None:
+        submit_commit(cast(Any, self), command, cast(Any, object()), rows, is_dependent=is_dependent)
+
+    def apply_all(self) -> bytes:
+        self.release(self.waiters)
+        self.admission.flush()
+        return self.names
+
+
+def test_small_commit_overtakes_large_ones_unless_it_is_dependent() -> None:
+    group = FakeGroup()
+    for name in (b"A", b"B", b"C"):
+        group.commit(name * WINDOW)
+    group.commit(b"d", is_dependent=True)
+    group.commit(b"e")
+    assert [group.names, group.apply_all(), group.apply_all()] == [b"Ae", b"AeB", b"AeBCd"]
+
+
+def test_commits_are_backlogged_until_their_queue_drains() -> None:
+    group, resumed = FakeGroup(), list[int]()
+    for _ in range(BACKLOG_BYTES // WINDOW + 1):
+        assert not group.defer_if_backlogged(COMMIT_FLOW, lambda: resumed.append(0))
+        group.commit(bytes(WINDOW))
+    assert group.defer_if_backlogged(COMMIT_FLOW, lambda: resumed.append(group.admission.queued_bytes))
+    while group.admission.queued_bytes:
+        group.apply_all()
+    assert len(resumed) == 1 and 0 < resumed[0] < BACKLOG_BYTES // 2
+
+
+def test_commit_of_many_rows_waits_for_the_previous_one() -> None:
+    group = FakeGroup()
+    for name in (b"a", b"b"):
+        group.commit(name, rows=1_000)
+    group.commit(b"c", rows=2)
+    assert [group.names, group.apply_all()] == [b"ac", b"acb"]
