@@ -93,17 +93,9 @@ def test_services_have_independent_leaders(cluster: Cluster) -> None:
 
 
 @pytest.mark.thorough
-def test_added_node_replicates_both_services(cluster: Cluster) -> None:
+def test_added_node_replicates_both_services_although_it_lists_one(cluster: Cluster) -> None:
     [new] = [cluster.new_node(3)]
-    etcd_only_config = make_config({**settings_of(new), "services": ["etcd"]})
-    etcd_only_node = Node(etcd_only_config, new.directory, ())
-    cluster.start_node(etcd_only_node)
-    etcd_only_node.require_status()
-    error = fail(cluster.command("member", "add", "3", new.peer))
-    assert 'serves etcd: set services = ["zookeeper", "etcd"] in its configuration' in error
-    assert etcd_only_node.stop() == 0
-
-    new = Node(new.config, new.directory, ())
+    new = Node(make_config({**settings_of(new), "services": ["etcd"]}), new.directory, ())
     cluster.nodes[-1] = new
     cluster.start_node(new)
     succeed(cluster.command("member", "add", "3", new.peer))

@@ -236,6 +236,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     replication_messages.NodeHeartbeat(),
     replication_messages.Sleep(term=1, index=2),
     replication_messages.WakeUp(),
+    replication_messages.ReplicaEnvelope(sender_replica=1, recipient_replica=2, content=b"b3"),
     event_log.LoadSample(at_ms=1, requests={"s2": 3}, syncs=4, sync_s=5.5),
     objects_reflection._StoredObject(version=1, fields=msgspec.Raw(bytes([2])), shared=[3]),
     objects_messages.ObjectName(type_name="s1", key="s2"),

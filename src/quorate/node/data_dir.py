@@ -42,10 +42,12 @@ class DataDirectory:
     identity: Identity
     wal: WriteAheadLog
     snapshots: SnapshotStore
-    recovered: Mapping[int, RecoveredState]
-    """The state recovered from the WAL, by group ID."""
+    recovered: dict[int, RecoveredState]
+    """The state recovered from the WAL, by group ID, until that group starts."""
+    metadata: Mapping[int, bytes]
+    """The metadata recovered from the WAL, by group ID (see `group_manager`)."""
     protocols: Mapping[str, str]
-    """The name of the consensus protocol, by service."""
+    """The name of the consensus protocol, by configured service. The group directory overrides it."""
     torn_tail: TornTail | None
     is_writable: bool
     """Whether `enable_writes` has run. A member first loads all of its data, so that a directory that cannot be loaded
@@ -55,18 +57,22 @@ class DataDirectory:
     """Whether `upgrade_format_async` is waiting for the disk, so that `identity.format` may not be durable yet."""
     _durable_format: int = 0
 
-    def check_services(self, members: ClusterStore, configured: Mapping[int, str]) -> None:
-        """Check that the configuration lists the services that the cluster was bootstrapped with.
+    def latest_members(self, members: ClusterStore) -> ClusterStore:
+        """Return a copy of the cluster group's snapshot with all recovered entries applied, committed or not."""
+        latest_members = ClusterStore.deserialize(members.serialize(), members.cluster_format)
+        apply_entries(latest_members, self.recovered.get(CLUSTER_GROUP, RecoveredState()).entries)
+        return latest_members
+
+    def check_services(self, latest_members: ClusterStore, configured: Mapping[int, str]) -> None:
+        """Check that the configuration lists the services of a cluster that has no group directory yet.
 
         Args:
-            members: The membership as of the snapshot. Later log entries are applied to a copy.
+            latest_members: The result of `latest_members`.
             configured: The configured services, by group ID.
 
         Raises:
             IdentityMismatchError: The two sets of services differ.
         """
-        latest_members = ClusterStore.deserialize(members.serialize(), members.cluster_format)
-        apply_entries(latest_members, self.recovered.get(CLUSTER_GROUP, RecoveredState()).entries)
         existing_groups = set(latest_members.groups) - {CLUSTER_GROUP}
         if not existing_groups:
             # The bootstrap entry has not reached this node yet, but the WAL may already hold records of the cluster's
@@ -143,12 +149,19 @@ def open_data_dir(
     snapshots = SnapshotStore(disk)
     if stored_identity is not None and stored_identity.cluster_id:
         return DataDirectory(
-            stored_identity, wal, snapshots, recovery.groups, protocols, recovery.torn_tail, is_writable=False
+            stored_identity,
+            wal,
+            snapshots,
+            recovery.groups,
+            recovery.metadata,
+            protocols,
+            recovery.torn_tail,
+            is_writable=False,
         )
     # Create the WAL first, so that an interrupted first start cannot leave an identity file without a WAL.
     _prepare_for_writes(wal, snapshots, recovery.torn_tail)
     identity = Identity.open(disk, config.cluster, config.node, new_incarnation(), format_protocols(protocols))
-    return DataDirectory(identity, wal, snapshots, recovery.groups, protocols, None, is_writable=True)
+    return DataDirectory(identity, wal, snapshots, recovery.groups, {}, protocols, None, is_writable=True)
 
 
 def _prepare_for_writes(wal: WriteAheadLog, snapshots: SnapshotStore, torn_tail: TornTail | None) -> None:

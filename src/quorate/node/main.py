@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import logging
 import os
 import random
@@ -10,21 +11,24 @@ import signal
 import sys
 import time
 from collections.abc import Iterator
+from functools import partial
 
 from quorate.node.config.address import wildcard_mismatch
 from quorate.node.config.config import NodeConfig, listener_exposure
+from quorate.node.group_manager import HostedService, NoFrontend
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.fd_limit import fit_connections_to_fd_limit
 from quorate.node.host.gc_tuning import GcScheduler, tune_collector
 from quorate.node.host.port_check import listener_problems
 from quorate.node.membership.peer_admission import RemovedFromClusterError
-from quorate.node.node import HostedService, Node
+from quorate.node.node import Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, can_resync, start_node
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.context import SecurityContext
 from quorate.objects.protocol.messages import ObjectName
 from quorate.runtime.format_version import UnknownFormatError
 from quorate.runtime.log_config import configure_logging
+from quorate.services.api import Service
 from quorate.services.config import ServiceContext
 from quorate.services.registry import SERVICES
 from quorate.storage.datadir.metadata import IdentityMismatchError
@@ -110,9 +114,10 @@ async def run_until_stopped(
     except OSError as error:
         _log.error("cannot start: %s", error)
         return EXIT_BAD_CONFIG
+    find = partial(_find_service, config, security)
     try:
         node = await start_node(
-            config, disk, lambda node_config: Node(node_config, environment, services, security=security)
+            config, disk, lambda settings: Node(settings, environment, services, security=security, find_service=find)
         )
     except (*CORRUPTION_ERRORS, *_MISMATCH_ERRORS, *_SYSTEM_ERRORS) as error:
         return _report_failure("cannot start", error)
@@ -176,6 +181,21 @@ def build_service(name: str, config: NodeConfig, authorizer: Authorizer | None =
     return HostedService(
         spec.group_id, spec.create_service(config.service_configs[name], context), *config.listen[name]
     )
+
+
+async def _find_service(config: NodeConfig, security: SecurityContext, name: str) -> HostedService | None:
+    """Return a service that the cluster has enabled although the configuration does not list it."""
+    spec = SERVICES.get(name)
+    if spec is None:
+        return None
+    # The import can take longer than an election timeout, and all nodes would be blocked by it at the same time.
+    await asyncio.to_thread(importlib.import_module, spec.module)
+    try:
+        hosted = build_service(name, config, security.authorizer)
+        security.credentials(name)
+    except OSError as error:
+        return HostedService(spec.group_id, Service(name, spec.create_store, NoFrontend), problem=str(error))
+    return hosted
 
 
 def read_stored_objects(disk: Disk) -> tuple[int, Iterator[tuple[ObjectName, bytes]]]:

@@ -14,22 +14,18 @@ import asyncio
 import logging
 import time
 from collections.abc import Coroutine, Mapping
-from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
 
 from quorate._version import __version__
-from quorate.consensus.api.records import RecoveredState
 from quorate.consensus.api.replica import (
     ConsensusProtocol,
     Message,
     PeerDisconnected,
     Receive,
-    ReplicaConfig,
     Role,
     SendSnapshot,
 )
-from quorate.consensus.paxos import flexible
 from quorate.consensus.registry import PROTOCOLS
 from quorate.net.peer.connection import Direction
 from quorate.net.peer.handshake import Handshake, LocalIdentity
@@ -46,15 +42,15 @@ from quorate.node.admin.server import AdminListener, AdminRouter, CachedResponse
 from quorate.node.admin.status_stream import StatusStream
 from quorate.node.config.address import NO_ADDRESS, Address
 from quorate.node.config.config import NodeConfig, config_to_dict, listener_protections
-from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, commit_quorums, quorum_sizes
+from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, commit_quorums
 from quorate.node.data_dir import DataDirectory, open_data_dir, schedule_quarantine
+from quorate.node.group_manager import GroupManager, HostedService, ServiceFinder
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.membership.peer_admission import JoinState, PeerAdmission
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.membership.reconciler import MembershipReconciler
 from quorate.node.monitor import NodeMonitor
 from quorate.node.monitoring.metrics import PrometheusExporter
-from quorate.node.replication.decode_check import check_log
 from quorate.node.replication.disk_full import DiskFullTracker
 from quorate.node.replication.driver import Driver
 from quorate.node.replication.group import ReplicatedGroup
@@ -65,8 +61,8 @@ from quorate.node.replication.messages import (
     BootstrapPeers,
     DiskStatus,
     NodeHeartbeat,
+    OpenedEnvelope,
     PayloadCodec,
-    PeerFrameDecoder,
     Sleep,
     StatusRequest,
     StatusResponse,
@@ -82,6 +78,7 @@ from quorate.node.security.context import SecurityContext
 from quorate.runtime.memory import MemoryBudget
 from quorate.runtime.scheduler import Scheduler
 from quorate.services.api import FrontendConfig, Group, Service
+from quorate.services.membership.directory import replica_identity
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
 from quorate.storage.datadir.quarantine import has_quarantined_member
@@ -97,16 +94,6 @@ MAX_PEER_FRAME_BYTES = 256 << 20
 """Larger than the most that one flush can send to a peer, which is `limits.max_in_flight_bytes` plus one entry."""
 
 
-@dataclass(frozen=True, slots=True)
-class HostedService:
-    """A service that a node runs, with the ID of its consensus group and its frontend's listen address, if any."""
-
-    group_id: int
-    service: Service
-    host: str = ""
-    port: int = 0
-
-
 class Node:
     """One server of a cluster, which hosts the consensus groups, peer connections and admin API.
 
@@ -116,9 +103,11 @@ class Node:
     Args:
         config: The node's validated configuration.
         environment: The disk, clocks and random generator, which are either real or simulated.
-        services: The services to host. The node adds the cluster group itself.
+        services: The services with which a new cluster is formed. The node adds the cluster group itself. Later, the
+            cluster's group directory decides which services run.
         protocols: The available consensus protocols, by name.
         security: TLS files, secrets and the audit log. The default only checks access to the admin API.
+        find_service: Provides any other service that the cluster enables.
 
     Example:
         ```python
@@ -139,34 +128,30 @@ class Node:
         protocols: Mapping[str, ConsensusProtocol] = PROTOCOLS,
         *,
         security: SecurityContext | None = None,
+        find_service: ServiceFinder | None = None,
     ) -> None:
         self.config = config
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         self._environment = environment
-        self._services = services
         security = self._security = security or SecurityContext(Authorizer(config))
         self._loop = asyncio.get_running_loop()
         self._started_s = self._loop.time()
         cluster = Service(CLUSTER_SERVICE, lambda: self.members, self._create_cluster_frontend)
-        self._hosted = [*services, HostedService(CLUSTER_GROUP, cluster)]
-        group_names = {hosted.group_id: hosted.service.name for hosted in self._hosted}
-        self._monitor = NodeMonitor(config, [*group_names.values()], self._now_ms, environment.wall_ms)
+        seeds = [*services, HostedService(CLUSTER_GROUP, cluster)]
+        seed_names = [hosted.service.name for hosted in seeds]
+        self._monitor = NodeMonitor(config, seed_names, self._now_ms, environment.wall_ms)
         self._scheduler = Scheduler(environment.clock, self._loop.call_soon)
         self._memory = MemoryBudget()
         self._input_scheduler = InputScheduler(environment.clock, self._loop.call_soon)
         self._tick_handle: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
-        self._open_tasks: list[asyncio.Task[None]] = []
         self._save_members_task: asyncio.Task[None] | None = None
         self._save_format_task: asyncio.Task[None] | None = None
         self._requested_format = self._format_retry_ms = 0
         self._serving = self._stopping = False
         self._next_link_update_ms = 0
-        data_dir = self._data_dir = open_data_dir(environment.disk, config, group_names.values(), self._random_hex)
+        data_dir = self._data_dir = open_data_dir(environment.disk, config, seed_names, self._random_hex)
         self._identity, self._wal, self._snapshots = data_dir.identity, data_dir.wal, data_dir.snapshots
-        self._protocols = {
-            group: resolve_protocol(data_dir.protocols[name], protocols) for group, name in group_names.items()
-        }
         self.members = ClusterStore()
         """The cluster's membership, as far as this node has applied it."""
         self._admission = PeerAdmission(
@@ -198,12 +183,12 @@ class Node:
             self._host, self._links, self._monitor.on_leadership_transferred, max_election_timeout_ms
         )
         self.snapshotter = self._build_snapshotter()
+        manager = self._group_manager = self._build_group_manager(seeds, find_service, protocols, outbox)
         transfers = SnapshotTransferHandler(
-            self._snapshots, group_names, self.snapshotter.on_snapshot_received, self._admission.is_member
+            self._snapshots, self._service_of, self.snapshotter.on_snapshot_received, self._admission.is_member
         )
-        reader = PeerFrameDecoder(self._protocols, self._host.payload_codec)
         self._listener = PeerListener(
-            handshake, self, transfers, reader.read, MAX_PEER_FRAME_BYTES, self._input_scheduler
+            handshake, self, transfers, manager.frame_decoder.read, MAX_PEER_FRAME_BYTES, self._input_scheduler
         )
         event_log = self.event_log = self._monitor.event_log
         self.peer_status = self._build_peer_tracker()
@@ -237,25 +222,14 @@ class Node:
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1000)
 
+    def _service_of(self, group_id: int) -> str | None:
+        group = self._groups.get(group_id)
+        return None if group is None else group.service_name
+
     def _random_hex(self) -> str:
         return f"{self._environment.random.getrandbits(128):032x}"
 
     # --- construction ------------------------------------------------------------------------
-
-    def _replica_config(self) -> ReplicaConfig:
-        timing, limits = self.config.timing, self.config.limits
-        return ReplicaConfig(
-            node_id=self.config.node,
-            initial_configuration=self._admission.initial_configuration(),
-            incarnation=self._identity.incarnation,
-            election_timeout_ms=timing.election_timeout_ms,
-            max_election_timeout_ms=timing.longest_election_timeout_ms,
-            heartbeat_interval_ms=timing.heartbeat_interval_ms,
-            max_in_flight_bytes=limits.max_in_flight_bytes,
-            max_message_bytes=limits.max_message_bytes,
-            max_uncommitted_bytes=limits.max_uncommitted_bytes,
-            max_log_cache_bytes=limits.max_log_cache_bytes,
-        )
 
     def _build_driver(self, outbox: Outbox) -> Driver:
         stall_detector, clock = self._monitor.stall_detector, self._environment.clock
@@ -285,20 +259,26 @@ class Node:
             self._fail,
         )
 
-    def _build_group(self, hosted: HostedService, recovered: RecoveredState, store: Any) -> ReplicatedGroup:
-        group = ReplicatedGroup(
-            hosted.group_id,
-            hosted.service.name,
-            self._protocols[hosted.group_id],
-            self._replica_config(),
-            recovered,
-            store,
-            self._host,
+    def _build_group_manager(
+        self,
+        seeds: list[HostedService],
+        find_service: ServiceFinder | None,
+        protocols: Mapping[str, ConsensusProtocol],
+        outbox: Outbox,
+    ) -> GroupManager:
+        return GroupManager(
+            self,
+            self._groups,
+            seeds,
+            find_service,
+            protocols,
             self._environment,
-            self.config.limits.leader_wait_timeout_ms,
+            self._data_dir,
+            self._admission,
+            self._host,
+            self._driver,
+            outbox,
         )
-        group.attach(hosted.service.create_frontend(store, group, self._frontend_config(hosted)))
-        return group
 
     def _build_reconciler(self) -> MembershipReconciler:
         assert self.cluster_frontend is not None
@@ -310,6 +290,7 @@ class Node:
             self.cluster_frontend,
             self._groups,
             self._quiescence,
+            self._group_manager.seed_records,
             self._host,
             self._listener.incarnation_of,
             lambda: self.peer_status.newest_membership_version,
@@ -321,7 +302,7 @@ class Node:
         frontend.change_listeners.append(self._on_members_changed)
         return frontend
 
-    def _frontend_config(self, hosted: HostedService) -> FrontendConfig:
+    def frontend_config(self, hosted: HostedService) -> FrontendConfig:
         config = self.config
         return FrontendConfig(
             host=hosted.host,
@@ -349,7 +330,7 @@ class Node:
 
         Raises:
             OSError: A listener could not be opened, or disk I/O failed.
-            IdentityMismatchError: The configured services differ from the cluster's.
+            IdentityMismatchError: The configured services differ from those of a cluster without a group directory.
             UnknownFormatError: This release cannot read the data.
             CorruptDataError: Data is missing.
             CorruptSnapshotError: A snapshot is corrupt.
@@ -368,7 +349,7 @@ class Node:
         if listen.admin != NO_ADDRESS:
             await self._admin.start(listen.admin.host, listen.admin.port, self._security.credentials("admin"))
         if is_member:
-            await self._open_frontends()
+            await self._group_manager.open_frontends()
         else:
             _log.info("%s: %s", self._admission.state.value, self._admission.waiting_for())
         self._links.start()
@@ -383,58 +364,27 @@ class Node:
             await self._start_after_join()
 
     async def _start_groups(self) -> None:
-        """Load each group's snapshot and log, create the groups and start the driver."""
-        loaded = []
-        for hosted in self._hosted:
-            store = hosted.service.create_store()
-            recovered = self._data_dir.recovered.get(hosted.group_id, RecoveredState())
-            check_log(hosted.service.name, recovered, self._protocols[hosted.group_id], store)
-            index = recovered.compacted.index
-            snapshot = await self.snapshotter.restore(hosted.group_id, store, index) if index else None
-            loaded.append((hosted, recovered, store, snapshot))
-        self._data_dir.check_services(
-            self.members, {service.group_id: service.service.name for service in self._services}
-        )
-        # Modify the data directory only after everything has loaded successfully.
-        self._data_dir.enable_writes()
-        for hosted, recovered, store, snapshot in loaded:
-            group = self._groups[hosted.group_id] = self._build_group(hosted, recovered, store)
-            if snapshot is not None:
-                group.on_snapshot_loaded(*snapshot)
+        """Load each group's snapshot and log, and start the groups. A peer may send messages as soon as it connects."""
+        await self._group_manager.start()
         self._reconciler = self._build_reconciler()
-        self._data_dir.recovered = {}
         self._on_members_changed()
-        # Start the driver before any listener, because a peer may send messages as soon as it connects.
-        for group in self._groups.values():
-            self._driver.add_group(group)
         self._serving = True
-
-    async def _open_frontends(self) -> None:
-        """Bind the client ports now, and start serving each one when its group has caught up."""
-        for group in self._groups.values():
-            await group.frontend.start()
-        timeout_ms = self.config.timing.longest_election_timeout_ms
-        self._open_tasks = [
-            self._spawn(group.open(timeout_ms), f"open-{group.service_name}") for group in self._groups.values()
-        ]
 
     def _on_became_member(self) -> None:
         """Start the groups after joining a cluster. `PeerAdmission` calls this from a handshake or a tick."""
         if self._tick_handle is not None:
             # A new member has nothing to load, so the task creates the groups in its first step, before any message can
             # arrive.
-            self._spawn(self._start_after_join(), "start-groups")
+            self.spawn(self._start_after_join(), "start-groups")
 
     async def _start_after_join(self) -> None:
         if self._groups:
             return
         await self._start_groups()
         self.peer_status.force_reconnect()
-        await self._open_frontends()
-        _log.info(
-            "joined the cluster: serving %s",
-            ", ".join(f"{hosted.service.name} on {hosted.host}:{hosted.port}" for hosted in self._services),
-        )
+        await self._group_manager.open_frontends()
+        served = [f"{hosted.service.name} on {hosted.host}:{hosted.port}" for hosted in self._group_manager.served()]
+        _log.info("joined the cluster: serving %s", ", ".join(served) or "the services that it has enabled")
 
     async def stop(self) -> None:
         """Shut down gracefully: transfer leadership, then close client connections, peer connections and the WAL."""
@@ -450,12 +400,7 @@ class Node:
             self._tick_handle.cancel()
         self._monitor.loop_lag.stop()
         await self.snapshotter.stop()
-        for open_task in self._open_tasks:
-            open_task.cancel()
-        if self._serving:
-            for group in self._groups.values():
-                group.stop()
-                await group.frontend.stop()
+        await self._group_manager.stop()
         await self._driver.stop()
         for save_task in (self._save_members_task, self._save_format_task):
             if save_task is not None:
@@ -499,6 +444,7 @@ class Node:
                 self._admission.tick(now_ms)
             else:
                 self._reconciler.tick(now_ms)
+                self._group_manager.tick(now_ms)
                 self.peer_status.tick(now_ms)
                 self._check_stalls(now_ms, groups)
                 self._monitor.record_sample(now_ms, groups)
@@ -513,7 +459,7 @@ class Node:
         advice = self._monitor.tick(now_ms, [group for group in ticked_groups if group.is_ready_leader()])
         if advice is not None:
             led_groups = [group for group in self._groups.values() if group.is_ready_leader()]
-            self._spawn(self._monitor.transfer_all(advice, led_groups, self.leader_transfer), "leader-transfer")
+            self.spawn(self._monitor.transfer_all(advice, led_groups, self.leader_transfer), "leader-transfer")
 
     def _fail(self, error: BaseException) -> None:
         """Halt the node immediately. After a bug or a disk failure, it must not acknowledge anything else."""
@@ -546,14 +492,14 @@ class Node:
         self._admission.on_membership_change()
         self._quiescence.wake_all()
         if self._save_members_task is None or self._save_members_task.done():
-            self._save_members_task = self._spawn(self._admission.save_members(), "save-members")
+            self._save_members_task = self.spawn(self._admission.save_members(), "save-members")
         voters = tuple(self.members.voters)
         self._monitor.event_log.on_members_changed(
             {node: member.voter for node, member in self.members.members.items()}
         )
-        self._disk_tracker.set_voters(
-            voters, commit_quorums([protocol.name for protocol in self._protocols.values()], voters)
-        )
+        protocol_names = sorted({group.protocol.name for group in self._groups.values()})
+        self._disk_tracker.set_voters(voters, commit_quorums(protocol_names, voters))
+        self._group_manager.on_directory_changed()
         self.peer_status.update_links()
 
     def request_format(self, version: int) -> None:
@@ -566,7 +512,7 @@ class Node:
         ):
             return
         if self._save_format_task is None or self._save_format_task.done():
-            self._save_format_task = self._spawn(self._save_format(), "save-format")
+            self._save_format_task = self.spawn(self._save_format(), "save-format")
 
     async def _save_format(self) -> None:
         try:
@@ -580,9 +526,10 @@ class Node:
         """Start a leadership transfer that a service has requested (see `GroupHost.transfer_leadership`)."""
 
         async def transfer() -> None:
-            await self.leader_transfer.transfer(self._groups[group_id], "code", reason)
+            if (group := self._groups.get(group_id)) is not None:
+                await self.leader_transfer.transfer(group, "code", reason)
 
-        self._spawn(transfer(), "leader-transfer")
+        self.spawn(transfer(), "leader-transfer")
 
     async def _handle_transfer_request(self, group: ReplicatedGroup, target: int) -> None:
         if target in group.replica.configuration().voters:
@@ -615,10 +562,17 @@ class Node:
     def _receive(self, peer: int, incarnation: str, group_id: int, message: Message) -> None:
         """Route one peer message to its group's replica or to a node-level handler."""
         group = self._groups.get(group_id)
+        if group is not None and (group.replica_set is not None or type(message) is OpenedEnvelope):
+            envelope = message if type(message) is OpenedEnvelope else OpenedEnvelope(0, 0, message)
+            if group.replica_set is None or not group.replica_set.is_current(
+                peer, envelope.sender_replica, self.config.node, envelope.recipient_replica
+            ):
+                return
+            incarnation, message = replica_identity(incarnation, envelope.sender_replica), envelope.message
         if type(message) in NODE_MESSAGES:
             self._handle_node_message(peer, incarnation, group, message)
-        elif group is None or not self._serving:
-            self._log_unknown_group(peer, group_id)
+        elif group is None:
+            return  # Nodes create and drop a group at different times, and the protocols retry.
         elif self._wal.is_full and not self._disk_tracker.has_space_for(message.payload_bytes()):
             # Drop the message, as the network might. Small messages are still processed, so that votes and heartbeats
             # survive a full disk.
@@ -644,20 +598,16 @@ class Node:
             self.peer_status.on_applied_indexes(peer, incarnation, message)
         elif isinstance(message, StatusRequest | StatusResponse):
             self.status_stream.on_message(peer, message)
-        elif group is None or not self._serving:
-            self._log_unknown_group(peer, None if group is None else group.group_id)
+        elif group is None:
+            return
         elif isinstance(message, Sleep):
             self._quiescence.on_sleep(peer, group, message)
         elif isinstance(message, WakeUp):
             self._quiescence.keep_awake(group.group_id)
         elif isinstance(message, TransferRequest):
-            self._spawn(self._handle_transfer_request(group, message.target), "leader-transfer")
+            self.spawn(self._handle_transfer_request(group, message.target), "leader-transfer")
         else:
             group.receive(peer, incarnation, message)
-
-    def _log_unknown_group(self, peer: int, group_id: int | None) -> None:
-        if self._groups:
-            _log.warning("node %d sent a message for group %s, which this node does not host", peer, group_id)
 
     def on_batch_end(self, peer: int) -> None:
         self._driver.flush_now()
@@ -700,9 +650,9 @@ class Node:
     # --- tasks -------------------------------------------------------------------------------
 
     def _send_snapshot(self, group_id: int, effect: SendSnapshot) -> None:
-        self._spawn(self.snapshotter.send(group_id, effect), f"snapshot-to-{effect.to}")
+        self.spawn(self.snapshotter.send(group_id, effect), f"snapshot-to-{effect.to}")
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Run a background task. If it raises an exception, the node fails."""
         task = self._loop.create_task(coroutine, name=name)
         self._tasks[task] = None
@@ -718,8 +668,8 @@ class Node:
     # --- admin -------------------------------------------------------------------------------
 
     def groups(self) -> list[ReplicatedGroup]:
-        """Return the consensus groups. The list is empty until this node belongs to a cluster."""
-        return [*self._groups.values()]
+        """Return the consensus groups by ID, with the cluster group last. A non-member has none."""
+        return sorted(self._groups.values(), key=lambda group: (group.group_id == CLUSTER_GROUP, group.group_id))
 
     def start_snapshots(self) -> dict[str, Any]:
         """Start a snapshot of each group that has changed since its last one, and return the JSON response."""
@@ -772,7 +722,7 @@ class Node:
     def status(self) -> dict[str, Any]:
         """Return the status document that `GET /status` serves (see docs/reference/admin-api.md)."""
         config = self.config
-        groups = [group.describe() for group in self._groups.values()]
+        groups = [group.describe() for group in self.groups()]
         # The top-level role, leader and term are those of the first service's group.
         first_group: Mapping[str, Any] = groups[0] if groups else {}
         return {
@@ -787,6 +737,7 @@ class Node:
             "protocol_state": first_group.get("protocol_state", {}),
             "members": self._admission.describe_members(self.peer_status.connected_nodes()),
             "groups": groups,
+            "service_problems": self._group_manager.problems(),
             **self._driver.describe(),
             **self._config_status,
             "trusted_cas": {listener: files.trusted_cas for listener, files in self._security.tls.items()},
@@ -795,15 +746,12 @@ class Node:
             "endpoints": {
                 "peer": str(config.listen.peer),
                 "admin": str(config.listen.admin),
-                **{hosted.service.name: str(Address(hosted.host, hosted.port)) for hosted in self._services},
+                **{
+                    hosted.service.name: str(Address(hosted.host, hosted.port))
+                    for hosted in self._group_manager.served()
+                },
             },
         }
-
-
-def resolve_protocol(name: str, protocols: Mapping[str, ConsensusProtocol]) -> ConsensusProtocol:
-    """Return the protocol called `name`. A name with quorum sizes, such as `paxos:4+2`, selects Flexible Paxos."""
-    sizes = quorum_sizes(name)
-    return protocols[name] if sizes is None or name in protocols else replace(flexible(*sizes), name=name)
 
 
 class _NodeGroupHost:

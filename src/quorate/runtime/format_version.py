@@ -20,6 +20,9 @@ OLDEST: Final = 3
 NEWEST: Final = 5
 """The newest supported format. docs/internals/formats.md lists what each format adds."""
 
+DIRECTORY_FORMAT: Final = 5
+"""The format that introduced the group directory."""
+
 UNVERSIONED: Final = 3
 """The format that is assumed for entries, snapshots and peers that do not state one."""
 

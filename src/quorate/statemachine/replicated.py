@@ -38,8 +38,9 @@ from quorate.node.config.config import (
     TlsConfig,
 )
 from quorate.node.config.security import LISTENERS, is_loopback
+from quorate.node.group_manager import HostedService
 from quorate.node.host.environment import NodeEnvironment
-from quorate.node.node import HostedService, Node
+from quorate.node.node import Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, start_node
 from quorate.node.security.context import SecurityContext
 from quorate.runtime.format_version import UnknownFormatError

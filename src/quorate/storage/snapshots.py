@@ -128,6 +128,16 @@ class SnapshotStore:
             if info.index < keep_index:
                 self._disk.remove(info.path)
 
+    def remove_all(self, group: int) -> None:
+        """Remove all snapshots of a group."""
+        for info in self.list_snapshots(group):
+            self._disk.remove(info.path)
+
+    def groups(self) -> set[int]:
+        """Return the IDs of the groups that have a snapshot."""
+        matches = map(_FILE_NAME_PATTERN.fullmatch, self._disk.list(self.directory))
+        return {int(match[1]) for match in matches if match is not None}
+
     def _new_partial_path(self, info: SnapshotInfo) -> str:
         """Return a unique temporary path, because a node may write or receive the same snapshot twice concurrently."""
         if not self._disk.exists(self.directory):

@@ -15,9 +15,10 @@ from quorate.client.shared.session import mark_expired
 from quorate.errors import CannotStart, NodeStopped
 from quorate.node.config.address import NO_ADDRESS, Address
 from quorate.node.config.config import ListenConfig, NodeConfig, StorageConfig
+from quorate.node.group_manager import HostedService
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.main import build_service
-from quorate.node.node import HostedService, Node
+from quorate.node.node import Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, start_node
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.objects.model.loader import UserCode

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from random import Random
@@ -18,7 +19,6 @@ from quorate.consensus.api.records import RecoveredState, SaveState
 from quorate.consensus.api.replica import ConsensusProtocol, Message, Receive, ReplicaConfig, Tick
 from quorate.consensus.raft.messages import RaftMessage, RequestVote
 from quorate.node.config.config import LimitsConfig, StorageConfig
-from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.services.api import Service
 from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.services.zookeeper.store.commands import create_session, write
@@ -77,7 +77,7 @@ class ClusterRun:
 
     def _protocols(self, node: int) -> Mapping[str, ConsensusProtocol]:
         receive = lambda sender, items: self.cluster.nodes[node].on_messages(sender, items)  # noqa: E731
-        return self.observer.protocols(node, [SERVICE_GROUP, CLUSTER_GROUP], self.cluster.machine(node).true_s, receive)
+        return self.observer.protocols(node, self.cluster.machine(node).true_s, receive)
 
     def _service(self, node: int) -> Service:
         return make_observed_zookeeper(self.hash_checker, node)
@@ -196,15 +196,13 @@ def request() -> RaftMessage:
     return RequestVote(1, 0, 0, False)
 
 
-def test_groups_are_identified_by_build_order() -> None:
+def test_groups_are_identified_by_their_configuration() -> None:
     violations: list[Violation] = []
     observer = InvariantObserver(range(3), violations.append)
     for _ in range(2):
-        raft = observer.protocols(0, [7, 3], lambda: 0.0, lambda sender, items: None)["raft"]
-        first = raft.build(CONFIG, RecoveredState(), Random(1), 0)
-        second = raft.build(CONFIG, RecoveredState(), Random(1), 0)
-        with pytest.raises(AssertionError, match="more groups"):
-            raft.build(CONFIG, RecoveredState(), Random(1), 0)
+        raft = observer.protocols(0, lambda: 0.0, lambda sender, items: None)["raft"]
+        first = raft.build(dataclasses.replace(CONFIG, group_id=7), RecoveredState(), Random(1), 0)
+        second = raft.build(dataclasses.replace(CONFIG, group_id=3), RecoveredState(), Random(1), 0)
     first.step(Receive(1, request()), 0)
     states = {group: group_id for group_id, view in observer.groups.items() for group in [view.views[0].written.state]}
     assert set(states.values()) == {7, 3} and states[None] == 3
@@ -238,7 +236,9 @@ def test_message_faults_drop_delay_or_duplicate_a_message(
             effects = replica.step(Receive(sender, message), 0)
             assert effects.messages or effects.messages_after_persist
 
-    replica = observer.protocols(0, [5], lambda: 0.0, receive)["raft"].build(CONFIG, RecoveredState(), Random(1), 0)
+    replica = observer.protocols(0, lambda: 0.0, receive)["raft"].build(
+        dataclasses.replace(CONFIG, group_id=5), RecoveredState(), Random(1), 0
+    )
     simulation = Simulation(0)
 
     async def work() -> bool:

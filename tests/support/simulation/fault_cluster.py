@@ -9,10 +9,9 @@ from random import Random
 from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.client.zookeeper.errors import ZooKeeperError
 from quorate.consensus.api.replica import ConsensusProtocol
-from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.simulation.faults import FAULTS
-from quorate.simulation.harness.cluster import SERVICE_GROUP, ClusterSettings, SimulatedCluster, client_host, node_host
+from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host, node_host
 from quorate.simulation.harness.world import World
 from quorate.simulation.invariants.observer import InvariantObserver
 from quorate.simulation.runtime.message_faults import MessageFaults
@@ -48,7 +47,6 @@ class FaultHarness:
         machine = self.simulation.machines[node_host(node)]
         return self.observer.protocols(
             node,
-            [SERVICE_GROUP, CLUSTER_GROUP],
             machine.true_s,
             lambda peer, items: self.cluster.nodes[node].on_messages(peer, items),
         )

@@ -217,9 +217,14 @@ def test_internal_error_is_logged_with_a_traceback(
         (("etcd",), ("zookeeper",), 'serves etcd, but the configuration lists zookeeper: set services = ["etcd"]'),
     ],
 )
-def test_services_cannot_change_after_bootstrap(
-    formed_with: tuple[str, ...], started_with: tuple[str, ...], message: str, caplog: pytest.LogCaptureFixture
+def test_services_setting_must_match_until_the_cluster_has_a_group_directory(
+    formed_with: tuple[str, ...],
+    started_with: tuple[str, ...],
+    message: str,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr("quorate.node.membership.reconciler.DIRECTORY_FORMAT", NEWEST + 1)
     disk = SimulatedDisk()
     assert run_node(disk, services=formed_with) == EXIT_OK
     disk.lose_power(Random(1))
@@ -228,7 +233,9 @@ def test_services_cannot_change_after_bootstrap(
     (record,) = caplog.records
     assert message in record.getMessage()
     disk.lose_power(Random(1))
+    monkeypatch.undo()
     assert run_node(disk, services=formed_with) == EXIT_OK, "the failed start must not change anything"
+    assert run_node(disk, services=started_with) == EXIT_OK
 
 
 @pytest.mark.parametrize(

@@ -358,6 +358,8 @@ class ReplicaConfig:
     """The limit on payload bytes in one message. A single larger entry is sent alone."""
     max_uncommitted_bytes: int = 64 << 20
     """The limit on uncommitted bytes, above which a leader rejects proposals with `Rejection.OVERLOADED`."""
+    group_id: int = 0
+    """Identifies the replica's group to code that wraps replicas, such as the simulator. Protocols do not use it."""
     max_log_cache_bytes: int = 32 << 20
     """The payload bytes of compacted entries to keep in memory for lagging peers. A peer that needs older entries
     receives a snapshot.

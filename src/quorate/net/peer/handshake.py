@@ -39,7 +39,7 @@ from quorate.net.peer.handshake_messages import (
 )
 from quorate.net.peer.shared_secret_auth import SharedSecret
 from quorate.net.tls.credentials import TlsContext, TlsCredentials
-from quorate.runtime.format_version import NEWEST, OLDEST, UNVERSIONED
+from quorate.runtime.format_version import DIRECTORY_FORMAT, NEWEST, OLDEST, UNVERSIONED
 from quorate.security.principal import ANONYMOUS, AuthMethod, Principal
 from quorate.storage.datadir.metadata import is_incarnation
 
@@ -344,13 +344,16 @@ def _check_compatibility(hello: Hello, local: LocalIdentity) -> None:
             f"node {hello.node} belongs to cluster {hello.cluster!r}, but this node belongs to {local.cluster!r}",
             RejectionCode.OTHER_CLUSTER,
         )
-    if hello.services != local.services:
+    is_strict = _needs_same_services(hello, local)
+    if is_strict and hello.services != local.services:
         raise HandshakeError(
             f"node {hello.node} serves {' and '.join(hello.services)}, but node {local.node} serves "
             f"{' and '.join(local.services)}: give every node the `services` with which the cluster was formed",
             RejectionCode.INCOMPATIBLE,
         )
-    if hello.protocol != local.protocol:
+    if hello.protocol != local.protocol and (
+        is_strict or cluster_protocol(hello.protocol) != cluster_protocol(local.protocol)
+    ):
         raise HandshakeError(
             f"node {hello.node} runs the protocol {hello.protocol[:80]}, but node {local.node} runs {local.protocol}: "
             "a cluster keeps its original protocol, so give a new node the same `protocol`",
@@ -364,6 +367,23 @@ def _check_compatibility(hello: Hello, local: LocalIdentity) -> None:
         )
     if hello.node == local.node:
         raise HandshakeError(f"the dialing node claims to be node {hello.node}, which is this node")
+
+
+def _needs_same_services(hello: Hello, local: LocalIdentity) -> bool:
+    """Return whether one of the nodes takes its groups from its configuration, and not from the group directory.
+
+    All nodes do before format 5, and a founding member does when it learns that its cluster has formed.
+    """
+    return (
+        max(hello.format, local.format) < DIRECTORY_FORMAT
+        or (not hello.cluster_id and hello.incarnation in local.founders.values())
+        or (not local.cluster_id and local.incarnation in hello.founders.values())
+    )
+
+
+def cluster_protocol(spec: str) -> str:
+    """Return the protocol of the cluster group, given a canonical list such as `cluster=raft,zookeeper=zab`."""
+    return next((part.removeprefix("cluster=") for part in spec.split(",") if part.startswith("cluster=")), spec)
 
 
 def _validate_identity(remote: Hello | HelloAck) -> None:

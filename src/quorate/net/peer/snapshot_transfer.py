@@ -196,16 +196,18 @@ class SnapshotTransferHandler:
     def __init__(
         self,
         snapshots: SnapshotStore,
-        services: dict[int, str],
+        service_of: Callable[[int], str | None],
         on_received: Callable[[int, SnapshotOffer], Awaitable[None]],
         is_member: Callable[[int], bool] = lambda peer: True,
     ) -> None:
         """Create the handler.
 
+        `service_of` returns the service of a group that this node runs, and None for any other group.
+
         A peer for which `is_member` is False may send only a small snapshot, such as the membership.
         """
         self._snapshots = snapshots
-        self._services = services
+        self._service_of = service_of
         self._on_received = on_received
         self._is_member = is_member
         self._decoder = msgspec.msgpack.Decoder(_TransferMessage)
@@ -239,7 +241,7 @@ class SnapshotTransferHandler:
             incoming.receiver.abort()
 
     def _on_offer(self, connection: IncomingSnapshotConnection, peer: int, offer: SnapshotOffer) -> None:
-        expected_service = self._services.get(offer.group)
+        expected_service = self._service_of(offer.group)
         if expected_service != offer.service:
             self._reject(
                 connection, f"group {offer.group} runs {expected_service!r} on this node, not {offer.service!r}"

@@ -45,7 +45,8 @@ def _not_ready_reasons(status: Mapping[str, Any]) -> list[str]:
     if any(member["node"] == status["node"] and member["resyncing"] for member in status["members"]):
         reasons.append("the node lost its data and is resyncing from its peers")
     for group in status["groups"]:
-        if group["service"] == CLUSTER_SERVICE:
+        # A load balancer must keep using the other services. `health` reports the one that cannot be served.
+        if group["service"] == CLUSTER_SERVICE or group["service"] in status.get("service_problems", ()):
             continue
         lag = group["commit_index"] - group["applied_index"]
         if group["leader"] is None:
@@ -70,7 +71,8 @@ def health(status: Mapping[str, Any]) -> CheckResult:
     leaderless = [group["service"] for group in status["groups"] if group["leader"] is None]
     divergent = {group["service"]: group["divergent_voters"] for group in status["groups"] if group["divergent_voters"]}
     is_data_healthy = not leaderless and not divergent and not status["disk_full"]
-    healthy = is_data_healthy and status["state"] == "member" and status["failure"] is None
+    problems = status.get("service_problems", {})
+    healthy = is_data_healthy and not problems and status["state"] == "member" and status["failure"] is None
     return healthy, {
         "healthy": healthy,
         "state": status["state"],
@@ -79,4 +81,5 @@ def health(status: Mapping[str, Any]) -> CheckResult:
         "divergent_voters": divergent,
         "disk_full": status["disk_full"],
         "failure": status["failure"],
+        **({"service_problems": problems} if problems else {}),
     }

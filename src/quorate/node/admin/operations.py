@@ -25,7 +25,7 @@ import msgspec
 
 from quorate._version import __version__
 from quorate.net.http1.messages import BadRequestError, Response, StreamingResponse, json_response
-from quorate.net.peer.handshake import LocalIdentity
+from quorate.net.peer.handshake import LocalIdentity, cluster_protocol
 from quorate.net.peer.handshake_messages import HandshakeError, NodeInfo
 from quorate.net.peer.probe import probe
 from quorate.node.admin.api import AdministeredNode
@@ -34,6 +34,7 @@ from quorate.node.config.address import parse_address, unreachable_reason
 from quorate.node.config.protocols import fixed_membership_reason
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.snapshotter import SnapshotError
+from quorate.runtime.format_version import DIRECTORY_FORMAT
 from quorate.services.api import OutboundResumer
 from quorate.services.membership.commands import NO_NODE, Add, Promote, Remove
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
@@ -371,10 +372,13 @@ def _check_new_node(node_info: NodeInfo, change: Add, local: LocalIdentity) -> s
         )
     if node_info.node != change.node:
         return f"{subject} is node {node_info.node}, not node {change.node}"
-    if node_info.services != local.services:
+    has_directory = local.format >= DIRECTORY_FORMAT
+    if node_info.services != local.services and not has_directory:
         services = json.dumps(local.services)
         return f"{subject} serves {' and '.join(node_info.services)}: set services = {services} in its configuration"
-    if node_info.protocol != local.protocol:
+    if has_directory and cluster_protocol(node_info.protocol) != (needed := cluster_protocol(local.protocol)):
+        return f'{subject} runs the protocol {node_info.protocol}: set protocol = "{needed}" in its configuration'
+    if node_info.protocol != local.protocol and not has_directory:
         return (
             f'{subject} runs the protocol {node_info.protocol}: set protocol = "{local.protocol}" in its configuration'
         )

@@ -13,6 +13,7 @@ from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import REPORT_INTERVAL_MS, AppliedIndexes, BootstrapPeers, ChecksumRequest
 from quorate.runtime.format_version import OLDEST
+from quorate.services.membership.directory import replica_identity
 
 
 class PeerTracker:
@@ -77,10 +78,12 @@ class PeerTracker:
         """Return the lag in entries of this node and each connected peer, in the group where it is furthest behind."""
         applied_by_node = {**self._applied_indexes, self._admission.node: _applied_indexes(self._groups)}
         highest = {group: max(applied.get(group, 0) for applied in applied_by_node.values()) for group in self._groups}
-        return {
-            node: max((highest[group] - applied.get(group, 0) for group in self._groups), default=0)
-            for node, applied in applied_by_node.items()
-        }
+        lags = dict.fromkeys(applied_by_node, 0)
+        for group_id, group in self._groups.items():
+            for node, applied in applied_by_node.items():
+                if group.replica_set is None or node in group.replica_set.nodes:
+                    lags[node] = max(lags[node], highest[group_id] - applied.get(group_id, 0))
+        return lags
 
     def best_successor(self, group: ReplicatedGroup) -> NodeId | None:
         """Return the other voter with the least lag, or None if no other voter is connected."""
@@ -107,7 +110,9 @@ class PeerTracker:
             if group_id in report.checksum_requests:
                 group.on_checksum_request(report.checksum_requests[group_id])
             if group_id in report.checksums:
-                group.corruption_checker.on_checksum(peer, incarnation, report.checksums[group_id])
+                replica_id = 0 if group.replica_set is None else group.replica_set.replica_ids.get(peer, 0)
+                identity = replica_identity(incarnation, replica_id)
+                group.corruption_checker.on_checksum(peer, identity, report.checksums[group_id])
             group.check_apply_lag()
 
     def have_applied(self, group_id: int, index: int, nodes: Collection[NodeId]) -> bool:

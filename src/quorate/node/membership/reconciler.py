@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from quorate.consensus.api.replica import ChangeMembers, NodeId, Rejection, Role
 from quorate.node.config.config import NodeConfig
@@ -21,6 +21,7 @@ from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.quiescence import Quiescence
+from quorate.runtime.format_version import DIRECTORY_FORMAT
 from quorate.services.membership.commands import (
     AnyCommand,
     BindIncarnation,
@@ -28,11 +29,13 @@ from quorate.services.membership.commands import (
     Member,
     Promote,
     Resync,
+    SeedDirectory,
     Swap,
     UpdateAddresses,
     VersionReached,
     encode,
 )
+from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore, MembershipResult
 from quorate.storage.datadir.metadata import Identity
@@ -65,6 +68,7 @@ class MembershipReconciler:
         frontend: ClusterFrontend,
         groups: Mapping[int, ReplicatedGroup],
         quiescence: Quiescence,
+        seed_records: Sequence[GroupRecord],
         host: GroupHost,
         connected_incarnation: Callable[[NodeId], str | None],
         newest_membership_version: Callable[[], int],
@@ -77,6 +81,7 @@ class MembershipReconciler:
         self._frontend = frontend
         self._groups = groups
         self._quiescence = quiescence
+        self._seed_records = sorted(seed_records, key=lambda record: record.group)
         self._host = host
         self._connected_incarnation = connected_incarnation
         """Returns the incarnation with which a peer is connected, or None if it is not connected."""
@@ -120,17 +125,17 @@ class MembershipReconciler:
     def _reconcile_group(self, group: ReplicatedGroup, now_ms: int) -> None:
         """Move a group toward the target configuration, or report that it has committed that configuration."""
         store, replica = self._store, group.replica
-        if not store.version:
-            return
-        committed_version = replica.committed_config_version()
-        if committed_version == store.version:
-            if store.group_versions.get(group.group_id, committed_version) < committed_version:
+        if group.group_id not in store.group_versions:
+            return  # The group was dropped, or the store is still behind after a restart.
+        target_version = store.group_configuration_version(group.group_id)
+        if replica.committed_config_version() == target_version:
+            if (report := store.progress_report(group.group_id)) is not None:
                 self._quiescence.keep_awake(group.group_id)
-                self._submit(VersionReached(group.group_id, committed_version), now_ms)
-        elif replica.configuration().version <= store.version:
+                self._submit(report, now_ms)
+        elif replica.configuration().version <= target_version:
             self._quiescence.keep_awake(group.group_id)
-            effects = self._host.step(group.group_id, ChangeMembers(store.target_configuration()))
-            self._log_rejection(group, store.version, effects.rejected)
+            effects = self._host.step(group.group_id, ChangeMembers(store.group_configuration(group.group_id)))
+            self._log_rejection(group, target_version, effects.rejected)
 
     def _log_rejection(self, group: ReplicatedGroup, version: int, rejection: Rejection | None) -> None:
         """Log why a group cannot move to the target configuration, once for each version and reason."""
@@ -158,11 +163,13 @@ class MembershipReconciler:
     # --- as leader of the cluster group ------------------------------------------------------
 
     def _advance_membership(self, now_ms: int) -> None:
-        """Submit the initial membership, or the next automatic promotion or swap."""
+        """Submit the initial membership, the initial group directory, or the next automatic promotion or swap."""
         if not self._store.version:
             if self._identity.founders:
                 self._submit(self._build_form_command(), now_ms)
             return
+        if not self._store.directory.version and self._host.format() >= DIRECTORY_FORMAT:
+            self._submit(SeedDirectory(self._seed_records), now_ms)
         command = self._store.next_automatic_command()
         if command is not None:
             self._submit(command, now_ms)
@@ -173,7 +180,7 @@ class MembershipReconciler:
             Member(node, addresses.get(node, ""), self._admission.admin_address(node), incarnation, voter=True)
             for node, incarnation in self._identity.founders.items()
         ]
-        return FormCluster(self._identity.cluster_id, members, sorted(self._groups))
+        return FormCluster(self._identity.cluster_id, members, [record.group for record in self._seed_records])
 
     # --- join requests -----------------------------------------------------------------------
 
@@ -252,7 +259,7 @@ class MembershipReconciler:
             if result.problem != self._last_rejection:
                 self._last_rejection = result.problem
                 _log.warning("the cluster group rejected %s: %s", type(command).__name__, result.problem)
-        elif result.changed and not isinstance(command, VersionReached | UpdateAddresses):
+        elif result.changed and not isinstance(command, VersionReached | UpdateAddresses | SeedDirectory):
             self._metrics.member_resyncs += isinstance(command, Resync)
             _log.info("membership version %d: %s", result.version, _describe_command(command))
 

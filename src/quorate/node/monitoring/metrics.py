@@ -102,6 +102,8 @@ class NodeMetrics:
 
     def on_leadership_changed(self, service: str, before: Leadership, after: Leadership) -> None:
         """Update the election and leader change counters after a group's leadership has changed."""
+        if service not in self.leader_changes:
+            self.leader_changes[service] = self.elections[service, "won"] = self.elections[service, "lost"] = 0
         if after.leader is not None and after.leader != self._last_leader.get(service):
             self._last_leader[service] = after.leader
             self.leader_changes[service] += 1

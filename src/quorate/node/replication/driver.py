@@ -25,7 +25,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -35,6 +35,7 @@ from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.outbox import IMMEDIATE, LATER, Outbox
 from quorate.node.replication.quiescence import Quiescence
 from quorate.storage.disk.api import DiskFullError
+from quorate.storage.wal.format import WalRecord
 from quorate.storage.wal.log import WriteAheadLog
 from quorate.storage.wal.sync_policy import SyncPolicy
 
@@ -158,6 +159,12 @@ class Driver:
         for task in (self._sync_task, self._allocate_task):
             if task is not None:
                 await asyncio.wait([task])
+
+    def persist(self, group_id: int, records: Sequence[WalRecord]) -> None:
+        """Append records of the node's own to the next block, and schedule its write."""
+        self._wal.append(group_id, records)
+        self._next_block.has_records = True
+        self.schedule()
 
     def when_durable(self, callback: Callable[[], None]) -> None:
         """Invoke `callback` once all records that were appended before this call are durable."""

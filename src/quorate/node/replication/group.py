@@ -54,6 +54,7 @@ from quorate.services.api import (
     Store,
     Waiter,
 )
+from quorate.services.membership.directory import ReplicaSet
 from quorate.storage.snapshots import SnapshotInfo
 
 _log = logging.getLogger(__name__)
@@ -93,6 +94,8 @@ class ReplicatedGroup:
         boot_id = environment.random.getrandbits(63)
         self.replica = protocol.build(config, recovered, environment.random, host.now_ms())
         self.store = store
+        self.replica_set: ReplicaSet | None = None
+        """The group's explicit replica set as far as this node knows, or None if all members hold a replica."""
         self.leadership = Leadership(Role.FOLLOWER, None, 0)
         self.applied_index = 0
         self.applied_term = 0

@@ -8,7 +8,7 @@ which a node expected its own.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from functools import reduce
 from operator import or_
 from typing import Annotated, Any, Final, TypeAlias, get_args
@@ -185,6 +185,26 @@ class WakeUp(Message, frozen=True, array_like=True, tag="WakeUp", gc=False):
     """Wakes the receiver's replica, because the sender's replica has woken, cannot sleep or is being removed."""
 
 
+class ReplicaEnvelope(Message, frozen=True, array_like=True, tag="Envelope", gc=False):
+    """A group's encoded message, with the IDs of the two replicas. Both are 0 for a message without an envelope."""
+
+    sender_replica: BoundedInt
+    recipient_replica: BoundedInt
+    content: bytes
+
+
+class OpenedEnvelope(Message, frozen=True, array_like=True, gc=False):
+    """A received `ReplicaEnvelope` whose content has been decoded. It is never sent."""
+
+    sender_replica: int
+    recipient_replica: int
+    message: Message
+
+
+def seal(sender_replica: int, recipient_replica: int, message: Message) -> ReplicaEnvelope:
+    return ReplicaEnvelope(sender_replica, recipient_replica, msgspec.msgpack.encode(message))
+
+
 NodeMessage: TypeAlias = (
     Forward
     | ForwardRejected
@@ -248,27 +268,36 @@ def frame_decoder(protocols: Iterable[ConsensusProtocol]) -> msgspec.msgpack.Dec
 
     The decoder raises `msgspec.DecodeError` for invalid input.
     """
-    message_type: Any = reduce(or_, (protocol.message_type for protocol in protocols), NodeMessage)
+    message_type: Any = _message_type(protocols) | ReplicaEnvelope
     return msgspec.msgpack.Decoder(list[tuple[int, message_type]])
+
+
+def _message_type(protocols: Iterable[ConsensusProtocol]) -> Any:
+    return reduce(or_, (protocol.message_type for protocol in protocols), NodeMessage)
 
 
 class PeerFrameDecoder:
     """Decodes and validates frames from peers, ensuring that each group receives only messages of its own protocol."""
 
-    def __init__(self, protocols: Mapping[int, ConsensusProtocol], payload_codec: PayloadCodec) -> None:
+    def __init__(self, protocols: Collection[ConsensusProtocol], payload_codec: PayloadCodec) -> None:
         """Create a decoder.
 
         Args:
-            protocols: The consensus protocol of each group, by group ID.
+            protocols: The protocols that a group may use. A peer may send messages before this node has their group.
             payload_codec: The codec that the groups use to apply entries, so that they benefit from its cache.
         """
-        self._protocols = protocols
+        self._protocols: dict[int, ConsensusProtocol] = {}
         self._payload_codec = payload_codec
-        self._decode = frame_decoder(protocols.values()).decode
-        self._allowed_types = {
-            group: frozenset((*get_args(protocol.message_type), *get_args(NodeMessage)))
-            for group, protocol in protocols.items()
-        }
+        self._decode = frame_decoder(protocols).decode
+        self._decode_content = msgspec.msgpack.Decoder(_message_type(protocols)).decode
+        self._allowed_types: dict[int, frozenset[type]] = {}
+
+    def add_group(self, group: int, protocol: ConsensusProtocol) -> None:
+        self._protocols[group] = protocol
+        self._allowed_types[group] = NODE_MESSAGES.union(get_args(protocol.message_type))
+
+    def remove_group(self, group: int) -> None:
+        del self._protocols[group], self._allowed_types[group]
 
     def read(self, body: bytes) -> list[tuple[int, Message]]:
         """Decode a frame into `(group, message)` pairs.
@@ -280,9 +309,12 @@ class PeerFrameDecoder:
         """
         items = self._decode(body)
         allowed_types = self._allowed_types
-        for group, message in items:
+        for position, (group, message) in enumerate(items):
             if group not in allowed_types:
                 continue
+            if type(message) is ReplicaEnvelope:
+                envelope, message = message, self._decode_content(message.content)
+                items[position] = group, OpenedEnvelope(envelope.sender_replica, envelope.recipient_replica, message)
             if type(message) not in allowed_types[group]:
                 raise FrameError(
                     f"group {group} uses {self._protocols[group].name}, which has no message type "

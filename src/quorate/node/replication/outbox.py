@@ -11,10 +11,12 @@ to the same peer, and the most urgent message determines when all of them are se
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from typing import Final
 
 from quorate.consensus.api.replica import Message, NodeId, Send
 from quorate.net.peer.transport import PeerTransport
+from quorate.node.replication.messages import seal
 
 LATER: Final = 0
 THIS_FLUSH: Final = 1
@@ -40,13 +42,15 @@ class Outbox:
         """Until this time, clients of other nodes are assumed to be waiting for commit notifications."""
         self._flush_timer: asyncio.TimerHandle | None = None
         self._closed = False
+        self.replica_ids: dict[int, tuple[int, Mapping[NodeId, int]]] = {}
+        """For each group with an explicit replica set, the ID of the local replica and that of each node's replica."""
 
     def put(self, group_id: int, send: Send, now_ms: int) -> None:
         """Queue a replica's message. It is dropped if there is no link to the recipient."""
         link = self._links.links.get(send.to)
         if link is None:
             return
-        link.enqueue((group_id, send.message))
+        link.enqueue((group_id, self._address(group_id, send.to, send.message) if self.replica_ids else send.message))
         if not send.message.is_commit_notification():
             self.urgency = IMMEDIATE
         elif self.urgency == LATER and now_ms < self._expedite_until_ms:
@@ -57,9 +61,17 @@ class Outbox:
         link = self._links.links.get(to)
         if link is None or not link.is_connected:
             return False
-        link.enqueue((group_id, message))
+        link.enqueue((group_id, self._address(group_id, to, message)))
         self.urgency = IMMEDIATE
         return True
+
+    def _address(self, group_id: int, to: NodeId, message: Message) -> Message:
+        """Put the message in a `ReplicaEnvelope`, unless both replica IDs are 0."""
+        ids = self.replica_ids.get(group_id)
+        if ids is None:
+            return message
+        sender_id, recipient_id = ids[0], ids[1].get(to, 0)
+        return seal(sender_id, recipient_id, message) if sender_id or recipient_id else message
 
     def expedite_commit_notifications(self) -> None:
         """Send commit notifications with the current flush, because clients of another node are waiting for them."""

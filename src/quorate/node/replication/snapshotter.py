@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 
 import msgspec
 
@@ -71,6 +71,8 @@ class Snapshotter:
         self._stopped = False
         self._on_failure = on_failure
         self._snapshot_task: asyncio.Task[None] | None = None
+        self._snapshot_group = 0
+        """The ID of the group that `_snapshot_task` reads."""
         self._install_targets: dict[int, int] = {}
         """The index of the newest snapshot to install, for each group with an installation in progress."""
         self._install_tasks: dict[int, asyncio.Task[None]] = {}
@@ -103,8 +105,23 @@ class Snapshotter:
                 return
         if self._wal.size_bytes() > 2 * self._threshold_bytes:
             pinning_group = self._wal.pinning_group()
-            if pinning_group is not None and groups[pinning_group].applied_index > groups[pinning_group].snapshot_index:
+            if pinning_group is not None and pinning_group in groups:
                 self.start(groups[pinning_group])
+
+    def remove_group(self, group_id: int) -> list[asyncio.Task[None]]:
+        """Forget a group that is no longer running. Cancel and return the tasks that still use its store or files."""
+        self._requested.pop(group_id, None)
+        self._corrupt_indexes.pop(group_id, None)
+        tasks = [self._install_tasks[group_id]] if group_id in self._install_tasks else []
+        if self._snapshot_task is not None and self._snapshot_group == group_id:
+            tasks.append(self._snapshot_task)
+        for task in tasks:
+            task.cancel()
+        return tasks
+
+    def _is_running(self, group: ReplicatedGroup) -> bool:
+        """Return False if the replica was removed. A later replica of the same group may have taken its place."""
+        return self._groups.get(group.group_id) is group
 
     def request_all(self) -> list[int]:
         """Request a snapshot of each group's current state, to be taken one at a time.
@@ -129,7 +146,7 @@ class Snapshotter:
         return False
 
     def _is_snapshot_useful(self, group: ReplicatedGroup) -> bool:
-        if self._stopped or group.is_installing():
+        if self._stopped or group.is_installing() or not self._is_running(group):
             return False
         corrupt_index = self._corrupt_indexes.get(group.group_id)
         if corrupt_index is not None:
@@ -141,7 +158,7 @@ class Snapshotter:
         """Start a snapshot of the group. Return False if one is already in progress or it would contain nothing new."""
         if self._snapshot_task is not None or not self._is_snapshot_useful(group):
             return False
-        self.last_error = None
+        self.last_error, self._snapshot_group = None, group.group_id
         self._snapshot_task = asyncio.get_running_loop().create_task(self._take_snapshot(group), name="snapshot")
         self._snapshot_task.add_done_callback(self._on_snapshot_done)
         return True
@@ -178,6 +195,8 @@ class Snapshotter:
             self._replace_corrupt(group, info.index, error)
 
     def _replace_corrupt(self, group: ReplicatedGroup, index: int, cause: CorruptSnapshotError | OSError | str) -> None:
+        if not self._is_running(group):
+            return
         _log.error("group %d: corrupt data: %s; taking a new snapshot to replace it", group.group_id, cause)
         self._corrupt_indexes[group.group_id] = index
         # If another snapshot is in progress, a later tick starts this one.
@@ -295,7 +314,8 @@ class Snapshotter:
 
     def install(self, group_id: int, index: int) -> None:
         """Load the snapshot at `index` into the group's store, once the WAL has durably recorded it."""
-        self._host.when_durable(lambda: self._start_install(self._groups[group_id], index))
+        group = self._groups[group_id]
+        self._host.when_durable(lambda: self._start_install(group, index))
 
     def _start_install(self, group: ReplicatedGroup, index: int) -> None:
         """Start replacing a running group's store in a background task.
@@ -303,6 +323,8 @@ class Snapshotter:
         If a newer snapshot is requested in the meantime, it supersedes this one. The group resumes only from the
         newest.
         """
+        if not self._is_running(group):
+            return
         self._install_targets[group.group_id] = max(index, self._install_targets.get(group.group_id, 0))
         if group.group_id not in self._install_tasks:
             task = asyncio.get_running_loop().create_task(self._install(group), name="snapshot-install")
@@ -361,6 +383,9 @@ class Snapshotter:
 
     async def send(self, group_id: int, request: SendSnapshot) -> None:
         """Send the newest snapshot to a peer and report the outcome to the replica, which may retry."""
+        group = self._groups.get(group_id)
+        if group is None:
+            return
         sent_index: int | None = None
         info = self.newest(group_id)
         try:
@@ -379,12 +404,15 @@ class Snapshotter:
             _log.warning("cannot send a snapshot to node %d: %s", request.to, error)
             self._metrics.peer_failures["snapshot"] += 1
             if isinstance(error, SuspectSnapshotError):
-                await self.verify(self._groups[group_id], info)
-        self._host.step(group_id, SnapshotSent(request.to, sent_index))
+                await self.verify(group, info)
+        if self._is_running(group):
+            self._host.step(group_id, SnapshotSent(request.to, sent_index))
 
     async def on_snapshot_received(self, peer: int, offer: SnapshotOffer) -> None:
         """Notify the replica that a snapshot from `peer` has been received completely and is durable."""
         if offer.group not in self._groups:
+            # The replica was removed during the transfer. Its own snapshots may be needed until that is durable.
+            self._host.when_durable(lambda: self._remove_unused(offer.group))
             return
         info = next((info for info in self._snapshots.list_snapshots(offer.group) if info.index == offer.index), None)
         if info is None:
@@ -394,3 +422,8 @@ class Snapshotter:
             offer.group,
             SnapshotReceived(peer, offer.term, offer.index, offer.index_term, configuration),
         )
+
+    def _remove_unused(self, group_id: int) -> None:
+        if group_id not in self._groups and not self._wal.has_group(group_id):
+            with suppress(OSError):  # The next start tries again.
+                self._snapshots.remove_all(group_id)

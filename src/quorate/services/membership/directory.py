@@ -13,8 +13,6 @@ import msgspec
 
 from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
 
-DIRECTORY_FORMAT: Final = 5
-"""The cluster format that introduced the group directory."""
 FIRST_CREATED_GROUP: Final = 100
 """The first ID that `CreateGroup` assigns. Lower IDs are reserved for the groups with which a cluster is formed."""
 MAX_GROUPS: Final = 1_024
@@ -37,6 +35,15 @@ class ReplicaSet(msgspec.Struct, frozen=True, array_like=True):
     @property
     def is_changing(self) -> bool:
         return self.reached_version < self.version
+
+    def is_current(self, sender: int, sender_replica: int, recipient: int, recipient_replica: int) -> bool:
+        """Return whether a message is for the recipient's replica, and is not from a replica that has left.
+
+        The sender may have been added by a later version than this one.
+        """
+        return recipient_replica == self.replica_ids.get(recipient) and (
+            sender_replica == self.replica_ids.get(sender) or sender_replica > self.version
+        )
 
 
 class GroupRecord(msgspec.Struct, frozen=True, array_like=True):

@@ -27,6 +27,7 @@ from msgspec.structs import replace
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.registry import PROTOCOLS
 from quorate.runtime import format_version
+from quorate.runtime.format_version import DIRECTORY_FORMAT
 from quorate.services.api import SnapshotChunks
 from quorate.services.common.snapshot_loaders import BlobLoader
 from quorate.services.membership.addresses import normalize_address
@@ -51,7 +52,6 @@ from quorate.services.membership.commands import (
     decode,
 )
 from quorate.services.membership.directory import (
-    DIRECTORY_FORMAT,
     FIRST_CREATED_GROUP,
     MAX_GROUPS,
     GroupDirectory,
@@ -179,6 +179,11 @@ class ClusterStore:
     def group_configuration(self, group: int) -> Configuration:
         """Return the configuration that a group should reach."""
         return self._configuration_for(self.replica_set(group))
+
+    def group_configuration_version(self, group: int) -> int:
+        """Return the version of `group_configuration`, without building it."""
+        replica_set = self.replica_set(group)
+        return self.version + (0 if replica_set is None else replica_set.version)
 
     def _configuration_for(self, replica_set: ReplicaSet | None) -> Configuration:
         target = self.target_configuration()

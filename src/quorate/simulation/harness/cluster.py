@@ -16,8 +16,9 @@ from quorate.consensus.api.replica import ConsensusProtocol
 from quorate.consensus.registry import PROTOCOLS
 from quorate.node.config.address import Address
 from quorate.node.config.config import LimitsConfig, ListenConfig, NodeConfig, StorageConfig
+from quorate.node.group_manager import HostedService
 from quorate.node.host.environment import ApplyLimits, NodeEnvironment
-from quorate.node.node import HostedService, Node
+from quorate.node.node import Node
 from quorate.node.rejoin import start_node
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.services.api import Service
@@ -101,6 +102,8 @@ class SimulatedCluster:
         """Called when a node loses power during an operation, with the node and the number of unsynced changes."""
         self.on_quarantine: Callable[[int, str], None] | None = None
         """Called with the node and the reason when a node quarantines its corrupt data directory and starts again."""
+        self.find_service: Callable[[int, str], HostedService | None] = lambda node, name: None
+        """Returns a service that the cluster enables at run time, given the node and the service's name."""
         self._random = Random(f"{simulation.seed}/cluster")
         self._protocols = protocols or (lambda _: PROTOCOLS)
         self._services = services or (lambda _: settings.services)
@@ -159,11 +162,16 @@ class SimulatedCluster:
         ]
         attempts: list[int] = []
 
+        async def find_service(name: str) -> HostedService | None:
+            return self.find_service(node, name)
+
         def create_node(config: NodeConfig) -> Node:
             if attempts and self.on_quarantine is not None:
                 self.on_quarantine(node, self._last_quarantine_reason(node))
             attempts.append(node)
-            instance = self.nodes[node] = Node(config, environment, hosted, self._protocols(node))
+            instance = self.nodes[node] = Node(
+                config, environment, hosted, self._protocols(node), find_service=find_service
+            )
             instance.failed.add_done_callback(
                 lambda failed: self._on_failure(node, machine, failed.result(), was_serving=True)
             )

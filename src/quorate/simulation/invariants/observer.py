@@ -7,7 +7,7 @@ and may drop, delay or duplicate incoming messages:
 ```python
 observer = Observer(voters, stop_the_run)
 # On every start of a node:
-Node(config, environment, hosted, observer.protocols(node, [group_id], true_s, receive))
+Node(config, environment, hosted, observer.protocols(node, true_s, receive))
 observer.on_disk_corrupted(node)  # when a fault destroys synced data
 observer.coverage()  # the code paths that the run exercised
 ```
@@ -19,7 +19,7 @@ A violation is not raised into the node, which would treat it as an internal err
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from types import MappingProxyType
 from typing import TypeAlias
@@ -82,19 +82,18 @@ class InvariantObserver:
         self._on_violation = on_violation
 
     def protocols(
-        self, node: NodeId, group_ids: Sequence[int], true_s: Callable[[], float], receive: MessageReceiver
+        self, node: NodeId, true_s: Callable[[], float], receive: MessageReceiver
     ) -> Mapping[str, ConsensusProtocol]:
         """Return the wrapped protocols for one start of a node.
 
         Args:
             node: The node that is starting.
-            group_ids: The groups that the node hosts, in the order in which it builds them.
             true_s: Returns the true time in seconds that corresponds to the clock of the node's event loop, regardless
                 of the CPU time spent in the current iteration.
             receive: Receives the messages that were delayed. It is called on the node's event loop, so never after the
                 node has crashed.
         """
-        start = _NodeStart(self, node, iter(tuple(group_ids)), true_s, receive)
+        start = _NodeStart(self, node, true_s, receive)
         return MappingProxyType({name: _wrap_protocol(protocol, start) for name, protocol in self._protocols.items()})
 
     def checkers_for(self, group_id: int, protocol_name: str) -> GroupCheckers:
@@ -150,21 +149,15 @@ class _NodeStart:
 
     observer: InvariantObserver
     node: NodeId
-    group_ids: Iterator[int]
     true_s: Callable[[], float]
     receive: MessageReceiver
 
 
 def _wrap_protocol(protocol: ConsensusProtocol, start: _NodeStart) -> ConsensusProtocol:
-    """Return a copy of `protocol` that builds observed replicas.
-
-    `build` does not receive the group ID, so this relies on a node building its groups in the order of `group_ids`.
-    """
+    """Return a copy of `protocol` that builds observed replicas."""
 
     def build(config: ReplicaConfig, recovered: RecoveredState, random: RandomSource, now_ms: int) -> Replica:
-        group_id = next(start.group_ids, None)
-        assert group_id is not None, f"node {start.node} built more groups than were listed in group_ids"
-        observer = start.observer
+        group_id, observer = config.group_id, start.observer
         checkers = observer.checkers_for(group_id, protocol.name)
         if observer.violation is None:
             try:

@@ -30,7 +30,7 @@ from typing import Any
 from quorate.consensus.api.replica import Message, NodeId
 from quorate.consensus.registry import PROTOCOLS
 from quorate.node.config.protocols import CLUSTER_GROUP, parse_protocols, quorum_sizes
-from quorate.node.node import resolve_protocol
+from quorate.node.group_manager import resolve_protocol
 from quorate.services.api import Service
 from quorate.simulation.faults import FAULTS, MEMBERSHIP_CHANGING_FAULTS, FaultContext
 from quorate.simulation.faults.disks import PersistentSlowDisk
@@ -308,9 +308,7 @@ class _Run:
         def receive(sender: NodeId, items: list[tuple[int, Message]]) -> None:
             self._cluster.nodes[node].on_messages(sender, items)
 
-        return self._observer.protocols(
-            node, [*self._replicas, CLUSTER_GROUP], self._cluster.machine(node).true_s, receive
-        )
+        return self._observer.protocols(node, self._cluster.machine(node).true_s, receive)
 
     def _create_services(self, node: NodeId) -> list[Service]:
         return [replicas.create_service(node) for replicas in self._replicas.values()]

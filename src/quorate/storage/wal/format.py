@@ -42,6 +42,8 @@ CLOSING_BLOCK: Final = 3
 _RECORD_HEADER: Final = struct.Struct("<BIQQI")
 RECORD_HEADER_BYTES: Final = _RECORD_HEADER.size
 _STATE_RECORD, _ENTRY_RECORD, _TRUNCATE_RECORD, _COMPACTED_RECORD, _OLDEST_NEEDED_RECORD = 1, 2, 3, 4, 5
+_METADATA_RECORD, _DISCARD_RECORD = 6, 7
+"""These need cluster format 5."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +56,19 @@ class OldestNeeded:
     sequence: int
 
 
-WalRecord = Record | OldestNeeded
+@dataclass(frozen=True, slots=True)
+class SaveMetadata:
+    """A WAL record with the node's own data about a group, which replaces the previous such record."""
+
+    data: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class DiscardGroup:
+    """A WAL record that discards all earlier records of a group. Later ones belong to a new replica."""
+
+
+WalRecord = Record | OldestNeeded | SaveMetadata | DiscardGroup
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +162,11 @@ class BlockBuilder:
             elif isinstance(record, CompactedThrough):
                 data = record.configuration
                 record_header = _RECORD_HEADER.pack(_COMPACTED_RECORD, group, record.index, record.term, len(data))
+            elif isinstance(record, SaveMetadata):
+                data = record.data
+                record_header = _RECORD_HEADER.pack(_METADATA_RECORD, group, 0, 0, len(data))
+            elif isinstance(record, DiscardGroup):
+                record_header = _RECORD_HEADER.pack(_DISCARD_RECORD, group, 0, 0, 0)
             else:
                 record_header = _RECORD_HEADER.pack(_OLDEST_NEEDED_RECORD, group, record.sequence, 0, 0)
             self._parts.append(record_header)
@@ -229,6 +248,10 @@ def decode_records(block: Block) -> Iterator[tuple[int, int, WalRecord]]:
             record = CompactedThrough(index, term, body[start : start + size])
         elif kind == _OLDEST_NEEDED_RECORD:
             record = OldestNeeded(index)
+        elif kind == _METADATA_RECORD:
+            record = SaveMetadata(body[start : start + size])
+        elif kind == _DISCARD_RECORD:
+            record = DiscardGroup()
         else:
             raise ValueError(f"record of unknown kind {kind}")
         yield block.offset + BLOCK_HEADER_BYTES + body_offset, group, record

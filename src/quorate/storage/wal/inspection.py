@@ -15,6 +15,8 @@ from quorate.storage.wal.format import (
     SEGMENT_HEADER_BYTES,
     Block,
     DecodeFailure,
+    DiscardGroup,
+    SaveMetadata,
     WalRecord,
     decode_block,
     decode_records,
@@ -45,9 +47,9 @@ class InspectedSegment:
 class InspectedRecord:
     """Summarizes a WAL record from a block with a valid checksum.
 
-    `kind` is "state", "entry", "truncate" or "compacted" for a group's records. The WAL's own kinds are "oldest" (the
-    segments before `index` may be missing) and "closed" (a clean shutdown). Fields that do not apply to a kind are 0.
-    `length` is the size in bytes of the state, payload or configuration.
+    `kind` is "state", "entry", "truncate", "compacted", "metadata" or "discard" for a group's records. The WAL's own
+    kinds are "oldest" (the segments before `index` may be missing) and "closed" (a clean shutdown). Fields that do not
+    apply to a kind are 0. `length` is the size in bytes of the state, payload, configuration or metadata.
     """
 
     file: str
@@ -148,4 +150,8 @@ def _describe(record: WalRecord) -> tuple[str, int, int, int]:
         return "truncate", record.index, 0, 0
     if isinstance(record, CompactedThrough):
         return "compacted", record.index, record.term, len(record.configuration)
+    if isinstance(record, SaveMetadata):
+        return "metadata", 0, 0, len(record.data)
+    if isinstance(record, DiscardGroup):
+        return "discard", 0, 0, 0
     return "oldest", record.sequence, 0, 0

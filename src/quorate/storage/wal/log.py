@@ -26,7 +26,6 @@ import errno
 from collections.abc import Sequence
 from typing import Final, Self
 
-from quorate.consensus.api.records import Record
 from quorate.storage.disk.api import Disk, DiskFullError, File
 from quorate.storage.wal.errors import WalSyncError
 from quorate.storage.wal.format import (
@@ -36,6 +35,7 @@ from quorate.storage.wal.format import (
     RECORDS_BLOCK,
     SEGMENT_HEADER_BYTES,
     BlockBuilder,
+    DiscardGroup,
     OldestNeeded,
     SegmentHeader,
     WalRecord,
@@ -135,8 +135,9 @@ class WriteAheadLog:
         """
         wal = cls(disk, directory, segment_bytes)
         contents = wal._recovered = read_wal_contents(disk, directory)
+        metadata = {group: kept.metadata for group, kept in contents.retention.items() if kept.metadata is not None}
         return wal, RecoveryResult(
-            contents.groups, next(iter(contents.torn_tails), None), contents.active_sequence is None
+            contents.groups, next(iter(contents.torn_tails), None), contents.active_sequence is None, metadata
         )
 
     def resume(self) -> None:
@@ -157,7 +158,7 @@ class WriteAheadLog:
 
     # --- writing -----------------------------------------------------------------------------
 
-    def append(self, group: int, records: Sequence[Record]) -> None:
+    def append(self, group: int, records: Sequence[WalRecord]) -> None:
         """Buffer records for the next `write`. The caller must not modify `records` until then."""
         if records:
             self._buffered.append((group, records))
@@ -188,6 +189,8 @@ class WriteAheadLog:
             for record in records:
                 if isinstance(record, OldestNeeded):
                     self._pending_deletion = (record.sequence, active.sequence, active.end)
+                elif isinstance(record, DiscardGroup):
+                    self._retention.pop(group, None)
                 else:
                     self._retention_for(group).observe(record, active.sequence)
         self._buffered = []
@@ -334,6 +337,10 @@ class WriteAheadLog:
                 path = segment_path(self._directory, segment.sequence)
                 segments.append(SegmentInfo(segment.sequence, path, segment.size_bytes, segment is self._spare))
         return segments
+
+    def has_group(self, group: int) -> bool:
+        """Return whether records of the group have been written and not discarded."""
+        return group in self._retention
 
     def pinning_group(self) -> int | None:
         """Return the group that retains the oldest segment, or `None` if none needs one before the active segment.

@@ -28,7 +28,9 @@ from quorate.storage.wal.format import (
     SEGMENT_HEADER_BYTES,
     Block,
     DecodeFailure,
+    DiscardGroup,
     OldestNeeded,
+    SaveMetadata,
     SegmentHeader,
     WalRecord,
     decode_records,
@@ -68,6 +70,8 @@ class RecoveryResult:
     """Whether no segment had been started. If an identity file exists, this means that the WAL was lost or that the
     node crashed during its first startup.
     """
+    metadata: dict[int, bytes] = field(default_factory=dict)
+    """The data of each group's last `SaveMetadata` record."""
 
 
 @dataclass(slots=True)
@@ -178,6 +182,8 @@ def _replay_all(
                 oldest_needed = max(oldest_needed, record.sequence)
             elif isinstance(record, CompactedThrough):
                 compacted_indexes[group] = max(compacted_indexes.get(group, 0), record.index)
+            elif isinstance(record, DiscardGroup):
+                compacted_indexes.pop(group, None)
     contents.oldest_needed = oldest_needed
     contents.obsolete_segments = [sequence for sequence in sequences if sequence < oldest_needed]
     present = set(sequences)
@@ -256,7 +262,11 @@ class _WalReplayer:
         self._compacted_indexes = compacted_indexes
         self._entries: dict[int, dict[int, Entry]] = {}
 
-    def add(self, group: int, record: Record, sequence: int) -> None:
+    def add(self, group: int, record: Record | SaveMetadata | DiscardGroup, sequence: int) -> None:
+        if isinstance(record, DiscardGroup):
+            self._retention.pop(group, None)
+            self._entries.pop(group, None)
+            return
         retention = self._retention.get(group)
         if retention is None:
             retention = self._retention[group] = GroupRetention()

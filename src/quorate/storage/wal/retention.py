@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from quorate.consensus.api.records import CompactedThrough, Record, SaveEntry, SaveState, TruncateFrom
+from quorate.storage.wal.format import SaveMetadata, WalRecord
 
 
 class GroupRetention:
@@ -13,14 +14,15 @@ class GroupRetention:
     is compacted. Deleting late is safe, and avoids tracking individual entries.
     """
 
-    __slots__ = ("_max_index_by_segment", "compacted", "state")
+    __slots__ = ("_max_index_by_segment", "compacted", "metadata", "state")
 
     def __init__(self) -> None:
         self.state: bytes | None = None
+        self.metadata: bytes | None = None
         self.compacted = CompactedThrough(0, 0)
         self._max_index_by_segment: dict[int, int] = {}
 
-    def observe(self, record: Record, sequence: int) -> None:
+    def observe(self, record: Record | SaveMetadata, sequence: int) -> None:
         """Account for a record that was written to segment `sequence`."""
         if isinstance(record, SaveEntry):
             index = record.entry.index
@@ -28,6 +30,8 @@ class GroupRetention:
                 self._max_index_by_segment[sequence] = index
         elif isinstance(record, SaveState):
             self.state = record.data
+        elif isinstance(record, SaveMetadata):
+            self.metadata = record.data
         elif isinstance(record, TruncateFrom):
             self._keep_uncompacted(
                 {segment: min(max_index, record.index - 1) for segment, max_index in self._max_index_by_segment.items()}
@@ -40,9 +44,11 @@ class GroupRetention:
         """Return the oldest segment that holds an uncompacted entry, or `None` if there is none."""
         return min(self._max_index_by_segment, default=None)
 
-    def opening_records(self) -> list[Record]:
+    def opening_records(self) -> list[WalRecord]:
         """Return the records that a new segment must repeat so that older segments can be deleted."""
-        records: list[Record] = []
+        records: list[WalRecord] = []
+        if self.metadata is not None:
+            records.append(SaveMetadata(self.metadata))
         if self.state is not None:
             records.append(SaveState(self.state))
         if self.compacted != CompactedThrough(0, 0):

@@ -46,7 +46,7 @@ class Receiver:
         self.disk = SimulatedDisk()
         self.snapshots = SnapshotStore(self.disk)
         self.arrived: list[tuple[int, SnapshotOffer]] = []
-        transfers = SnapshotTransferHandler(self.snapshots, {1: service}, self._on_snapshot, is_member)
+        transfers = SnapshotTransferHandler(self.snapshots, {1: service}.get, self._on_snapshot, is_member)
         self.listener = PeerListener(handshake(1), self, transfers, msgspec.msgpack.decode, 1 << 20)
 
     async def _on_snapshot(self, peer: int, offer: SnapshotOffer) -> None:

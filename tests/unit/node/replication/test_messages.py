@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.api.records import Entry, RecoveredState
-from quorate.consensus.api.replica import Message, Receive, ReplicaConfig
+from quorate.consensus.api.replica import ConsensusProtocol, Message, Receive, ReplicaConfig
 from quorate.consensus.paxos import messages as paxos
 from quorate.consensus.raft import messages as raft
 from quorate.consensus.registry import PROTOCOLS
@@ -38,7 +38,16 @@ from quorate.simulation.harness.cluster import SERVICE_GROUP
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 GROUPS = {0: PROTOCOLS["raft"], 1: PROTOCOLS["zab"], 2: PROTOCOLS["paxos"]}
-READER = PeerFrameDecoder(GROUPS, PayloadCodec())
+
+
+def decoder_for(groups: Mapping[int, ConsensusProtocol], payloads: PayloadCodec) -> PeerFrameDecoder:
+    decoder = PeerFrameDecoder(groups.values(), payloads)
+    for group, protocol in groups.items():
+        decoder.add_group(group, protocol)
+    return decoder
+
+
+READER = decoder_for(GROUPS, PayloadCodec())
 MESSAGE_TYPES: Mapping[str, tuple[type[Message], ...]] = {
     name: get_args(protocol.message_type) for name, protocol in PROTOCOLS.items()
 }
@@ -91,7 +100,7 @@ def test_group_accepts_only_messages_of_its_own_protocol(group: int, name: str) 
 
 def test_message_of_an_unused_protocol_fails_to_decode() -> None:
     [request] = [message_type for message_type in MESSAGE_TYPES["zab"] if message_type.__name__ == "ReadIndexRequest"]
-    reader = PeerFrameDecoder({0: PROTOCOLS["raft"]}, PayloadCodec())
+    reader = decoder_for({0: PROTOCOLS["raft"]}, PayloadCodec())
     with pytest.raises(msgspec.DecodeError):
         reader.read(msgspec.msgpack.encode([(0, request(4, 5, 6))]))
 
@@ -179,7 +188,7 @@ def test_payload_decoded_on_arrival_is_cached_until_it_is_used() -> None:
     payloads = PayloadCodec()
     payload = Payload(1, [Batch(0, 7, 1, [b"command"])])
     body = msgspec.msgpack.encode([messages_with_payload(payloads.encode(payload))[0]] * (MAX_CACHED_PAYLOADS + 1))
-    arrived = [data for _, message in PeerFrameDecoder(GROUPS, payloads).read(body) for data in message.payloads()]
+    arrived = [data for _, message in decoder_for(GROUPS, payloads).read(body) for data in message.payloads()]
     assert len(payloads._cache) == MAX_CACHED_PAYLOADS
     assert [payloads.decode(data) for data in arrived] == [payload] * (MAX_CACHED_PAYLOADS + 1)
     assert not payloads._cache

@@ -46,7 +46,8 @@ def test_membership_change_on_slow_disks_causes_no_election() -> None:
     cluster.start_all()
     for disk in cluster.disks.values():
         disk.sync_s = (0.5, 0.6)
-    cluster.pass_time(1.0)
+    # The first slow sync still runs on the event loop, and may cause elections while the cluster finishes forming.
+    cluster.pass_time(15.0)
     leaders = {cluster.leader(group) for group in (CLUSTER_GROUP, SERVICE_GROUP)}
     observer = cluster.nodes[cluster.wait_for_leader()]
     before = [group.leadership for group in observer.groups()]

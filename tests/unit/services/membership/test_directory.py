@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from quorate.runtime.format_version import DIRECTORY_FORMAT
 from quorate.services.membership.commands import (
     Add,
     AnyCommand,
@@ -16,7 +17,7 @@ from quorate.services.membership.commands import (
     SetReplicas,
     VersionReached,
 )
-from quorate.services.membership.directory import DIRECTORY_FORMAT, GroupRecord
+from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.safety_check import assess_change
 from quorate.services.membership.store import ClusterStore
 from tests.support.membership_store import MembershipHarness, address, incarnation_of, voter

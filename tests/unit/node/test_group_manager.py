@@ -1,0 +1,322 @@
+"""Tests for creating, moving and dropping groups on simulated nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import pytest
+
+from quorate.consensus.api.replica import Message, Role
+from quorate.node.admin.health import health, readyz
+from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.group_manager import HostedService, NoFrontend
+from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.replication.messages import OpenedEnvelope, ServiceMessage
+from quorate.services.api import Service
+from quorate.services.membership.commands import Add, AnyCommand, CreateGroup, DropGroup, Promote, Remove, SetReplicas
+from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
+from quorate.services.membership.store import ClusterStore, MembershipResult
+from quorate.services.zookeeper.service import ZOOKEEPER
+from quorate.simulation.harness.cluster import CLIENT_PORT, SERVICE_GROUP, node_host
+from quorate.storage.snapshots import SnapshotStore
+from quorate.storage.wal.recovery import read_wal_contents
+from tests.support.node.simulated_cluster import ZooKeeperCluster
+
+
+class Journal(ClusterStore):
+    """A store that keeps all of its commands. It borrows the single-chunk snapshots of its base class."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.data = b"."
+
+    def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Any]:
+        self.data += b"".join(commands)
+        return [None] * len(commands)
+
+    def check_commands(self, commands: Sequence[bytes]) -> None:
+        pass
+
+    def serialize(self) -> bytes:
+        return self.data
+
+    def load(self, data: bytes) -> None:
+        self.data = data
+
+
+class Inbox(NoFrontend):
+    def __init__(self, *arguments: object) -> None:
+        self.messages: list[bytes] = []
+
+    def on_message(self, sender: int, message: bytes) -> None:
+        self.messages.append(message)
+
+
+JOURNAL = Service("journal", Journal, Inbox)
+
+
+class Cluster(ZooKeeperCluster):
+    def __init__(self, count: int = 3, seed: int = 0, *, spares: int = 0) -> None:
+        super().__init__(count, seed, spares=spares)
+        self.find_service = lambda node, name: HostedService(0, JOURNAL) if name == "journal" else None
+        self.start_all()
+        self.wait_for(lambda: all(node.members.directory.version for node in self.nodes.values()) or None)
+
+    def execute(self, command: AnyCommand) -> MembershipResult:
+        """Submit a command through the leader of the cluster group, and return its result."""
+        leader = self.wait_for(lambda: self.leader(CLUSTER_GROUP))
+        frontend = self.nodes[leader].cluster_frontend
+        assert frontend is not None
+
+        async def submit() -> MembershipResult | None:
+            with contextlib.suppress(ChangeRejectedError, OutcomeUnknownError):
+                return await frontend.submit(command)
+            return None
+
+        result = self.simulation.run(self.machine(leader), submit())
+        assert result is not None and result.problem is None, result
+        return result
+
+    def create(self, nodes: tuple[int, ...] | None = None, protocol: str = "raft") -> int:
+        group = self.execute(CreateGroup("journal", protocol, nodes, is_exclusive=False)).group
+        assert group is not None
+        return group
+
+    def replica(self, node: int, group_id: int) -> ReplicatedGroup:
+        return self.wait_for(lambda: self.group(node, group_id))
+
+    def holders(self, group_id: int) -> set[int]:
+        return {node for node in self.nodes if self.group(node, group_id) is not None}
+
+    def append(self, group_id: int, data: bytes) -> None:
+        leader = self.wait_for(lambda: self.leader(group_id))
+        group = self.replica(leader, group_id)
+
+        async def submit() -> None:
+            group.submit([data], [None])
+
+        self.simulation.run(self.machine(leader), submit())
+        self.wait_for_data(group_id, [leader], data)
+
+    def wait_for_data(self, group_id: int, nodes: Sequence[int], suffix: bytes) -> None:
+        def has_data(node: int) -> bool:
+            group = self.group(node, group_id)
+            return group is not None and isinstance(group.store, Journal) and group.store.data.endswith(suffix)
+
+        self.wait_for(lambda: all(map(has_data, nodes)) or None)
+
+    def move(self, group_id: int, nodes: tuple[int, ...]) -> None:
+        self.execute(SetReplicas(group_id, nodes))
+
+        def has_moved() -> bool:
+            replica_sets = [node.members.replica_set(group_id) for node in self.nodes.values()]
+            return all(found is not None and found.nodes == nodes and not found.is_changing for found in replica_sets)
+
+        self.wait_for(lambda: (has_moved() and self.holders(group_id) == set(nodes) & set(self.nodes)) or None)
+
+    def take_snapshots(self, node: int) -> None:
+        async def request() -> None:
+            self.nodes[node].start_snapshots()
+            await asyncio.sleep(0)
+
+        self.simulation.run(self.machine(node), request())
+
+    def stored_groups(self, node: int) -> set[int]:
+        """Return the groups that have WAL records or snapshots on the node's disk."""
+        disk = self.disks[node]
+        return {*read_wal_contents(disk, "log").retention, *SnapshotStore(disk).groups()}
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    cluster = Cluster(spares=1)
+    yield cluster
+    cluster.close()
+
+
+def test_created_group_replicates_and_starts_without_a_cluster_leader(cluster: Cluster) -> None:
+    before = [group.leadership for group in cluster.nodes[0].groups()]
+    group = cluster.create()
+    cluster.append(group, b"one")
+    cluster.wait_for_data(group, range(3), b".one")
+    assert [other.leadership for other in cluster.nodes[0].groups() if other.group_id != group] == before
+    for node in range(3):
+        cluster.lose_power(node)
+    alone = cluster.start_and_wait(0)
+    assert [other.group_id for other in alone.groups()] == [SERVICE_GROUP, group, CLUSTER_GROUP]
+    assert not alone.members.directory.version
+    cluster.start(1)
+    cluster.wait_for_data(group, [0, 1], b".one")
+
+
+def test_dropped_group_frees_its_files_and_does_not_return_after_a_restart(cluster: Cluster) -> None:
+    cluster.take_snapshots(0)
+    group = cluster.create()
+    cluster.append(group, b"one")
+    cluster.wait_for_data(group, range(3), b"one")
+    cluster.take_snapshots(0)
+    cluster.wait_for(lambda: SnapshotStore(cluster.disks[0]).newest(group))
+    for _ in range(5):
+        cluster.append(group, bytes(10_000) + b"%d" % _)
+    assert cluster.nodes[0].status()["wal_segments"] > 4
+    cluster.execute(DropGroup(group))
+    cluster.pass_time(0.5)
+    assert all(group not in cluster.stored_groups(node) for node in range(3))
+    cluster.lose_power(1)
+    cluster.start_and_wait(1)
+    started: list[str] = []
+    cluster.find_service = lambda node, name: started.append(name)
+    cluster.wait_for(lambda: cluster.nodes[1].members.directory.is_dropped(group) or None)
+    assert not started and not cluster.holders(group)
+    cluster.take_snapshots(0)
+    cluster.wait_for(lambda: cluster.nodes[0].status()["wal_segments"] <= 2 or None)
+
+
+def test_configured_service_can_be_dropped_and_enabled_again(cluster: Cluster) -> None:
+    cluster.execute(DropGroup(SERVICE_GROUP))
+    cluster.lose_power(0)
+    cluster.start(0)
+    cluster.pass_time(2)
+    assert not cluster.holders(SERVICE_GROUP) and "zookeeper" not in cluster.nodes[0].status()["endpoints"]
+    group = cluster.execute(CreateGroup("zookeeper", "paxos")).group
+    assert group is not None
+    cluster.wait_for(lambda: all(cluster.replica(node, group).opened.is_set() for node in range(3)) or None)
+
+
+def test_node_that_joins_or_loses_its_data_gets_all_groups(cluster: Cluster) -> None:
+    everywhere, explicit = cluster.create(), cluster.create((0, 1, 2))
+    for group in (everywhere, explicit):
+        cluster.append(group, b"one")
+    cluster.kill(2)
+    cluster.wipe(2)
+    late = cluster.create()
+    old_identity = cluster.nodes[0].members.members[2].incarnation
+    cluster.start(2)
+    assert cluster.replica(2, late).replica.configuration_at(0).voters[2] == old_identity
+    cluster.wait_for(lambda: (cluster.nodes[0].members.version == 3 and cluster.is_settled()) or None)
+    cluster.wait_for_data(explicit, [2], b"one")
+    cluster.execute(Add(0, 3, cluster.peer_address(3)))
+    cluster.start(3)
+    cluster.wait_for_data(everywhere, [3], b"one")
+    cluster.wait_for(lambda: not cluster.nodes[0].members.pending_groups() or None)
+    cluster.execute(Promote(0, 3))
+    cluster.wait_for(lambda: 3 in cluster.replica(0, late).replica.configuration().voters or None)
+    assert cluster.holders(explicit) == {0, 1, 2} and cluster.holders(SERVICE_GROUP) == {0, 1, 2, 3}
+
+
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
+def test_returning_replica_has_a_new_identity(cluster: Cluster, protocol: str) -> None:
+    group = cluster.create((0, 1, 2), protocol)
+    cluster.append(group, b"one")
+    cluster.move(group, (0, 1))
+    cluster.wait_for(lambda: group not in cluster.stored_groups(2) or None)
+    cluster.execute(SetReplicas(group, (0, 1, 2)))
+    assert cluster.replica(2, group).replica.status().role is Role.LEARNER
+    cluster.move(group, (1, 2))
+    cluster.append(group, b"two")
+    cluster.wait_for_data(group, [1, 2], b".onetwo")
+    assert cluster.replica(1, group).replica.configuration().voters[2].endswith("/2")
+    # A restart replays the directory, including the versions in which this node had no replica or an earlier one.
+    cluster.lose_power(2)
+    cluster.start_and_wait(2)
+    restarted = cluster.replica(2, group)
+    cluster.append(group, b"three")
+    assert cluster.replica(2, group) is restarted
+
+
+def test_messages_to_or_from_an_earlier_replica_are_ignored(cluster: Cluster) -> None:
+    group = cluster.create((0, 1, 2))
+    cluster.move(group, (0, 1))
+    cluster.move(group, (0, 1, 2))
+
+    def is_delivered(sender: int, recipient: int, message: Message) -> bool:
+        inbox = cluster.replica(recipient, group).frontend
+        assert isinstance(inbox, Inbox)
+        inbox.messages.clear()
+        cluster.nodes[recipient].on_messages(sender, [(group, message)])
+        return bool(inbox.messages)
+
+    note = ServiceMessage(b"note")
+    assert is_delivered(0, 1, note)
+    assert is_delivered(0, 2, OpenedEnvelope(0, 2, note)) and not is_delivered(0, 2, note)
+    assert is_delivered(2, 0, OpenedEnvelope(2, 0, note)) and not is_delivered(2, 0, note)
+
+
+def test_node_that_was_down_learns_of_all_changes_from_one_snapshot(cluster: Cluster) -> None:
+    returning, dropped = cluster.create((0, 1, 2)), cluster.create()
+    for group in (returning, dropped):
+        cluster.append(group, b"one")
+        cluster.wait_for_data(group, [2], b"one")
+    cluster.kill(2)
+    cluster.move(returning, (0, 1))
+    cluster.execute(SetReplicas(returning, (0, 1, 2)))
+    cluster.execute(DropGroup(dropped))
+    for _ in range(20):
+        cluster.execute(DropGroup(cluster.create()))
+    for node in (0, 1):
+        cluster.take_snapshots(node)
+    cluster.pass_time(1)
+    cluster.start(2)
+    cluster.move(returning, (0, 1, 2))
+    cluster.wait_for_data(returning, [2], b".one")
+    assert cluster.stored_groups(2) == {CLUSTER_GROUP, SERVICE_GROUP, returning}
+
+
+def test_node_keeps_running_and_replicating_if_it_cannot_serve(cluster: Cluster) -> None:
+    clashing = Service("second", ZOOKEEPER.create_store, ZOOKEEPER.create_frontend)
+    services = [
+        HostedService(0, clashing, node_host(0), CLIENT_PORT),
+        HostedService(0, clashing, node_host(1), CLIENT_PORT + 1),
+        HostedService(0, clashing, problem="no certificate"),
+    ]
+    cluster.find_service = lambda node, name: services[node] if name == "second" else None
+    group = cluster.execute(CreateGroup("second", "raft")).group
+    unknown = cluster.execute(CreateGroup("unknown", "raft")).group
+    assert group is not None and unknown is not None
+    cluster.wait_for(lambda: cluster.leader(group) == 1 or None, 120)
+    statuses = [cluster.nodes[node].status() for node in range(3)]
+    assert [sorted(status["service_problems"]) for status in statuses] == [
+        ["second", "unknown"],
+        ["unknown"],
+        ["second", "unknown"],
+    ]
+    assert cluster.holders(group) == {0, 1, 2}
+    assert readyz(statuses[0])[0] and not health(statuses[0])[0]
+    cluster.execute(Remove(0, 2))
+    cluster.execute(DropGroup(unknown))
+    cluster.wait_for(lambda: 2 in cluster.exit_errors or None)
+    assert not cluster.nodes[1].status()["service_problems"]
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(2, 40))])
+def test_crashes_during_creation_moves_and_removal_lose_nothing(seed: int) -> None:
+    cluster = Cluster(seed=seed)
+    random = cluster.random
+
+    def execute_and_crash(command: AnyCommand) -> MembershipResult:
+        victim = random.randrange(3)
+        cluster.take_snapshots(victim)
+        result = cluster.execute(command)
+        cluster.pass_time(random.choice([0, 0.001, 0.003, 0.01, 0.1, 0.3]) * random.random())
+        cluster.kill(victim, power_loss=random.random() < 0.7)
+        cluster.start_and_wait(victim)
+        cluster.pass_time(1)
+        return result
+
+    protocol = random.choice(["raft", "paxos", "zab"])
+    group = execute_and_crash(CreateGroup("journal", protocol, (0, 1, 2))).group
+    assert group is not None
+    expected = b"."
+    for step in range(5):
+        cluster.append(group, b"%d" % step)
+        expected += b"%d" % step
+        nodes = tuple(sorted(random.sample(range(3), random.randint(1, 3))))
+        execute_and_crash(SetReplicas(group, nodes))
+        cluster.move(group, nodes)
+        cluster.wait_for_data(group, nodes, expected)
+    execute_and_crash(DropGroup(group))
+    cluster.wait_for(lambda: all(group not in cluster.stored_groups(node) for node in range(3)) or None)
+    cluster.close()
