@@ -381,6 +381,8 @@ class QuorateNodes:
         settings: Callable[[int], str] = lambda node: "",
     ) -> None:
         self.name = "Quorate"
+        self.program = ["-m", "quorate"]
+        """The interpreter's arguments that run the `quorate` command."""
         self._get_mode = get_mode
         base_port = find_free_ports(nodes, (0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET))
         self.endpoints = [f"127.0.0.1:{base_port + i}" for i in range(nodes)]
@@ -409,7 +411,7 @@ class QuorateNodes:
 
     def _start(self, index: int) -> subprocess.Popen[bytes]:
         directory = self._node_dirs[index]
-        command = [sys.executable, "-m", "quorate", "node", "--config", str(directory / "node.toml")]
+        command = [sys.executable, *self.program, "node", "--config", str(directory / "node.toml")]
         command += ["--stop-with-fd", str(self._stop_read_fd)]
         with (directory / "node.log").open("ab") as log:
             return subprocess.Popen(command, stdout=log, stderr=log, pass_fds=(self._stop_read_fd,))

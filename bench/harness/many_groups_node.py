@@ -1,0 +1,42 @@
+"""Runs `quorate node` with copies of its one service: `python many_groups_node.py GROUPS PROTOCOL node --config ...`.
+
+Each copy has its own consensus group, store and frontend, and listens on a port that the operating system chooses.
+"""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import replace
+from typing import Any
+
+from quorate.compilation.finder import use_compiled
+
+FIRST_COPY_ID = 100
+
+
+def main() -> None:
+    groups, protocol = int(sys.argv[1]), sys.argv[2]
+    del sys.argv[1:3]
+    use_compiled()
+    from quorate.cli.main import main as run_cli
+    from quorate.node import main as node_main
+    from quorate.node.config.config import NodeConfig
+    from quorate.node.host.environment import NodeEnvironment
+    from quorate.node.node import HostedService, Node
+
+    def create_node(
+        config: NodeConfig, environment: NodeEnvironment, services: list[HostedService], **options: Any
+    ) -> Node:
+        (hosted,) = services
+        copies = [
+            replace(hosted, group_id=group_id, service=replace(hosted.service, name=f"copy-{group_id}"), port=0)
+            for group_id in range(FIRST_COPY_ID, FIRST_COPY_ID + groups - 1)
+        ]
+        return Node(replace(config, protocol=protocol), environment, [hosted, *copies], **options)
+
+    vars(node_main)["Node"] = create_node
+    run_cli()
+
+
+if __name__ == "__main__":
+    main()
