@@ -1,6 +1,6 @@
 """Runs `quorate node` with copies of its one service: `python many_groups_node.py GROUPS PROTOCOL node --config ...`.
 
-Each copy has its own consensus group, store and frontend, and listens on a port that the operating system chooses.
+Each copy has its own consensus group, store and frontend, but opens no port.
 """
 
 from __future__ import annotations
@@ -12,6 +12,10 @@ from typing import Any
 from quorate.compilation.finder import use_compiled
 
 FIRST_COPY_ID = 100
+
+
+async def do_nothing() -> None:
+    pass
 
 
 def main() -> None:
@@ -28,8 +32,15 @@ def main() -> None:
         config: NodeConfig, environment: NodeEnvironment, services: list[HostedService], **options: Any
     ) -> Node:
         (hosted,) = services
+
+        def create_frontend(*arguments: Any) -> Any:
+            frontend: Any = hosted.service.create_frontend(*arguments)
+            frontend.start = frontend.open = do_nothing
+            return frontend
+
+        service = replace(hosted.service, create_frontend=create_frontend)
         copies = [
-            replace(hosted, group_id=group_id, service=replace(hosted.service, name=f"copy-{group_id}"), port=0)
+            replace(hosted, group_id=group_id, service=replace(service, name=f"copy-{group_id}"))
             for group_id in range(FIRST_COPY_ID, FIRST_COPY_ID + groups - 1)
         ]
         return Node(replace(config, protocol=protocol), environment, [hosted, *copies], **options)

@@ -61,6 +61,7 @@ class Quiescence:
         """The sleeping groups in the order of their next ticks, each with the time at which it fell asleep."""
         self._heard_ms: dict[NodeId, int] = {}
         """The time of the last node heartbeat from each live peer."""
+        self._peer_lost_ms = 0
         self._next_heartbeat_ms = 0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -116,8 +117,8 @@ class Quiescence:
         """
         replica = group.replica
         contact_ms = group.quorum_contact_ms()
-        if contact_ms is None or now_ms - contact_ms >= self._timing.election_timeout_ms:
-            return False
+        if contact_ms is None or contact_ms <= max(self._peer_lost_ms, now_ms - self._timing.election_timeout_ms):
+            return False  # No quorum of the peers that are still alive has responded.
         status = replica.status()
         live_peers = {peer for peer in status.match_indexes if peer in self._heard_ms}
         return (
@@ -168,9 +169,17 @@ class Quiescence:
             self._activity[group_id] = self.awake[group_id].activity_count(), self._host().now_ms()
 
     def wake_all(self) -> None:
-        """Wake all groups, and restart their idle periods."""
+        """Wake all groups and restart their idle periods, so that each appears in another `AppliedIndexes` report."""
         for group_id in [*self.awake, *self._sleeping]:
             self.keep_awake(group_id)
+
+    def _wake_sleeping(self) -> None:
+        """Wake all groups without restarting any idle period.
+
+        The load of many awake groups can delay node heartbeats, and must not keep those groups awake in turn.
+        """
+        for group_id in [*self._sleeping]:
+            self._wake(group_id)
 
     def _wake(self, group_id: int) -> None:
         if group_id not in self._sleeping:
@@ -190,20 +199,25 @@ class Quiescence:
 
     def on_heartbeat(self, peer: NodeId) -> None:
         if peer not in self._heard_ms:
-            self.wake_all()
+            self._wake_sleeping()
         self._heard_ms[peer] = self._host().now_ms()
 
     def on_peer_lost(self, peer: NodeId) -> None:
-        """Wake all groups, because a peer is silent or a connection to it has closed."""
+        """Wake all groups, because a connection to a peer has closed."""
         self.wake_all()
+        self._forget_peer(peer)
+
+    def _forget_peer(self, peer: NodeId) -> None:
         self._heard_ms.pop(peer, None)
+        self._peer_lost_ms = self._host().now_ms()
 
     def _on_timer(self, due_ms: int) -> None:
         """Send the node heartbeats if they are due, and detect silent peers."""
         now_ms = max(self._host().now_ms(), due_ms)  # The loop's clock is rounded down.
-        for peer, heard_ms in [*self._heard_ms.items()]:
-            if now_ms - heard_ms >= self._silence_ms:
-                self.on_peer_lost(peer)
+        deadlines_ms = [heard_ms + self._silence_ms for heard_ms in self._heard_ms.values()]
+        if any(deadline_ms <= now_ms for deadline_ms in deadlines_ms):
+            # Read the sockets first, because it may be this node that has stalled.
+            self._loop.call_soon(self._loop.call_soon, self._drop_silent_peers, now_ms)
         if now_ms >= self._next_heartbeat_ms:
             # Leaders send their heartbeats at the same multiples, so all of them share one frame per peer.
             interval_ms = self._timing.heartbeat_interval_ms
@@ -211,8 +225,14 @@ class Quiescence:
             for peer in self._links.links:
                 if self._reads_quiescence_messages(peer):
                     self._send(CLUSTER_GROUP, peer, NodeHeartbeat())
-        due_ms = min([self._next_heartbeat_ms, *(heard_ms + self._silence_ms for heard_ms in self._heard_ms.values())])
+        due_ms = min([self._next_heartbeat_ms, *(deadline_ms for deadline_ms in deadlines_ms if deadline_ms > now_ms)])
         self._timer = self._loop.call_at(due_ms / 1000, self._on_timer, due_ms)
+
+    def _drop_silent_peers(self, now_ms: int) -> None:
+        for peer, heard_ms in [*self._heard_ms.items()]:
+            if now_ms - heard_ms >= self._silence_ms:
+                self._wake_sleeping()
+                self._forget_peer(peer)
 
     def _reads_quiescence_messages(self, peer: NodeId) -> bool:
         link = self._links.links.get(peer)
