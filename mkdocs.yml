@@ -169,6 +169,7 @@ nav:
   - Internals:
       - internals/index.md
       - internals/design.md
+      - internals/flow-control.md
       - internals/storage.md
       - internals/formats.md
       - internals/raft.md

@@ -32,6 +32,8 @@ from quorate.node.config.config import ListenConfig, NodeConfig
 from quorate.node.config.reader import keys_of
 from quorate.node.monitoring.metrics import NodeMetrics, PrometheusExporter
 from quorate.objects.protocol.messages import Problem
+from quorate.runtime.memory import READS, MemoryBudget
+from quorate.runtime.scheduler import Scheduler
 from quorate.services.objects.http import STATUS_BY_CODE
 from quorate.services.registry import SERVICES
 
@@ -201,7 +203,11 @@ def node_metrics() -> Iterator[str]:
     status: dict[str, Any] = defaultdict(int)
     status |= {"version": "", "protocol": "", "members": [], "groups": [group], "certificate_expiry_s": {"etcd": 0}}
     status["membership"] = {"version": 0, "pending_groups": {}}
-    exporter = PrometheusExporter(lambda: status, NodeMetrics(["etcd"]), include_process_metrics=True)
+    memory = MemoryBudget()
+    memory.child("etcd").for_use(READS)
+    exporter = PrometheusExporter(
+        lambda: status, NodeMetrics(["etcd"]), Scheduler(), memory, include_process_metrics=True
+    )
     yield metrics_table(exporter.render().decode())
 
 

@@ -45,7 +45,6 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.net.http2.limits",
             "quorate.net.peer.transport",
             "quorate.net.server.input_scheduler",
-            "quorate.net.server.output_budget",
             "quorate.runtime.memory",
             "quorate.runtime.scheduler",
         ),

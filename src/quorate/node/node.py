@@ -141,8 +141,7 @@ class Node:
         seed_names = [hosted.service.name for hosted in seeds]
         self._monitor = NodeMonitor(config, seed_names, self._now_ms, environment.wall_ms)
         self._scheduler = Scheduler(environment.clock, self._loop.call_soon)
-        self._memory = MemoryBudget()
-        self._input_scheduler = InputScheduler(environment.clock, self._loop.call_soon)
+        self._memory = MemoryBudget(config.limits.memory_bytes)
         self._tick_handle: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._save_members_task: asyncio.Task[None] | None = None
@@ -187,14 +186,15 @@ class Node:
         transfers = SnapshotTransferHandler(
             self._snapshots, self._service_of, self.snapshotter.on_snapshot_received, self._admission.is_member
         )
+        peer_input = InputScheduler(self._scheduler, self._memory.child("peer"))
         self._listener = PeerListener(
-            handshake, self, transfers, manager.frame_decoder.read, MAX_PEER_FRAME_BYTES, self._input_scheduler
+            handshake, self, transfers, manager.frame_decoder.read, MAX_PEER_FRAME_BYTES, peer_input
         )
         event_log = self.event_log = self._monitor.event_log
         self.peer_status = self._build_peer_tracker()
         self.status_stream = StatusStream(config.node, self._console_status, event_log, self._links, driver.schedule)
         self.admin_router = self._build_admin_router()
-        self._admin = AdminListener(self.admin_router, self._input_scheduler)
+        self._admin = AdminListener(self.admin_router, self._scheduler, self._memory.child("admin"))
 
     def _build_admin_router(self) -> AdminRouter:
         authorizer, audit = self._security.authorizer, self._security.audit
@@ -202,7 +202,11 @@ class Node:
             return AdminRouter({}, authorizer)  # avoids the slow import of prometheus-client
         # A simulated node has no process metrics.
         metrics = PrometheusExporter(
-            self.status, self._monitor.metrics, include_process_metrics=self._environment.process_id != 0
+            self.status,
+            self._monitor.metrics,
+            self._scheduler,
+            self._memory,
+            include_process_metrics=self._environment.process_id != 0,
         )
         node_info = {"node": self.config.node, "cluster": self.config.cluster, "version": __version__}
         console = Console(authorizer, self.status_stream, self.groups, node_info, self._now_ms, audit)
@@ -255,6 +259,7 @@ class Node:
             self._links,
             self.handshake,
             self._monitor.metrics,
+            self._scheduler,
             self.config.storage.snapshot_threshold_bytes,
             self._fail,
         )
@@ -315,7 +320,6 @@ class Node:
             metrics=self._monitor.metrics,
             scheduler=self._scheduler,
             memory=self._memory.child(hosted.service.name),
-            input_scheduler=self._input_scheduler,
             credentials=self._security.credentials(hosted.service.name),
             audit=self._security.audit,
         )

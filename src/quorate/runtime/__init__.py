@@ -1,5 +1,5 @@
 """Low-level utilities that every other layer may import.
 
-The modules are independent of each other. Start with `format_version`, which defines how releases stay compatible, and
-`steps`, which splits long computations so that they do not block the event loop.
+Start with `format_version`, which defines how releases stay compatible. `steps` splits long computations, `scheduler`
+runs them without blocking the event loop, and `memory` limits the memory that clients can make a node hold.
 """

@@ -17,6 +17,8 @@ from collections.abc import Hashable, Iterator
 from typing import Final, NamedTuple, Protocol
 
 DEFAULT_MEMORY_BYTES: Final = 2 << 30
+MIN_MEMORY_PER_REQUEST_BYTE: Final = 32
+"""With this ratio, one connection's share of `BUFFERS` holds the largest request even if JSON doubles its size."""
 
 
 class Use(NamedTuple):

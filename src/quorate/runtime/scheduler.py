@@ -72,7 +72,7 @@ class Job:
 class JobQueue:
     """The jobs of one priority class, and its metrics."""
 
-    __slots__ = ("busy_s", "flows", "job_count", "overrun_count", "turns")
+    __slots__ = ("busy_s", "flows", "job_count", "turns")
 
     def __init__(self) -> None:
         self.flows: dict[Hashable, deque[Job]] = {}
@@ -81,8 +81,14 @@ class JobQueue:
         self.job_count = 0
         self.busy_s = 0.0
         """Total time spent on this class's jobs."""
-        self.overrun_count = 0
-        """Number of iterations that ended with jobs of this class left over."""
+
+    def add(self, job: Job, flow: Hashable) -> None:
+        jobs = self.flows.get(flow)
+        if jobs is None:
+            jobs = self.flows[flow] = deque()
+            self.turns.append(flow)
+        jobs.append(job)
+        self.job_count += 1
 
 
 class Scheduler:
@@ -109,6 +115,7 @@ class Scheduler:
         self.clock: Callable[[], float] = clock or _loop_clock
         self._call_soon: Callable[[Callable[[], None]], object] = call_soon or _call_soon
         self.queues: Final = [JobQueue() for _ in Priority]
+        self._new_jobs: list[tuple[Job, JobQueue, Hashable]] = []
         self._is_scheduled = False
         self._inline_end_s = 0.0
         self._inline_left_s = 0.0
@@ -117,7 +124,7 @@ class Scheduler:
         """Whether the inline share was renewed in this iteration."""
 
     def spawn(self, steps: Steps[Any], priority: Priority, flow: Hashable = None) -> Job:
-        """Queue `steps` as a job. Its first step runs later, never within this call.
+        """Queue `steps` as a job. Its first step runs later, and in the next iteration if the caller is a job.
 
         Anything may change between two steps. An exception ends only this job, and is raised from an event loop
         callback.
@@ -127,16 +134,17 @@ class Scheduler:
             priority: The job's class.
             flow: Jobs with the same flow share their turns. By default the job is a flow of its own.
         """
-        job, queue = Job(steps), self.queues[priority]
-        key: Hashable = job if flow is None else flow
-        jobs = queue.flows.get(key)
-        if jobs is None:
-            jobs = queue.flows[key] = deque()
-            queue.turns.append(key)
-        jobs.append(job)
-        queue.job_count += 1
+        job = Job(steps)
+        self._new_jobs.append((job, self.queues[priority], job if flow is None else flow))
         self._schedule()
         return job
+
+    def start(self, steps: Steps[Any], priority: Priority, flow: Hashable = None) -> None:
+        """Run the first step now, and further ones while `has_time`. Spawn a job for any that remain."""
+        for work in steps:
+            if not self.has_time(work):
+                self.spawn(steps, priority, flow)
+                return
 
     def run(self, steps: Steps[T], priority: Priority, flow: Hashable = None) -> asyncio.Future[T]:
         """Spawn a job, and return a future for its result or exception. Cancelling the future cancels the job."""
@@ -177,13 +185,17 @@ class Scheduler:
             self._call_soon(self._run_iteration)
 
     def _run_iteration(self) -> None:
-        self._is_inline_share_new = False
+        for job, queue, flow in self._new_jobs:
+            queue.add(job, flow)
+        self._new_jobs.clear()
+        has_more = False
         for priority, queue in enumerate(self.queues):
             if queue.job_count:
                 self._run_queue(queue, SHARES_S[priority])
-        self._is_scheduled = False
-        # This comes last, so that the callbacks which the jobs have scheduled run before the next steps.
-        if self._is_inline_share_new or any(queue.job_count for queue in self.queues):
+                has_more = has_more or queue.job_count > 0
+        self._is_scheduled = self._is_inline_share_new = False
+        # This comes last, so that the callbacks which the jobs have scheduled, such as flushes, precede the next steps.
+        if has_more or self._new_jobs:
             self._schedule()
 
     def _run_queue(self, queue: JobQueue, share_s: float) -> None:
@@ -203,8 +215,6 @@ class Scheduler:
             else:
                 del queue.flows[flow]
         queue.busy_s += self.clock() - started_s
-        if queue.turns:
-            queue.overrun_count += 1
 
     def _run_turn(self, job: Job) -> float:
         """Advance `job` for about `TURN_S`, and return the time to charge for it."""

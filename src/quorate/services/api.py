@@ -20,7 +20,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from quorate.consensus.api.replica import Leadership, NodeId
-from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.runtime.memory import MemoryBudget
 from quorate.runtime.random_source import RandomSource
@@ -819,10 +818,6 @@ class FrontendConfig:
     """Runs all work that is too long for one event loop callback. The frontends of a node share it."""
     memory: MemoryBudget = field(default_factory=MemoryBudget)
     """This listener's part of the node's tree of memory budgets."""
-    input_scheduler: InputScheduler | None = None
-    """The scheduler that the connections of all the node's frontends share. If it is None, the frontend creates its
-    own.
-    """
 
 
 @dataclass(frozen=True, slots=True)

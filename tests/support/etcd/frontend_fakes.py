@@ -10,7 +10,9 @@ from quorate.consensus.api.replica import Leadership, Role
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
+from quorate.runtime.memory import RESPONSES, MemoryBudget
 from quorate.runtime.random_source import RandomSource
+from quorate.runtime.scheduler import Scheduler
 from quorate.runtime.steps import Steps
 from quorate.security.principal import ANONYMOUS, AuthMethod, Principal
 from quorate.services.api import RejectReason
@@ -109,8 +111,15 @@ class PipelineHarness(FakeGroupBase):
         self.store = store
         self.auth_store = store.auth_store
         callers = make_authenticator(store)
-        self.reads = ReadQueue(store, self, header, callers, TIMEOUT_MS, self._schedule)
+        self._callbacks: list[Callable[[], None]] = []
+        self.memory = MemoryBudget()
+        scheduler = Scheduler(lambda: 0.0, self._call_soon)
+        self.reads = ReadQueue(store, self, header, callers, TIMEOUT_MS, self._schedule, scheduler, self.memory)
         self.writes = WriteQueue(self, header, callers, max_command_bytes, TIMEOUT_MS, self._schedule, self._complete)
+
+    def _call_soon(self, callback: Callable[[], None]) -> None:
+        self._callbacks.append(callback)
+        self._schedule()
 
     def _schedule(self) -> None:
         self.scheduled_flushes += 1
@@ -119,11 +128,13 @@ class PipelineHarness(FakeGroupBase):
         raise AssertionError("these tests produce no result with a deferred read")
 
     def run_iteration(self) -> None:
-        """Simulate one event loop iteration: flush the queues if a flush has been scheduled."""
+        """Simulate one event loop iteration: flush the queues and run the scheduler, if either is scheduled."""
         scheduled_flushes, self.scheduled_flushes = self.scheduled_flushes, 0
         if scheduled_flushes:
             self.writes.flush()
             self.reads.flush()
+            for _ in range(len(self._callbacks)):
+                self._callbacks.pop(0)()
         self.admission.flush()
 
     def tick(self, after_ms: int) -> None:
@@ -168,7 +179,7 @@ class PipelineHarness(FakeGroupBase):
 
     def buffered_bytes(self) -> int:
         """Return the number of bytes buffered by partially built responses."""
-        return self.reads._scheduler._buffered_bytes
+        return self.memory.for_use(RESPONSES).used_bytes
 
     def read_range(self, keys: int) -> FakeUnaryCall:
         """Start a linearizable read of a range that has `keys` keys."""

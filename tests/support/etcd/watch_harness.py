@@ -11,6 +11,8 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from quorate.runtime.memory import WATCHES, MemoryBudget
+from quorate.runtime.scheduler import Scheduler
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.mvcc.key_value import KeyVersion
@@ -122,8 +124,15 @@ class WatchHarness:
         self.errors: list[dict[str, Any]] = []
         self._loop.set_exception_handler(lambda _, context: self.errors.append(context))
         self.store = CountingStore()
+        memory = MemoryBudget()
+        self.memory = memory.for_use(WATCHES)
         self.manager = WatchManager(
-            self.store, HeaderWriter(1, 2), make_authenticator(self.store), EtcdConfig(**options)
+            self.store,
+            HeaderWriter(1, 2),
+            make_authenticator(self.store),
+            EtcdConfig(**options),
+            Scheduler(lambda: 0.0),
+            memory,
         )
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:

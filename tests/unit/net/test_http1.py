@@ -25,7 +25,7 @@ from quorate.net.http1.messages import (
     text_response,
 )
 from quorate.net.http1.server import HttpOptions, HttpServer
-from quorate.net.server.input_scheduler import InputScheduler
+from quorate.runtime.scheduler import Scheduler
 from quorate.simulation.runtime.scheduler import Simulation
 
 T = TypeVar("T")
@@ -212,7 +212,7 @@ def test_request_handling_pauses_while_client_does_not_read() -> None:
         await asyncio.sleep(1)
         before = len(handled_paths)
         assert before < 300
-        assert server.output_budget._total_bytes < 200_000
+        assert server.output_budget.used_bytes < 200_000
         for _ in range(1_000):
             await reader.readuntil(b"\r\n\r\n")
             await reader.readexactly(4_000)
@@ -226,7 +226,7 @@ def test_oldest_incomplete_bodies_are_evicted_when_over_budget() -> None:
     """A client that is only waiting for its response is not evicted."""
 
     async def client(server: HttpServer) -> None:
-        server.output_budget.max_bytes = 150_000
+        server.output_budget.limit_bytes = 150_000
         slow_reader, slow_writer = await asyncio.open_connection("127.0.0.1", 80)
         slow_writer.write(b"POST /slow HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\nhi")
         await asyncio.sleep(0.1)
@@ -352,7 +352,7 @@ def test_half_closed_client_gets_all_responses_before_close(path: str) -> None:
 
     async def client(plain_server: HttpServer) -> tuple[str, float]:
         loop = asyncio.get_running_loop()
-        server = HttpServer(echo_handler, OPTIONS, InputScheduler(count().__next__, loop.call_soon))
+        server = HttpServer(echo_handler, OPTIONS, Scheduler(count().__next__, loop.call_soon))
         await server.start("127.0.0.1", 81)
         reader, writer = await asyncio.open_connection("127.0.0.1", 81)
         writer.write(f"GET /{path} HTTP/1.1\r\nHost: x\r\n\r\n".encode() * 3)

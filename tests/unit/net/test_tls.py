@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import ssl
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -20,6 +19,8 @@ from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.tls.contexts import server_context
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.net.tls.server import TlsAcceptor
+from quorate.runtime.memory import MemoryBudget
+from quorate.runtime.scheduler import Scheduler
 from quorate.security.ca import CertificateAuthority
 from quorate.security.certificate_identity import CertificateIdentity
 from quorate.security.principal import ANONYMOUS, AuthMethod, Principal, principal_of
@@ -76,7 +77,7 @@ async def serving(server_credentials: TlsCredentials) -> AsyncIterator[tuple[int
     seen: list[Principal] = []
     protocol_class = type("EchoProtocol", (EchoProtocol,), {"seen": seen})
     loop = asyncio.get_running_loop()
-    acceptor = TlsAcceptor(server_credentials, InputScheduler(time.perf_counter, loop.call_soon), protocol_class, 1.0)
+    acceptor = TlsAcceptor(server_credentials, InputScheduler(Scheduler(), MemoryBudget()), protocol_class, 1.0)
     server = await loop.create_server(acceptor.create_protocol, HOST, 0)
     try:
         yield server.sockets[0].getsockname()[1], seen

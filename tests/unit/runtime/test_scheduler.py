@@ -42,7 +42,7 @@ def test_classes_run_in_order_and_each_gets_its_share() -> None:
     loop.iterate()
     assert loop.log == [priority for priority in Priority for _ in range(round(SHARES_S[priority] / TURN_S))]
     assert [queue.busy_s for queue in loop.scheduler.queues] == pytest.approx(SHARES_S, rel=0.02)
-    assert [(queue.job_count, queue.overrun_count) for queue in loop.scheduler.queues] == [(100, 1)] * 4
+    assert [queue.job_count for queue in loop.scheduler.queues] == [100] * 4
 
 
 def test_slow_steps_do_not_starve_lower_classes() -> None:

@@ -35,11 +35,11 @@ from quorate.net.http1.messages import (
 from quorate.net.server.acceptor import listen, start_accepting
 from quorate.net.server.error_reporting import report_contained_error
 from quorate.net.server.input_scheduler import InputScheduler
-from quorate.net.server.output_budget import BufferBudget
 from quorate.net.server.protocol_sniffer import ProtocolSniffer
-from quorate.net.server.standalone_input_scheduler import default_input_scheduler
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.net.tls.server import TlsAcceptor
+from quorate.runtime.memory import BUFFERS, MemoryBudget
+from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.security.principal import ANONYMOUS, Principal, principal_of
 
 _log = logging.getLogger(__name__)
@@ -86,19 +86,22 @@ class HttpServer:
         self,
         handler: Callable[[Request], HandlerResult],
         options: HttpOptions,
-        input_scheduler: InputScheduler | None = None,
+        scheduler: Scheduler | None = None,
+        memory: MemoryBudget | None = None,
     ) -> None:
         """Create a server that does not listen yet.
 
         Args:
             handler: Returns the response to a request, or an awaitable for it.
             options: Limits and timeouts.
-            input_scheduler: The scheduler shared with the other listeners on this event loop. If None, every request is
-                served as soon as it arrives.
+            scheduler: The scheduler shared with the other listeners on this event loop.
+            memory: This listener's memory budget.
         """
         self.options = options
-        self.input_scheduler = input_scheduler
-        self.output_budget = BufferBudget()
+        memory = memory or MemoryBudget()
+        self.scheduler = scheduler or Scheduler()
+        self.input_scheduler = InputScheduler(self.scheduler, memory)
+        self.output_budget = memory.for_use(BUFFERS)
         """Tracks the memory held for clients: request bodies and unread responses."""
         self.connections: OrderedDict[HttpConnection, None] = OrderedDict()
         """Open connections, starting with the one whose last request is oldest."""
@@ -123,7 +126,7 @@ class HttpServer:
         Raises:
             OSError: The address cannot be bound.
         """
-        input_scheduler = self.input_scheduler or default_input_scheduler()
+        input_scheduler = self.input_scheduler
         self._sniffer = ProtocolSniffer(
             self.adopt, self._is_over_capacity, self.options.request_timeout_s, input_scheduler
         )
@@ -311,8 +314,7 @@ class HttpConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
         self._server.unregister(self)
-        if self._server.input_scheduler is not None:
-            self._server.input_scheduler.remove(self)
+        self._server.input_scheduler.remove(self)
         self._clear_deadline()
         if self._timer is not None:
             self._timer.cancel()
@@ -337,8 +339,7 @@ class HttpConnection(asyncio.Protocol):
         return self._options.allow_half_close
 
     def data_received(self, data: bytes) -> None:
-        input_scheduler = self._server.input_scheduler
-        if input_scheduler is None or input_scheduler.admit(self, data):
+        if self._server.input_scheduler.admit(self, data):
             self.process_input(data)
 
     def process_input(self, data: bytes) -> None:
@@ -531,7 +532,8 @@ class HttpConnection(asyncio.Protocol):
                     if chunk:
                         self._write(self._h11.send(h11.Data(data=chunk)))
                     async with asyncio.timeout(self._options.drain_timeout_s):
-                        await asyncio.sleep(0)  # Yield even if the client reads quickly.
+                        # Yield even if the client reads quickly.
+                        await self._server.scheduler.turn(Priority.FOREGROUND, self._server, work=50)
                         await self._drained.wait()
                 self._write(self._h11.send(h11.EndOfMessage()))
             self._finish_exchange()

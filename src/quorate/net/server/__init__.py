@@ -1,4 +1,4 @@
-"""Building blocks shared by all listeners: accepting connections, scheduling input and limiting buffered output.
+"""Building blocks shared by all listeners: accepting connections and scheduling their input.
 
 Start with `input_scheduler`, which keeps busy clients from starving the event loop.
 """

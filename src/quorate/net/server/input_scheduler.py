@@ -1,9 +1,9 @@
-"""Schedules client input fairly, limiting the time that it may take in each event loop iteration.
+"""Passes client input to the node's scheduler if it cannot be processed immediately.
 
-Most reads are small and are processed immediately. Input that is large, or that arrives after the iteration's time
-budget is spent, is queued. The queues are served in round-robin order, one quantum of bytes per connection, until their
-time budget runs out. However much some clients send, peer heartbeats, responses and other clients' small requests are
-handled in between. A connection's socket is not read while it has a large backlog.
+Most reads are small and are processed immediately. Input that is large, or that arrives when the iteration has no time
+left, becomes a job that processes one quantum of bytes per step. However much some clients send, peer heartbeats,
+responses and other clients' small requests are handled in between. A connection's socket is not read while it has a
+large backlog.
 
 The total size of queued input is limited. Above the limit, the connection with the oldest large backlog is closed.
 
@@ -12,32 +12,20 @@ Established peer connections bypass the scheduler, so they are never delayed.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable
 from typing import Final, Protocol
 
-from quorate.net.server.errors import ContainedError
-from quorate.net.server.output_budget import BufferBudget
+from quorate.net.server.error_reporting import report_contained_error
+from quorate.runtime.memory import INPUT, MemoryBudget
+from quorate.runtime.scheduler import TURN_S, Job, Priority, Scheduler
+from quorate.runtime.steps import Steps
 
 SMALL_INPUT_BYTES: Final = 8 << 10
 """More than a typical client has in flight. This many bytes of minimal requests take a few milliseconds to process."""
 INITIAL_QUANTUM_BYTES: Final = 2 << 10
 QUANTUM_RANGE_BYTES: Final = range(512, 64 << 10)
 """A connection's quantum grows while it is processed quickly, and shrinks if its bytes are expensive."""
-TIME_BUDGET_S: Final = 0.004
-"""Time budget per iteration for processing input immediately. A budget can carry over into the next iteration, which
-may therefore take up to twice as long. Queued small input gets a separate budget of the same size.
-"""
-BULK_TIME_BUDGET_S: Final = 0.001
-"""Time budget per iteration for bulk input while there are small requests too. It is short because each write request
-needs several iterations. It also applies to new connections, unless established ones have a backlog.
-"""
-
-
-CLOSE_BATCH_SIZE: Final = 50
-"""Connections closed per iteration after their clients disconnect. Each close takes up to 50 us, and 10,000 clients may
-leave together.
-"""
+CLOSE_WORK: Final = 50
+"""Closing a connection takes up to 50 us, and 10,000 clients may leave together."""
 
 
 class Closeable(Protocol):
@@ -71,7 +59,7 @@ class ScheduledConnection(Protocol):
 class _InputBacklog:
     """The received bytes of one client connection that wait for the `InputScheduler` to process them in quanta."""
 
-    __slots__ = ("_connection", "_data", "_offset", "quantum_bytes")
+    __slots__ = ("_connection", "_data", "_offset", "job", "quantum_bytes")
 
     def __init__(self, connection: ScheduledConnection, data: bytes) -> None:
         self._connection = connection
@@ -79,6 +67,7 @@ class _InputBacklog:
         self._offset = 0
         """The data before this offset has been processed."""
         self.quantum_bytes = INITIAL_QUANTUM_BYTES
+        self.job: Job | None = None
 
     def __len__(self) -> int:
         return len(self._data) - self._offset
@@ -105,41 +94,20 @@ class _InputBacklog:
 
     def adapt_quantum(self, elapsed_s: float) -> None:
         """Grow or shrink the quantum according to how long the last one took to process."""
-        if elapsed_s < BULK_TIME_BUDGET_S / 4:
+        if elapsed_s < TURN_S:
             self.quantum_bytes = min(2 * self.quantum_bytes, QUANTUM_RANGE_BYTES.stop)
-        elif elapsed_s > BULK_TIME_BUDGET_S:
+        elif elapsed_s > 4 * TURN_S:
             self.quantum_bytes = max(self.quantum_bytes // 2, QUANTUM_RANGE_BYTES.start)
 
 
 class InputScheduler:
-    """Shares the event loop's time fairly among the client connections of all listeners on one node."""
+    """Decides when the input of one listener's connections is processed."""
 
-    def __init__(self, clock: Callable[[], float], call_soon: Callable[[Callable[[], None]], object]) -> None:
-        """Create the scheduler.
-
-        Args:
-            clock: Returns the time in seconds. It must also advance within an event loop iteration.
-            call_soon: The event loop's `call_soon`.
-        """
-        self.clock = clock
-        self._call_soon = call_soon
-        self._small_queue: dict[ScheduledConnection, _InputBacklog] = {}
-        """Small input that arrived after the time budget was spent, in round-robin order."""
-        self._new_queue: dict[ScheduledConnection, _InputBacklog] = {}
-        """The first input of new connections."""
-        self._bulk_queue: dict[ScheduledConnection, _InputBacklog] = {}
-        """Large input, queued separately so that it does not delay the others."""
-        self.backlog_budget = BufferBudget()
+    def __init__(self, scheduler: Scheduler, memory: MemoryBudget) -> None:
+        self._scheduler = scheduler
+        self._backlogs: dict[ScheduledConnection, _InputBacklog] = {}
+        self.backlog_budget = memory.for_use(INPUT)
         """Limits the total size of the backlogs larger than `SMALL_INPUT_BYTES`."""
-        self._is_budget_started = False
-        """Whether the current time budget was started in this iteration."""
-        self._has_served_small = False
-        """Whether small input was processed immediately in this iteration."""
-        self._budget_end_s = 0.0
-        """Small input is processed immediately until this time."""
-        self._is_scheduled = False
-        self._close_queue: deque[Closeable] = deque()
-        """Transports that are waiting to be closed."""
 
     def admit(self, connection: ScheduledConnection, data: bytes, is_new: bool = False) -> bool:
         """Decide whether the caller may process `data` now.
@@ -147,109 +115,70 @@ class InputScheduler:
         Args:
             connection: The connection that received the data.
             data: The received bytes.
-            is_new: Whether this is the connection's first input. New connections have a separate budget, because
-                thousands may arrive together.
+            is_new: Whether this is the connection's first input. New connections are a flow of their own,
+                because thousands may arrive together.
 
         Returns:
             True if the caller should process the data. Otherwise it is queued and passed to `connection.process_input`
             later, usually within the same iteration.
         """
-        now_s = self.clock()
-        if now_s >= self._budget_end_s and not self._is_budget_started:
-            # Do not start a new budget in every iteration, because a single request would then cost an extra iteration.
-            self._is_budget_started = True
-            self._budget_end_s = now_s + TIME_BUDGET_S
-            self._schedule()
-        if len(data) <= SMALL_INPUT_BYTES and now_s < self._budget_end_s and not connection.has_queued_input:
-            self._has_served_small = True
+        if len(data) <= SMALL_INPUT_BYTES and not connection.has_queued_input and self._scheduler.has_time():
             return True
-        self._schedule()
-        self._enqueue(connection, data, is_new)
+        backlog = self.remove(connection)
+        if backlog is None:
+            backlog = _InputBacklog(connection, data)
+        else:
+            backlog.add(data)
+        self._backlogs[connection] = backlog
+        connection.has_queued_input = True
+        is_large = len(backlog) > SMALL_INPUT_BYTES
+        priority = Priority.BULK if is_new or is_large else Priority.FOREGROUND
+        backlog.job = self._scheduler.spawn(self._process(connection, backlog), priority, (self, is_new))
+        # Keep reading after small input. It is served soon, and pausing and resuming would cost more than the little
+        # data that may follow.
+        if is_new or is_large:
+            connection.update_reading()
+        if is_large:
+            self.backlog_budget.update(backlog, backlog.held_bytes())
         return False
 
-    def remove(self, connection: ScheduledConnection) -> None:
-        """Discard the queued input of a closed connection."""
-        for queue in (self._small_queue, self._new_queue, self._bulk_queue):
-            backlog = queue.pop(connection, None)
-            if backlog is not None:
-                self.backlog_budget.update(backlog, 0)
+    def remove(self, connection: ScheduledConnection) -> _InputBacklog | None:
+        """Stop processing the queued input of a connection, and return it if there is any."""
+        backlog = self._backlogs.pop(connection, None)
+        if backlog is not None:
+            assert backlog.job is not None
+            backlog.job.cancel()
+            self.backlog_budget.update(backlog, 0)
+        return backlog
 
     def close_soon(self, transport: Closeable) -> bool:
-        """Queue `transport` to be closed in a batch.
-
-        Return True, which `eof_received` returns to keep it open until then.
-        """
-        if not self._close_queue:
-            self._call_soon(self._close_batch)
-        self._close_queue.append(transport)
+        """Let a job close `transport`. Return True, which `eof_received` returns to keep it open until then."""
+        self._scheduler.spawn(_close(transport), Priority.BULK, self)
         return True
 
-    def _close_batch(self) -> None:
-        for _ in range(min(CLOSE_BATCH_SIZE, len(self._close_queue))):
-            self._close_queue.popleft().close()
-        if self._close_queue:
-            self._call_soon(self._close_batch)
-
-    def _enqueue(self, connection: ScheduledConnection, data: bytes, is_new: bool) -> None:
-        """Add `data` to the connection's backlog, and put that at the end of the queue for new, small or bulk input."""
-        if connection.has_queued_input:
-            queue = next(
-                queue for queue in (self._small_queue, self._new_queue, self._bulk_queue) if connection in queue
-            )
-            backlog = queue.pop(connection)
-            self.backlog_budget.update(backlog, 0)
-            backlog.add(data)
-        else:
-            backlog = _InputBacklog(connection, data)
-            connection.has_queued_input = True
-        if is_new:
-            self._new_queue[connection] = backlog
-            connection.update_reading()
-        elif len(backlog) <= SMALL_INPUT_BYTES:
-            # Keep reading. This input is served soon, and pausing and resuming would cost more than the little data
-            # that may follow.
-            self._small_queue[connection] = backlog
-        else:
-            self._bulk_queue[connection] = backlog
-            connection.update_reading()
-        if len(backlog) > SMALL_INPUT_BYTES:
-            self.backlog_budget.update(backlog, backlog.held_bytes())
-
-    def _schedule(self) -> None:
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            self._call_soon(self._run_queues)
-
-    def _run_queues(self) -> None:
-        is_bulk_only = not (self._has_served_small or self._small_queue)
-        self._is_budget_started = self._has_served_small = self._is_scheduled = False
-        if self._small_queue or self._new_queue or self._bulk_queue:
-            self._schedule()
-            self._run_queue(self._small_queue, TIME_BUDGET_S)
-            # If established clients fill every iteration, the short budget would starve new connections.
-            self._run_queue(self._new_queue, TIME_BUDGET_S if self._small_queue else BULK_TIME_BUDGET_S)
-            self._run_queue(self._bulk_queue, TIME_BUDGET_S if is_bulk_only else BULK_TIME_BUDGET_S)
-
-    def _run_queue(self, queue: dict[ScheduledConnection, _InputBacklog], budget_s: float) -> None:
-        """Process one quantum per connection in round-robin order, until the queue is empty or `budget_s` is spent."""
-        now_s = self.clock()
-        deadline_s = now_s + budget_s
-        while queue and now_s < deadline_s:
-            connection = next(iter(queue))
-            backlog = queue.pop(connection)
+    def _process(self, connection: ScheduledConnection, backlog: _InputBacklog) -> Steps[None]:
+        """Process one quantum per step, until `remove` cancels this job."""
+        clock = self._scheduler.clock
+        while True:
+            started_s = clock()
             quantum = backlog.take_quantum()
-            connection.has_queued_input = len(backlog) > 0
-            if connection.has_queued_input:
-                queue[connection] = backlog
-            elif backlog.held_bytes() > SMALL_INPUT_BYTES:
-                self.backlog_budget.update(backlog, 0)
+            if not len(backlog):
+                connection.has_queued_input = False
+                self.remove(connection)
             try:
                 connection.process_input(quantum)
             except Exception as error:
                 # Close the connection, as the event loop does if `data_received` raises.
+                self.remove(connection)
                 connection.abort()
-                raise ContainedError(f"a connection was closed after an internal error: {error!r}") from error
+                report_contained_error(error)
+                return
             if not connection.has_queued_input:
                 connection.update_reading()
-            started_s, now_s = now_s, self.clock()
-            backlog.adapt_quantum(now_s - started_s)
+            backlog.adapt_quantum(clock() - started_s)
+            yield 1
+
+
+def _close(transport: Closeable) -> Steps[None]:
+    transport.close()
+    yield CLOSE_WORK

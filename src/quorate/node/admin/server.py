@@ -35,13 +35,14 @@ from quorate.net.http1.messages import (
     text_response,
 )
 from quorate.net.http1.server import HttpOptions, HttpServer
-from quorate.net.server.input_scheduler import InputScheduler
 from quorate.node.admin import health
 from quorate.node.admin.console import Console
 from quorate.node.admin.status_stream import MAX_SUBSCRIBERS
 from quorate.node.monitoring.metrics import CONTENT_TYPE
 from quorate.node.security.audit_log import AuditLog
 from quorate.node.security.authorizer import Authorizer, Caller, Permission
+from quorate.runtime.memory import MemoryBudget
+from quorate.runtime.scheduler import Scheduler
 
 HTTP_OPTIONS: Final = HttpOptions(max_connections=MAX_SUBSCRIBERS + 64, max_body_bytes=64 << 10)
 """The connection limit stays below `RESERVED_FDS`, the number of file descriptors that client connections may not
@@ -245,5 +246,7 @@ def _read_body(body: bytes) -> Body:
 class AdminListener(HttpServer):
     """The HTTP server that listens on a node's admin address and passes requests to an `AdminRouter`."""
 
-    def __init__(self, router: AdminRouter, input_scheduler: InputScheduler | None = None) -> None:
-        super().__init__(router.handle, HTTP_OPTIONS, input_scheduler)
+    def __init__(
+        self, router: AdminRouter, scheduler: Scheduler | None = None, memory: MemoryBudget | None = None
+    ) -> None:
+        super().__init__(router.handle, HTTP_OPTIONS, scheduler, memory)

@@ -43,6 +43,7 @@ from quorate.node.config.security import (
 )
 from quorate.node.config.security import TlsConfig as TlsConfig
 from quorate.runtime.log_config import LogConfig
+from quorate.runtime.memory import DEFAULT_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE
 from quorate.services.config import ServiceConfig
 from quorate.services.registry import DEFAULT_SERVICES, SERVICES
 from quorate.services.settings import ClientLimits, int_setting
@@ -123,6 +124,11 @@ class TimingConfig:
 class LimitsConfig(ClientLimits):
     """The `[limits]` section: resource limits at which a node applies backpressure or rejects requests."""
 
+    memory_bytes: int = int_setting(DEFAULT_MEMORY_BYTES, 256 << 20, 1 << 40)
+    """The memory that the node may hold for its clients, in bytes: buffered requests and responses, watches, and
+    queued reads and writes. Each of these gets a fixed share. It does not cover the stored data, the log or snapshots.
+    It must be at least 32 times `max_request_bytes` and `etcd.max_request_bytes`.
+    """
     max_in_flight_bytes: int = int_setting(16 << 20, 64 << 10, 128 << 20)
     """The maximum number of bytes of log entries that a leader has sent to one peer without an acknowledgment. At the
     limit, replication to that peer pauses.
@@ -692,6 +698,8 @@ class _NodeConfigReader(SettingsReader):
             configs[name] = config.resolve_paths(self.directory)
             for problem in config.problems((limits or LimitsConfig()).max_uncommitted_bytes):
                 self.report_invalid(*problem)
+            if limits is not None and hasattr(config, "max_request_bytes"):
+                self._check_memory(limits, name, config.max_request_bytes)
             missing = config.missing_settings()
             if name in enabled:
                 for key, hint in missing.items():
@@ -719,7 +727,17 @@ class _NodeConfigReader(SettingsReader):
                 f"must be at least timing.election_timeout_ms ({timing.election_timeout_ms}), or 0",
             )
 
+    def _check_memory(self, limits: LimitsConfig, section: str, max_request_bytes: int) -> None:
+        if limits.memory_bytes < MIN_MEMORY_PER_REQUEST_BYTE * max_request_bytes:
+            self.report_invalid(
+                "limits.memory_bytes",
+                limits.memory_bytes,
+                f"must be at least {MIN_MEMORY_PER_REQUEST_BYTE} times {section}.max_request_bytes "
+                f"({max_request_bytes}), so that a listener's share holds the largest request",
+            )
+
     def _check_limits(self, limits: LimitsConfig) -> None:
+        self._check_memory(limits, "limits", limits.max_request_bytes)
         for name in ("max_uncommitted_bytes", "max_output_buffer_bytes"):
             if getattr(limits, name) < limits.max_request_bytes:
                 self.report_invalid(

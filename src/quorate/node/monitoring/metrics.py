@@ -16,6 +16,8 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
 from quorate.consensus.api.replica import Leadership, NodeId, Role
+from quorate.runtime.memory import MemoryBudget
+from quorate.runtime.scheduler import Priority, Scheduler
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric
@@ -176,7 +178,12 @@ class PrometheusExporter:
     """Renders a node's counters and status document in the Prometheus text format."""
 
     def __init__(
-        self, status: Callable[[], Mapping[str, Any]], metrics: NodeMetrics, include_process_metrics: bool
+        self,
+        status: Callable[[], Mapping[str, Any]],
+        metrics: NodeMetrics,
+        scheduler: Scheduler,
+        memory: MemoryBudget,
+        include_process_metrics: bool,
     ) -> None:
         """Create an exporter.
 
@@ -185,7 +192,7 @@ class PrometheusExporter:
         from prometheus_client import CollectorRegistry, ProcessCollector
 
         self._registry = CollectorRegistry(auto_describe=False)
-        self._registry.register(_create_collector(status, metrics))
+        self._registry.register(_create_collector(status, metrics, scheduler, memory))
         if include_process_metrics:
             ProcessCollector(registry=self._registry)
 
@@ -196,7 +203,9 @@ class PrometheusExporter:
         return generate_latest(self._registry)
 
 
-def _create_collector(status: Callable[[], Mapping[str, Any]], metrics: NodeMetrics) -> Collector:
+def _create_collector(
+    status: Callable[[], Mapping[str, Any]], metrics: NodeMetrics, scheduler: Scheduler, memory: MemoryBudget
+) -> Collector:
     from prometheus_client.registry import Collector
 
     class NodeCollector(Collector):
@@ -208,6 +217,7 @@ def _create_collector(status: Callable[[], Mapping[str, Any]], metrics: NodeMetr
             yield from _group_metrics(document["groups"])
             yield from _service_metrics(document["groups"])
             yield from _counter_metrics(metrics)
+            yield from _flow_control_metrics(scheduler, memory)
 
     return NodeCollector()
 
@@ -255,6 +265,25 @@ def _node_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
         "Groups that have not adopted the latest membership change yet.",
         len(membership["pending_groups"]),
     )
+
+
+def _flow_control_metrics(scheduler: Scheduler, memory: MemoryBudget) -> Iterator[Metric]:
+    from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily
+
+    labels = ["class"]
+    jobs = GaugeMetricFamily("quorate_scheduler_jobs", "Unfinished jobs of the scheduler class.", labels=labels)
+    busy = CounterMetricFamily("quorate_scheduler_busy_seconds", "Time spent on jobs of the class.", labels=labels)
+    for priority, queue in zip(Priority, scheduler.queues, strict=True):
+        jobs.add_metric([priority.name.lower()], queue.job_count)
+        busy.add_metric([priority.name.lower()], queue.busy_s)
+    labels = ["listener", "use"]
+    used = GaugeMetricFamily("quorate_memory_used_bytes", "Memory held for the listener's clients.", labels=labels)
+    limit = GaugeMetricFamily("quorate_memory_limit_bytes", "The use's share of limits.memory_bytes.", labels=labels)
+    for listener, listener_budget in memory.children.items():
+        for use, budget in listener_budget.children.items():
+            used.add_metric([listener, use], budget.used_bytes)
+            limit.add_metric([listener, use], budget.limit_bytes)
+    yield from (jobs, busy, used, limit)
 
 
 def _member_role(member: Mapping[str, Any]) -> str:

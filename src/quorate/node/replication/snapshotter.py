@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 
 import msgspec
@@ -22,6 +22,8 @@ from quorate.node.replication.decode_check import decoding
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header, read_header
+from quorate.runtime.scheduler import Priority, Scheduler
+from quorate.runtime.steps import Steps
 from quorate.services.api import SnapshotLoader, Store
 from quorate.storage.disk.api import DiskFullError, File
 from quorate.storage.snapshots import CorruptSnapshotError, SnapshotInfo, SnapshotStore
@@ -33,8 +35,6 @@ SLOW_CHUNK_S = 0.002
 """After a chunk that took longer than this, the writer sleeps for the same time, because all nodes take their snapshots
 at about the same moment.
 """
-LOAD_YIELD_INTERVAL_S = 0.02
-"""While a running node loads or verifies a snapshot, it yields to the event loop at least this often."""
 
 
 class CorruptDataError(Exception):
@@ -57,6 +57,7 @@ class Snapshotter:
         links: PeerTransport,
         handshake: Handshake,
         metrics: NodeMetrics,
+        scheduler: Scheduler,
         threshold_bytes: int,
         on_failure: Callable[[BaseException], None],
     ) -> None:
@@ -67,6 +68,7 @@ class Snapshotter:
         self._links = links
         self._handshake = handshake
         self._metrics = metrics
+        self._scheduler = scheduler
         self._threshold_bytes = threshold_bytes
         self._stopped = False
         self._on_failure = on_failure
@@ -183,11 +185,7 @@ class Snapshotter:
                 self._replace_corrupt(group, group.snapshot_index, "its snapshot is missing")
             return
         try:
-            last_yield_s = self._host.clock()
-            for _ in self._snapshots.open(info):
-                if self._host.clock() - last_yield_s > LOAD_YIELD_INTERVAL_S:
-                    await asyncio.sleep(0)
-                    last_yield_s = self._host.clock()
+            await self._scheduler.run((1 for _ in self._snapshots.open(info)), Priority.BACKGROUND)
         except (CorruptSnapshotError, OSError) as error:
             newest = self._snapshots.newest(group.group_id)
             if newest is not None and newest.index > info.index:
@@ -261,7 +259,9 @@ class Snapshotter:
                 for chunk in chunks:
                     await writer.write(chunk)
                     elapsed_s = clock() - chunk_start_s
-                    await asyncio.sleep(elapsed_s if elapsed_s > SLOW_CHUNK_S else 0)
+                    if elapsed_s > SLOW_CHUNK_S:
+                        await asyncio.sleep(elapsed_s)
+                    await self._scheduler.turn(Priority.BACKGROUND)
                     chunk_start_s = clock()
             info = await writer.finish()
         except BaseException:
@@ -363,7 +363,7 @@ class Snapshotter:
         )
 
     async def _load_chunks(self, store: Store, info: SnapshotInfo) -> tuple[SnapshotHeader, SnapshotLoader]:
-        """Feed all chunks to a new loader, yielding periodically.
+        """Feed all chunks to a new loader in a job.
 
         The store's data does not change until the loader's `finish`.
         """
@@ -371,12 +371,7 @@ class Snapshotter:
         header = decode_header(next(chunks, b""))
         store.cluster_format = header.format
         loader = store.restore()
-        last_yield_s = self._host.clock()
-        for chunk in chunks:
-            loader.feed(chunk)
-            if self._host.clock() - last_yield_s > LOAD_YIELD_INTERVAL_S:
-                await asyncio.sleep(0)
-                last_yield_s = self._host.clock()
+        await self._scheduler.run(_feed(loader, chunks), Priority.BULK)
         return header, loader
 
     # --- transfers between peers -------------------------------------------------------------
@@ -427,3 +422,9 @@ class Snapshotter:
         if group_id not in self._groups and not self._wal.has_group(group_id):
             with suppress(OSError):  # The next start tries again.
                 self._snapshots.remove_all(group_id)
+
+
+def _feed(loader: SnapshotLoader, chunks: Iterator[bytes]) -> Steps[None]:
+    for chunk in chunks:
+        loader.feed(chunk)
+        yield 1

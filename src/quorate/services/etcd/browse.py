@@ -16,6 +16,7 @@ from types import MappingProxyType
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
+from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.services.common.browse import (
     HOLDER_CHANGED,
     MAX_CLAIMS_PER_QUEUE,
@@ -104,7 +105,9 @@ class EtcdBrowser:
         revision_times: RevisionTimes,
         watch_manager: WatchManager,
         propose: Callable[[bytes, Proposal], None],
+        scheduler: Scheduler,
     ) -> None:
+        self._scheduler = scheduler
         self._store = store
         self._revision_times = revision_times
         self._watch_manager = watch_manager
@@ -130,7 +133,7 @@ class EtcdBrowser:
                 count = store.count(subdirectory, cursor)
                 page.entries.append(ListingEntry(as_text(name + slash), as_text(subdirectory), count, has_value=False))
                 if len(page.entries) % DIRECTORY_BATCH_SIZE == 0:
-                    await asyncio.sleep(0)
+                    await self._scheduler.turn(Priority.BACKGROUND, self)
             else:
                 cursor = key + b"\0"
                 page.entries.append(ListingEntry(as_text(name), as_text(key)))
@@ -146,7 +149,7 @@ class EtcdBrowser:
                         return page
                     page.entries.append(ListingEntry(as_text(key[len(directory) :]), as_text(key)))
             cursor = keys[-1] + b"\0"
-            await asyncio.sleep(0)
+            await self._scheduler.turn(Priority.BACKGROUND, self)
         return page
 
     async def item(self, path: bytes, with_value: bool) -> KeyDetails | None:
@@ -206,7 +209,7 @@ class EtcdBrowser:
             for key in islice([*lease.keys], MAX_CLAIMS - scanned):
                 scanned += 1
                 if scanned % SCAN_BATCH_SIZE == 0:
-                    await asyncio.sleep(0)
+                    await self._scheduler.turn(Priority.BACKGROUND, self)
                 version = self._store.get_at(key, self._store.revision)
                 if version is not None and (recipe := _recipe_of(version)) is not None:
                     claims.setdefault(recipe, []).append(version)

@@ -20,6 +20,8 @@ from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.grpc.api import Call, Method, ServerOptions, StreamingMethod, UnaryMethod
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.http1.server import HttpOptions, HttpServer
+from quorate.runtime.scheduler import TURN_WORK, Priority, Worker
+from quorate.runtime.steps import Steps
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.auth.passwords import PasswordHasher
@@ -67,12 +69,8 @@ next.
 """
 DRAIN_TIMEOUT_S: Final = 1.0
 """Grace period at shutdown for clients that are still sending a request. All pending calls have ended by then."""
-COMPACTION_BATCH_SIZE: Final = 250
-COMPACTION_INTERVAL_S: Final = 0.005
-"""With these two settings, compaction frees a million versions in half a minute.
-
-Tombstones are the slowest, at about 12 us each.
-"""
+COMPACTION_BATCH_SIZE: Final = 80
+"""Versions freed in one step. Tombstones are the slowest, at about 12 us each."""
 
 
 class EtcdFrontend:
@@ -88,7 +86,7 @@ class EtcdFrontend:
         self._config = config
         self._options = options
         self._flush_scheduled = False
-        self._compaction_timer: asyncio.TimerHandle | None = None
+        self._compactor = Worker(config.scheduler, Priority.BACKGROUND, self._compact)
         cluster_id, node_id = config.cluster_id, group.node_id
         self._header = HeaderWriter(etcd_cluster_id(cluster_id), etcd_member_id(cluster_id, node_id))
         self._header.set_term(group.leadership.term)
@@ -99,7 +97,16 @@ class EtcdFrontend:
         self._passwords = PasswordHasher(options.bcrypt_cost, group.random)
         # As in etcd, the timeout is the configured value plus two election timeouts.
         timeout_ms = options.request_timeout_ms + config.lease_margin_ms
-        self._read_queue = ReadQueue(store, group, self._header, self._authenticator, timeout_ms, self._schedule_flush)
+        self._read_queue = ReadQueue(
+            store,
+            group,
+            self._header,
+            self._authenticator,
+            timeout_ms,
+            self._schedule_flush,
+            config.scheduler,
+            config.memory,
+        )
         self._write_queue = WriteQueue(
             group,
             self._header,
@@ -109,7 +116,9 @@ class EtcdFrontend:
             self._schedule_flush,
             self._complete_write,
         )
-        self._watch_manager = WatchManager(store, self._header, self._authenticator, options)
+        self._watch_manager = WatchManager(
+            store, self._header, self._authenticator, options, config.scheduler, config.memory
+        )
         self._lessor = Lessor(
             store,
             group,
@@ -125,21 +134,29 @@ class EtcdFrontend:
             store, group, self._write_queue, options.auto_compaction_retention_s * 1_000, options.max_request_bytes
         )
         self._revision_times = RevisionTimes()
-        self._browser = EtcdBrowser(store, self._revision_times, self._watch_manager, self._write_queue.propose)
+        self._browser = EtcdBrowser(
+            store, self._revision_times, self._watch_manager, self._write_queue.propose, config.scheduler
+        )
         self._require_leader = RequireLeaderInterceptor(group, config.lease_margin_ms // 2)
         members = MemberDirectory(config.cluster, cluster_id, "http" if config.credentials is None else "https")
         self._maintenance = MaintenanceServer(
-            *(store, group, config.cluster, members, self._write_queue, self._header), options.max_request_bytes
+            *(store, group, config.cluster, members, self._write_queue, self._header),
+            options.max_request_bytes,
+            config.scheduler,
         )
         methods = self._build_methods(ClusterServer(config.cluster, members, self._header))
-        max_message_bytes = options.max_request_bytes + GRPC_OVERHEAD_BYTES
         self._metrics = EtcdMetrics(
             store, group, self._write_queue, self._header, config.metrics, ETCD_VERSION, options.quota_bytes
         )
         endpoints = HttpEndpoints(
             group, ETCD_VERSION, self._maintenance.active_alarms, self._probe_read, self._metrics.render
         )
-        gateway = Gateway(methods, endpoints.handlers(), max_message_bytes, options.max_txn_ops)
+        self._server = self._metrics.server = self._build_server(methods, endpoints)
+
+    def _build_server(self, methods: Mapping[str, Method], endpoints: HttpEndpoints) -> GrpcServer:
+        config, options = self._config, self._options
+        max_message_bytes = options.max_request_bytes + GRPC_OVERHEAD_BYTES
+        gateway = Gateway(methods, endpoints.handlers(), max_message_bytes, options.max_txn_ops, config.scheduler)
         http_options = HttpOptions(
             max_connections=config.limits.max_connections,
             max_body_bytes=2 * max_message_bytes,  # allows for base64 and field names
@@ -149,7 +166,7 @@ class EtcdFrontend:
             drain_timeout_s=HTTP_DRAIN_TIMEOUT_S,
             allow_half_close=False,
         )
-        self._server = self._metrics.server = GrpcServer(
+        return GrpcServer(
             methods,
             ServerOptions(
                 max_message_bytes=max_message_bytes,
@@ -158,8 +175,9 @@ class EtcdFrontend:
                 max_unread_bytes=config.limits.max_output_buffer_bytes,
                 drain_timeout_s=DRAIN_TIMEOUT_S,
             ),
-            config.input_scheduler,
-            HttpServer(gateway.handle, http_options, config.input_scheduler),
+            config.scheduler,
+            config.memory,
+            HttpServer(gateway.handle, http_options, config.scheduler, config.memory),
         )
 
     def _probe_read(self, call: Call) -> None:
@@ -226,8 +244,7 @@ class EtcdFrontend:
         await self._server.start_serving()
 
     async def stop(self) -> None:
-        if self._compaction_timer is not None:
-            self._compaction_timer.cancel()
+        self._compactor.cancel()
         self._write_queue.stop()
         self._read_queue.stop()
         self._require_leader.stop()
@@ -248,15 +265,12 @@ class EtcdFrontend:
         self._require_leader.tick(now_ms)
         self._auto_compactor.tick(now_ms)
         self._revision_times.record(self._store.revision, self._store.time_ms)
-        if self._compaction_timer is None:
-            self._compact_step()
+        if not self._compactor.is_active and self._store.compact_step(COMPACTION_BATCH_SIZE):
+            self._compactor.wake()
 
-    def _compact_step(self) -> None:
-        """Free one batch of compacted versions, and schedule the next batch if any remain."""
-        has_more = self._store.compact_step(COMPACTION_BATCH_SIZE)
-        self._compaction_timer = (
-            asyncio.get_running_loop().call_later(COMPACTION_INTERVAL_S, self._compact_step) if has_more else None
-        )
+    def _compact(self) -> Steps[None]:
+        while self._store.compact_step(COMPACTION_BATCH_SIZE):
+            yield TURN_WORK
 
     def is_idle(self) -> bool:
         return not (self._store.leases or self._write_queue.pending_count() or self._read_queue.pending_count())

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from typing import Final, Protocol
 
 from quorate.objects.protocol.messages import Catalogue, ObjectName
+from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.services.api import ConsistencyLevel, ReadOptions
 from quorate.services.common.browse import (
     MAX_VALUE_BYTES,
@@ -50,7 +50,8 @@ class ObjectAccess(Protocol):
 class ObjectsBrowser:
     """The `DataBrowser` of the objects service, which presents each class as a directory of objects."""
 
-    def __init__(self, frontend: ObjectAccess) -> None:
+    def __init__(self, frontend: ObjectAccess, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
         self._frontend = frontend
 
     async def entries(self, directory: bytes, start: bytes, search: bytes) -> ListingPage:
@@ -74,7 +75,7 @@ class ObjectsBrowser:
             paths = [as_text(path) for key in keys if search in (path := key.replace(b"\0", b"/", 1))]
             matches += [ListingEntry(path, path) for path in paths]
             start = keys[-1] + b"\0"
-            await asyncio.sleep(0)
+            await self._scheduler.turn(Priority.BACKGROUND, self)
         return ListingPage(matches[:PAGE_SIZE])
 
     async def item(self, path: bytes, with_value: bool) -> KeyDetails | None:

@@ -117,6 +117,7 @@ class ObjectsFrontend:
         self._has_capacity = asyncio.Event()
         """Cleared while too many commits are waiting, to apply backpressure."""
         self._has_capacity.set()
+        self._job_scheduler = config.scheduler
         self.listener: Final = create_listener(self, config)
 
     @property
@@ -461,7 +462,7 @@ class ObjectsFrontend:
         return self._store.objects.keys(start, None, limit)
 
     def data_browser(self) -> ObjectsBrowser:
-        return ObjectsBrowser(self)
+        return ObjectsBrowser(self, self._job_scheduler)
 
     def is_idle(self) -> bool:
         return not (

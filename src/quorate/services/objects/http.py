@@ -168,7 +168,10 @@ class HttpListener:
             config.limits.max_connections, config.limits.max_request_bytes, KEEP_ALIVE_S, response_timeout_s=None
         )
         self._server = HttpServer(
-            with_audit_log(self._handle_request, config.audit, self._principal_of), options, config.input_scheduler
+            with_audit_log(self._handle_request, config.audit, self._principal_of),
+            options,
+            config.scheduler,
+            config.memory,
         )
         self._pages = load_page("objects")
         """The static pages. Their paths cannot clash with a class, because no class name begins with a dash."""

@@ -83,7 +83,7 @@ class ZooKeeperFrontend:
         self.context: ServerContext[Connection] = ServerContext(store, group, config)
         self.watches = self.context.watches
         self.counters = self.context.counters
-        self.scheduler = ConnectionScheduler(store, self.context.input_scheduler, self._submit_pending)
+        self.scheduler = ConnectionScheduler(store, config.scheduler, self._submit_pending)
         self.connections = ConnectionRegistry(self.context)
         self._writes = WriteBatcher(self.context)
         self.sessions = SessionManager(self.context, self.connections, self.scheduler, self._writes, session_timeouts)
@@ -150,7 +150,7 @@ class ZooKeeperFrontend:
         }
 
     def data_browser(self) -> ZnodeBrowser:
-        return ZnodeBrowser(self.store, self.watches, self._create_connection)
+        return ZnodeBrowser(self.store, self.watches, self._create_connection, self.config.scheduler)
 
     @property
     def port(self) -> int:

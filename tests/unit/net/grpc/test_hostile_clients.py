@@ -32,6 +32,7 @@ from quorate.net.http2.events import (
     StreamReset,
 )
 from quorate.net.http2.limits import Http2Limits
+from quorate.runtime.memory import REQUESTS, MemoryBudget
 from tests.support.event_loops import Recorder
 from tests.support.net.grpc_echo_service import HOST, TIMEOUT_S, ServerThread
 from tests.support.net.raw_grpc_clients import (
@@ -48,6 +49,8 @@ from tests.support.net.raw_grpc_clients import (
 )
 
 # --- silent clients --------------------------------------------------------------------------
+
+REQUEST_BUDGET = MemoryBudget().for_use(REQUESTS)
 
 
 def test_incomplete_handshake_times_out() -> None:
@@ -281,8 +284,8 @@ def test_pending_request_bytes_are_bounded_per_connection() -> None:
                 await settle()
             assert len(harness.service.held_calls) < 60
             held_bytes = harness.connection._pending_request_bytes
-            bound_bytes = connection.MAX_PENDING_REQUEST_BYTES + Http2Limits().connection_window_bytes
-            assert connection.MAX_PENDING_REQUEST_BYTES < held_bytes < bound_bytes
+            bound_bytes = REQUEST_BUDGET.connection_limit_bytes + Http2Limits().connection_window_bytes
+            assert REQUEST_BUDGET.connection_limit_bytes < held_bytes < bound_bytes
             client.http2.ping(b"you hear")
             client.write()
             await settle()
@@ -309,20 +312,20 @@ def test_pending_request_bytes_are_bounded_across_connections() -> None:
                     client.call("Keep", bytes(1_000_000))
                 client.write()
                 await settle()
-            held_bytes = harness.server._pending_request_bytes
-            bound_bytes = server.MAX_TOTAL_REQUEST_BYTES + len(clients) * Http2Limits().connection_window_bytes
-            assert server.MAX_TOTAL_REQUEST_BYTES < held_bytes < bound_bytes < 6 * connection.MAX_PENDING_REQUEST_BYTES
+            held_bytes = harness.server.request_budget.used_bytes
+            bound_bytes = REQUEST_BUDGET.limit_bytes + len(clients) * Http2Limits().connection_window_bytes
+            assert REQUEST_BUDGET.limit_bytes < held_bytes < bound_bytes < 6 * REQUEST_BUDGET.connection_limit_bytes
             completed = 0
             while completed < 180:
                 while harness.service.held_calls:
                     harness.service.held_calls.pop().reply(b"")
                     completed += 1
                 await settle()
-            assert harness.server._pending_request_bytes == 0
+            assert harness.server.request_budget.used_bytes == 0
             clients[0].call("Keep", bytes(1_000_000))
             clients[0].write()
-            await until(lambda: harness.server._pending_request_bytes > 0)
-        await until(lambda: harness.server._pending_request_bytes == 0)
+            await until(lambda: harness.server.request_budget.used_bytes > 0)
+        await until(lambda: harness.server.request_budget.used_bytes == 0)
 
     harness.run_bad_client(work)
 
@@ -355,7 +358,7 @@ def test_decompressed_bytes_are_bounded_per_flush() -> None:
             client.http2.reset(cancelled, ErrorCode.CANCEL)
             client.write()
             await settle()
-            assert harness.connection._pending_request_bytes < connection.MAX_PENDING_REQUEST_BYTES + 3_000_000
+            assert harness.connection._pending_request_bytes < REQUEST_BUDGET.connection_limit_bytes + 3_000_000
             while len(client.statuses()) < 200:
                 while harness.service.held_calls:
                     harness.service.held_calls.pop().reply(b"")
@@ -378,7 +381,7 @@ def test_partial_message_bytes_are_bounded() -> None:
                 client.http2.send_data(stream_id, encode_message(bytes(1_000_000))[:900_000], False)
                 client.write()
             await asyncio.sleep(60)
-            assert harness.connection._partial_bytes <= connection.MAX_PARTIAL_BYTES
+            assert harness.connection._partial_bytes <= harness.server.output_budget.connection_limit_bytes
             assert "8" in client.statuses()
             assert not client.lost.is_set()
 
@@ -394,7 +397,7 @@ def test_header_bytes_of_open_calls_are_bounded() -> None:
             streams = [client.http2.open_stream(block, False) for _ in range(900)]
             client.write()
             await settle()
-            max_calls = connection.MAX_HEADERS_BYTES // 30_000
+            max_calls = REQUEST_BUDGET.connection_limit_bytes // 30_000
             assert 0.95 * max_calls < len(harness.connection._calls) <= max_calls
             assert client.statuses() == ["8"] * (900 - len(harness.connection._calls))
             for stream_id in streams:
@@ -602,7 +605,7 @@ def test_small_input_is_not_starved_by_large_input(run: Callable[[Coroutine[Any,
 
 
 def test_calls_of_lost_connection_are_cancelled_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "CANCEL_BATCH_SIZE", 10)
+    monkeypatch.setattr(connection, "CANCEL_WORK", 400)
     harness = SimulatedServer()
 
     async def work() -> None:
@@ -620,7 +623,7 @@ def test_calls_of_lost_connection_are_cancelled_in_batches(monkeypatch: pytest.M
 
 def test_oldest_stalled_client_is_dropped_when_over_budget() -> None:
     harness = SimulatedServer()
-    harness.server.output_budget.max_bytes = 5_000_000
+    harness.server.output_budget.limit_bytes = 5_000_000
 
     async def work() -> None:
         limits = Http2Limits(stream_window_bytes=1 << 16, connection_window_bytes=1 << 16)
@@ -638,7 +641,7 @@ def test_oldest_stalled_client_is_dropped_when_over_budget() -> None:
 @pytest.mark.parametrize("resource", ["partial messages", "calls"])
 def test_oldest_client_with_partial_requests_is_dropped_when_over_budget(resource: str) -> None:
     harness = SimulatedServer()
-    harness.server.output_budget.max_bytes = 2_500_000 if resource == "partial messages" else 1_500_000
+    harness.server.output_budget.limit_bytes = 2_500_000 if resource == "partial messages" else 1_500_000
 
     async def work() -> None:
         async with bad_client() as first, bad_client() as second, bad_client() as third:

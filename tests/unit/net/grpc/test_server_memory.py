@@ -103,7 +103,7 @@ def test_an_unread_large_response_holds_little_and_blocks_no_other_call(monkeypa
         return bytes(50_000)
 
     message = ChunkedMessage([DeferredPart(encode_part, 50_000, 100) for _ in range(20_000)])
-    assert message.size_bytes > harness.server.output_budget.max_bytes
+    assert message.size_bytes > harness.server.output_budget.limit_bytes
     assert message.held_bytes > harness.server.options.max_unread_bytes
     monkeypatch.setitem(
         harness.server.methods, "/test.Echo/Large", UnaryMethod(lambda call, _: call.reply_chunked(message))

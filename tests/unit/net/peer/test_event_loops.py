@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import time
 from collections.abc import Callable, Coroutine
 from contextlib import ExitStack
 from typing import Any
@@ -21,6 +20,8 @@ from quorate.net.peer.listener import PeerListener
 from quorate.net.peer.probe import probe
 from quorate.net.peer.transport import PeerTransport
 from quorate.net.server.input_scheduler import InputScheduler
+from quorate.runtime.memory import MemoryBudget
+from quorate.runtime.scheduler import Scheduler
 from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity, incarnation
 
@@ -74,7 +75,7 @@ class PeerEndpoint:
         self.event_recorded = asyncio.Event()
         self.admission = ReportingAdmission(self, node, tls, secret)
         self.transport = PeerTransport(self.admission.handshake, self, 1 << 20)
-        scheduler = InputScheduler(time.perf_counter, asyncio.get_running_loop().call_soon)
+        scheduler = InputScheduler(Scheduler(), MemoryBudget())
         self.listener = PeerListener(self.admission.handshake, self, self, msgspec.msgpack.decode, 1 << 20, scheduler)
 
     async def start(self) -> None:

@@ -6,16 +6,12 @@ from collections.abc import Callable
 
 import pytest
 
-from quorate.net.server.errors import ContainedError
-from quorate.net.server.input_scheduler import (
-    CLOSE_BATCH_SIZE,
-    INITIAL_QUANTUM_BYTES,
-    SMALL_INPUT_BYTES,
-    TIME_BUDGET_S,
-    InputScheduler,
-)
+from quorate.net.server import input_scheduler
+from quorate.net.server.input_scheduler import CLOSE_WORK, INITIAL_QUANTUM_BYTES, SMALL_INPUT_BYTES, InputScheduler
+from quorate.runtime.memory import MemoryBudget
+from quorate.runtime.scheduler import INLINE_SHARE_S, SHARES_S, WORK_UNIT_S, Priority, Scheduler
 
-WORK_S = TIME_BUDGET_S / 4
+WORK_S = INLINE_SHARE_S / 4
 """Default simulated time that processing one input takes."""
 
 
@@ -25,7 +21,7 @@ class FakeLoop:
     def __init__(self) -> None:
         self.now_s = 0.0
         self.ready: list[Callable[[], None]] = []
-        self.scheduler = InputScheduler(lambda: self.now_s, self.ready.append)
+        self.scheduler = InputScheduler(Scheduler(lambda: self.now_s, self.ready.append), MemoryBudget())
         self.served: list[tuple[str, int]] = []
         """The connection name and byte count of each input processed in this iteration. A count of -1 marks an
         abort.
@@ -104,8 +100,8 @@ def test_large_input_is_processed_in_quanta_without_delaying_small_input() -> No
     assert loop.served == [("light", 1)]
     assert not heavy.is_reading and light.is_reading
     quantum = INITIAL_QUANTUM_BYTES
-    assert loop.run_once() == [("heavy", quantum)], "the time budget is reduced while other clients are active"
-    assert loop.run_once() == [("other", quantum), ("heavy", quantum), ("other", quantum), ("heavy", quantum)]
+    assert loop.run_once() == [("heavy", quantum), ("other", quantum)], "the share of bulk work is short"
+    assert [name for name, _ in loop.run_once()] == ["heavy", "other"]
     assert not other.is_reading and not heavy.is_reading
     light.receive(b"x")
     assert loop.served[-1] == ("light", 1), "small input must not wait for queued large input"
@@ -140,7 +136,7 @@ def test_many_new_connections_do_not_delay_established_ones() -> None:
     assert loop.all_served.count(("new", 1)) == 20 and all(client.is_reading for client in new_clients)
 
 
-def test_new_connections_get_equal_time_under_load() -> None:
+def test_new_connections_are_not_starved_by_small_inputs() -> None:
     loop = FakeLoop()
     for _ in range(20):
         FakeConnection(loop, "connected").receive(b"x")
@@ -148,7 +144,7 @@ def test_new_connections_get_equal_time_under_load() -> None:
         client = FakeConnection(loop, "new")
         client.is_new = True
         client.receive(b"x")
-    assert loop.run_once().count(("new", 1)) >= 4
+    assert loop.run_once().count(("new", 1)) >= 2
 
 
 def test_new_connection_is_not_starved_by_large_inputs() -> None:
@@ -174,7 +170,9 @@ def test_new_input_is_appended_to_queued_input() -> None:
     assert client.processed == bytes(SMALL_INPUT_BYTES) + b"12"
 
 
-def test_removed_or_failing_connection_does_not_block_others() -> None:
+def test_removed_or_failing_connection_does_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    errors: list[Exception] = []
+    monkeypatch.setattr(input_scheduler, "report_contained_error", errors.append)
     loop = FakeLoop()
     busy = [FakeConnection(loop, "busy") for _ in range(4)]
     for client in busy:
@@ -184,16 +182,14 @@ def test_removed_or_failing_connection_does_not_block_others() -> None:
     failing.receive(b"fail")
     last.receive(b"x")
     loop.scheduler.remove(removed)
-    with pytest.raises(ContainedError, match="ValueError"):
-        loop.run_once()
-    assert loop.served == [("failing", 4), ("failing", -1)]
-    assert loop.run_once() == [("last", 1)]
+    assert loop.run_once() == [("failing", 4), ("failing", -1), ("last", 1)]
+    assert [type(error) for error in errors] == [ValueError]
 
 
 def test_quantum_adapts_to_processing_cost() -> None:
     loop = FakeLoop()
     quick, costly = FakeConnection(loop, "quick"), FakeConnection(loop, "costly")
-    quick.work_s, costly.work_s = 0.0, TIME_BUDGET_S
+    quick.work_s, costly.work_s = 0.0, INLINE_SHARE_S
     for client in (quick, costly):
         client.receive(bytes(20 * INITIAL_QUANTUM_BYTES))
     while loop.ready:
@@ -214,19 +210,20 @@ class FakeTransport:
 
 def test_connections_are_closed_in_batches() -> None:
     loop = FakeLoop()
-    transports = [FakeTransport() for _ in range(2 * CLOSE_BATCH_SIZE + 1)]
+    transports = [FakeTransport() for _ in range(100)]
     for transport in transports:
         assert loop.scheduler.close_soon(transport)
     closed = []
     while loop.ready:
         loop.run_once()
         closed.append(sum(transport.is_closed for transport in transports))
-    assert closed == [CLOSE_BATCH_SIZE, 2 * CLOSE_BATCH_SIZE, len(transports)]
+    assert closed[0] == pytest.approx(SHARES_S[Priority.BULK] / WORK_UNIT_S / CLOSE_WORK, abs=1)
+    assert closed[-1] == len(transports)
 
 
 def test_oldest_backlog_is_aborted_when_over_budget() -> None:
     loop = FakeLoop()
-    loop.scheduler.backlog_budget.max_bytes = 5 * SMALL_INPUT_BYTES
+    loop.scheduler.backlog_budget.limit_bytes = 5 * SMALL_INPUT_BYTES
     for _ in range(3):
         served, removed = FakeConnection(loop, "served"), FakeConnection(loop, "gone")
         for client in (served, removed):

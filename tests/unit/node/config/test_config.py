@@ -166,6 +166,11 @@ def test_error_names_the_file_and_lists_the_problems(tmp_path: Path) -> None:
             {"etcd": {"max_request_bytes": 64 << 20}, "limits": {"max_uncommitted_bytes": 32 << 20}},
             "must be at least etcd",
         ),
+        ({"limits": {"memory_bytes": 1 << 20}}, "limits.memory_bytes = 1048576: must be an integer from 268435456"),
+        (
+            {"etcd": {"max_request_bytes": 64 << 20}, "limits": {"memory_bytes": 1 << 30}},
+            "must be at least 32 times etcd.max_request_bytes",
+        ),
         ({"tls": {"cert": "a"}}, "tls.key is not set: TLS requires the node's private key"),
         ({"tls": {"client_ca": "a"}}, "tls.cert is not set"),
         ({"tls": {"cert": 3, "key": "b"}}, "tls.cert = 3: must be the path of a PEM file"),

@@ -16,6 +16,8 @@ from prometheus_client.registry import REGISTRY
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.node.monitoring.metrics import TRANSFER_REASONS, Histogram, NodeMetrics, PrometheusExporter
 from quorate.node.monitoring.stall_detector import StallCause
+from quorate.runtime.memory import READS, MemoryBudget
+from quorate.runtime.scheduler import Scheduler
 from quorate.services.membership.store import ClusterStore
 from quorate.services.zookeeper.store.store import Store
 from scripts.docs.reference import node_metrics
@@ -32,8 +34,10 @@ class MetricsPage:
     def __init__(
         self, status_: dict[str, Any] | None = None, metrics: NodeMetrics | None = None, process: bool = False
     ):
+        memory = MemoryBudget()
+        memory.child("etcd").for_use(READS).charge(5)
         exporter = PrometheusExporter(
-            lambda: status() if status_ is None else status_, metrics or make_metrics(), process
+            lambda: status() if status_ is None else status_, metrics or make_metrics(), Scheduler(), memory, process
         )
         self.text = exporter.render().decode()
         self.families = list(text_string_to_metric_families(self.text))
@@ -65,6 +69,14 @@ def test_status_values_are_exported() -> None:
     assert page("quorate_members_connected") == 3
     assert page("quorate_corruption_checks_total", service="zookeeper") == 21
     assert page("quorate_divergent_voters", service="zookeeper") == 0
+
+
+def test_scheduler_classes_and_memory_budgets_are_exported() -> None:
+    page = MetricsPage()
+    assert page("quorate_scheduler_jobs", **{"class": "bulk"}) == 0
+    assert page("quorate_scheduler_busy_seconds_total", **{"class": "control"}) == 0
+    assert page("quorate_memory_used_bytes", listener="etcd", use="reads") == 5
+    assert page("quorate_memory_limit_bytes", listener="etcd", use="reads") == 16 << 20
 
 
 def test_each_member_has_one_role() -> None:

@@ -3,21 +3,23 @@
 Responses accumulate in the HTTP/2 output buffer. The server flushes the connection once at the end of each event loop
 iteration that produced output, so a batch of responses takes one write.
 
-Every way in which a client can make the server use memory is bounded:
+Every way in which a client can make the server use memory is bounded (see `quorate.runtime.memory`):
 
-- Headers of open calls: above `MAX_HEADERS_BYTES`, new calls are rejected.
-- Pending requests: above `MAX_PENDING_REQUEST_BYTES`, or `server.MAX_TOTAL_REQUEST_BYTES` for all clients, the
+- Headers of open calls: above the connection's limit for `REQUESTS`, new calls are rejected.
+- Pending requests: above the connection's or the listener's limit for `REQUESTS`, the
   flow-control windows are not replenished until some requests complete. The socket is still read, so that pings and
   cancellations are processed.
 - Compressed requests: they are decompressed within the same limits, and only up to `server.MAX_DECOMPRESSED_BYTES` per
   event loop iteration. The rest stays compressed, and its window updates are withheld.
-- Incomplete messages: above `MAX_PARTIAL_BYTES`, the call that adds more data fails.
+- Incomplete messages: above the connection's limit for `BUFFERS`, the call that adds more data fails. This limit is
+  higher, because flow control cannot enforce it: if window updates were withheld, none of the messages might ever
+  complete. Legitimate clients also interleave the frames of many large messages.
 - Unread unary responses: above `max_unread_bytes`, new unary requests are deferred, and services postpone the responses
   that they have not built yet (`Call.defer_if_backlogged`). A `ChunkedMessage` is charged for the memory that it holds,
   not for its size.
 - Streaming responses: a service pauses at `low_water_bytes` per call or `max_unread_bytes` per connection
   (`Call.unsent_bytes`). If it keeps sending and the excess reaches `max_unread_bytes`, the client is disconnected.
-- The total, including the overhead of open calls: above `output_budget.MAX_UNSENT_BYTES` for all clients, the slowest
+- The total, including the overhead of open calls: above the listener's limit for `BUFFERS`, the slowest
   client is disconnected.
 - A socket that is not writable is not read either, and a silent client is disconnected (`check_keepalive`).
 
@@ -62,6 +64,9 @@ from quorate.net.http2.events import (
     StreamReset,
     TrailersReceived,
 )
+from quorate.net.server.error_reporting import report_contained_error
+from quorate.runtime.scheduler import TURN_WORK, Job, Priority
+from quorate.runtime.steps import Steps
 from quorate.security.principal import ANONYMOUS, principal_of
 
 if TYPE_CHECKING:
@@ -69,21 +74,13 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-MAX_PENDING_REQUEST_BYTES: Final = 16 << 20
-MAX_HEADERS_BYTES: Final = 16 << 20
-"""For comparison, a client with 10,000 open watches sends about 300 bytes of headers for each."""
-MAX_PARTIAL_BYTES: Final = 128 << 20
-"""Higher than the limit for complete requests, because flow control cannot enforce it: if window updates were withheld,
-none of the messages might ever complete. Legitimate clients also interleave the frames of many large messages.
-"""
 CALL_OVERHEAD_BYTES: Final = 500
 """Memory charged for each open call in addition to its headers."""
 FREE_ALLOWANCE_BYTES: Final = 64 << 10
 """A connection whose open calls use no more memory than this is not charged for them."""
 RESUME_BATCH_SIZE: Final = 256
 """Maximum number of calls resumed per event loop iteration. The first few may fill the connection again."""
-CANCEL_BATCH_SIZE: Final = 1_000
-"""Maximum number of calls cancelled per event loop iteration after a disconnect. There may be 10,000 watches."""
+CANCEL_WORK: Final = 4
 KEEPALIVE_INTERVAL_S: Final = 60.0
 """The server sends a PING to a client that has been silent for this long. etcd's default is two hours."""
 MAX_SILENCE_S: Final = 80.0
@@ -117,8 +114,10 @@ class ServerConnection(asyncio.Protocol):
         "_is_in_output_budget",
         "_is_write_paused",
         "_large_responses",
+        "_large_responses_job",
         "_last_received_s",
         "_loop",
+        "_max_request_bytes",
         "_non_call_streams",
         "_partial_bytes",
         "_paused_calls",
@@ -158,6 +157,9 @@ class ServerConnection(asyncio.Protocol):
         self._is_draining = False
         self._unsent_bytes = 0
         """Response bytes that had not reached the kernel after the last flush, plus those queued since."""
+        self._large_responses_job: Job | None = None
+        self._max_request_bytes = server.request_budget.connection_limit_bytes
+        """Limits the pending requests, and separately their headers. 10,000 open watches have 3 MB of headers."""
         self._is_in_output_budget = False
         """Whether `GrpcServer.output_budget` has an entry for this connection."""
         self._headers_bytes = 0
@@ -215,14 +217,14 @@ class ServerConnection(asyncio.Protocol):
         self._compressed_backlog.clear()
         self._large_responses.clear()
         self._non_call_streams.close()
-        self._cancel_all()
+        self._server.scheduler.start(self._cancel_all(), Priority.CONTROL, self._server)
 
-    def _cancel_all(self) -> None:
-        """Cancel all calls, one batch per event loop iteration."""
-        for call in list(islice(self._calls.values(), CANCEL_BATCH_SIZE)):
-            self._cancel(call)
-        if self._calls:
-            self._loop.call_soon(self._cancel_all)
+    def _cancel_all(self) -> Steps[None]:
+        """Cancel one call per step. There may be 10,000 watches."""
+        for call in list(self._calls.values()):
+            if call.connection is not None:
+                self._cancel(call)
+                yield CANCEL_WORK
 
     def eof_received(self) -> bool:
         return self._transport is not None and self._server.input_scheduler.close_soon(self._transport)
@@ -283,7 +285,7 @@ class ServerConnection(asyncio.Protocol):
         if type(request_info) is not RequestInfo:
             request_info = get_request_info(event.headers, server.methods, server.services)
         method = request_info.method
-        if method is None or request_info.rejection is not None or self._headers_bytes > MAX_HEADERS_BYTES:
+        if method is None or request_info.rejection is not None or self._headers_bytes > self._max_request_bytes:
             if request_info.is_grpc or server.http is None or self._transport is None:
                 server.counters.calls_rejected += 1
                 self._non_call_streams.reject(event, request_info.rejection or HEADERS_LIMIT_RESPONSE)
@@ -333,14 +335,14 @@ class ServerConnection(asyncio.Protocol):
                 return
         defer_decompression = call.request_info.encoding != IDENTITY and (
             bool(self._compressed_backlog)
-            or self._pending_request_bytes > MAX_PENDING_REQUEST_BYTES
+            or self._pending_request_bytes > self._max_request_bytes
             or self._server.must_defer_decompression
         )
         if size:
             if (
                 defer_decompression
-                or self._pending_request_bytes > MAX_PENDING_REQUEST_BYTES
-                or self._server.is_over_memory_limit
+                or self._pending_request_bytes > self._max_request_bytes
+                or self._server.request_budget.is_exceeded
             ):
                 self._withheld_window_updates.append((call.stream_id, size))
             else:
@@ -354,14 +356,14 @@ class ServerConnection(asyncio.Protocol):
         """Decode deferred compressed data, as far as the memory limits and this iteration's budget allow."""
         while (
             self._compressed_backlog
-            and self._pending_request_bytes <= MAX_PENDING_REQUEST_BYTES
+            and self._pending_request_bytes <= self._max_request_bytes
             and not self._server.must_defer_decompression
         ):
             call, data, end_stream = self._compressed_backlog.popleft()
             if not call.is_done:
                 self._decode(call, data, end_stream)
-        if self._compressed_backlog and self._pending_request_bytes <= MAX_PENDING_REQUEST_BYTES:
-            if self._server.is_over_memory_limit:
+        if self._compressed_backlog and self._pending_request_bytes <= self._max_request_bytes:
+            if self._server.request_budget.is_exceeded:
                 self._server.flush_when_memory_frees(self)
             else:
                 self._schedule_flush()
@@ -386,7 +388,7 @@ class ServerConnection(asyncio.Protocol):
             messages = decoder.feed(data)
         finally:
             self._partial_bytes += decoder.buffered_bytes - previous_bytes
-        if self._partial_bytes > max(MAX_PARTIAL_BYTES, options.max_message_bytes):
+        if self._partial_bytes > max(self._server.output_budget.connection_limit_bytes, options.max_message_bytes):
             raise GrpcError(Code.RESOURCE_EXHAUSTED, "too many incomplete messages on this connection")
         if call.request_info.encoding != IDENTITY:
             self._server.decompressed_bytes += sum(map(len, messages))
@@ -587,6 +589,9 @@ class ServerConnection(asyncio.Protocol):
     def flush(self) -> None:
         """Write the output of this event loop iteration, then resume the calls that were waiting for it."""
         self.is_flush_scheduled = False
+        self._write()
+
+    def _write(self) -> None:
         if self._pending_request_bytes != self._reported_request_bytes:
             self._server.adjust_request_bytes(self._pending_request_bytes - self._reported_request_bytes)
             self._reported_request_bytes = self._pending_request_bytes
@@ -599,8 +604,11 @@ class ServerConnection(asyncio.Protocol):
         if self._is_draining:
             self._end_streaming_calls()
         if not self._is_write_paused or http2.has_failed:
-            if self._large_responses.stream_count:
-                self._send_large_responses()
+            job = self._large_responses_job
+            if self._large_responses.stream_count and (job is None or job.is_done):
+                self._large_responses_job = self._server.scheduler.spawn(
+                    self._send_large_responses(), Priority.BULK, self._server
+                )
             output = http2.take_output()
             if output:
                 self._server.counters.sent_bytes += len(output)
@@ -619,12 +627,22 @@ class ServerConnection(asyncio.Protocol):
         if self._excess_bytes > self._server.options.max_unread_bytes:
             self._disconnect(f"it has not read {self._excess_bytes} bytes")
 
-    def _send_large_responses(self) -> None:
-        # Streaming responses go first. A large response fills the socket at every flush and would starve them.
-        if self._paused_calls:
-            self._resume_paused_calls()
-        if self._large_responses.send(self._on_large_response_done):
-            self._schedule_flush()
+    def _send_large_responses(self) -> Steps[None]:
+        """Write a few chunks per step, until the socket or the windows are full. A later flush starts a new job."""
+        while self._transport is not None and not self._is_write_paused and not self._http2.has_failed:
+            try:
+                # Streaming responses go first. A large response fills the socket in every step and would starve them.
+                if self._paused_calls:
+                    self._resume_paused_calls()
+                has_more = self._large_responses.send(self._on_large_response_done)
+                self._write()
+            except Exception as error:
+                self.abort()
+                report_contained_error(error)
+                return
+            if not has_more:
+                return
+            yield 4 * TURN_WORK
 
     def _on_large_response_done(self, stream_id: int, was_aborted: bool) -> None:
         call = self._calls.get(stream_id)
@@ -645,10 +663,10 @@ class ServerConnection(asyncio.Protocol):
         if (
             not self._withheld_window_updates
             or self._compressed_backlog
-            or self._pending_request_bytes > MAX_PENDING_REQUEST_BYTES
+            or self._pending_request_bytes > self._max_request_bytes
         ):
             return
-        if self._server.is_over_memory_limit:
+        if self._server.request_budget.is_exceeded:
             self._server.flush_when_memory_frees(self)
         else:
             for stream_id, size_bytes in self._withheld_window_updates:

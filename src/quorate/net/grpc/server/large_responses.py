@@ -1,4 +1,4 @@
-"""Sends large gRPC responses under flow control, a few chunks per event loop iteration.
+"""Sends large gRPC responses under flow control, a few chunks per step of a bulk job.
 
 Sending such a response in one step would fill the socket and stall the event loop, however large the client's windows
 are.
@@ -17,7 +17,7 @@ from quorate.net.grpc.status import GrpcError
 from quorate.net.http2.connection import Http2Connection
 
 MAX_CHUNKS_PER_FLUSH: Final = 8
-"""Limit per connection and event loop iteration."""
+"""The chunks of one step, which are written to the socket together."""
 MAX_BYTES_PER_FLUSH: Final = MAX_CHUNKS_PER_FLUSH * CHUNK_BYTES
 
 
@@ -110,7 +110,7 @@ class LargeResponseSender:
             on_done: Called with the id of each stream whose queue is finished, and whether it was aborted.
 
         Returns:
-            True if the budget ran out, so that sending should continue in the next event loop iteration.
+            True if the budget ran out, so that sending should continue in the next step.
         """
         chunk_budget = MAX_CHUNKS_PER_FLUSH
         for stream_id in list(self._queues):

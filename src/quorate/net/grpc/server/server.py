@@ -19,23 +19,18 @@ from quorate.net.http2.limits import Http2Limits
 from quorate.net.server.acceptor import listen, start_accepting
 from quorate.net.server.error_reporting import report_contained_error
 from quorate.net.server.input_scheduler import InputScheduler
-from quorate.net.server.output_budget import BufferBudget
 from quorate.net.server.protocol_sniffer import HTTP2_PREFIX, ProtocolSniffer
-from quorate.net.server.standalone_input_scheduler import default_input_scheduler
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.net.tls.server import TlsAcceptor
+from quorate.runtime.memory import BUFFERS, REQUESTS, MemoryBudget
+from quorate.runtime.scheduler import Priority, Scheduler
+from quorate.runtime.steps import Steps
 
 KEEPALIVE_CHECK_INTERVAL_S: Final = 10.0
-MAX_TOTAL_REQUEST_BYTES: Final = 32 << 20
-"""Above this total size of pending requests on all connections, clients that send large requests get no more window
-updates.
-"""
 MAX_DECOMPRESSED_BYTES: Final = 4 << 20
 """Limit on decompressed output per event loop iteration, which takes about 20 ms. A kilobyte can expand to a
 megabyte.
 """
-FLUSH_BUDGET_S: Final = 0.01
-"""Time spent flushing connections per event loop iteration. There may be 10,000 connections with pending output."""
 CLOSE_TIMEOUT_S: Final = 1.0
 """How long a client has to read its last responses after the server has terminated its connection."""
 
@@ -92,7 +87,8 @@ class GrpcServer:
         self,
         methods: Mapping[str, Method],
         options: ServerOptions,
-        input_scheduler: InputScheduler | None = None,
+        scheduler: Scheduler | None = None,
+        memory: MemoryBudget | None = None,
         http: HttpServer | None = None,
     ) -> None:
         """Create a server that does not listen yet.
@@ -100,7 +96,8 @@ class GrpcServer:
         Args:
             methods: Handlers by path, in the form `/package.Service/Method`.
             options: Limits and timeouts.
-            input_scheduler: The scheduler shared with the other listeners on this event loop.
+            scheduler: The scheduler shared with the other listeners on this event loop.
+            memory: This listener's memory budget.
             http: Serves requests on the same address that are not gRPC, within the same connection and memory limits.
         """
         self.methods = methods
@@ -114,7 +111,9 @@ class GrpcServer:
         )
         self.counters = ServerCounters()
         self.deadlines: DeadlineQueue[ServerCall]
-        self.input_scheduler = input_scheduler or default_input_scheduler()
+        memory = memory or MemoryBudget()
+        self.scheduler = scheduler or Scheduler()
+        self.input_scheduler = InputScheduler(self.scheduler, memory)
         self._loop: asyncio.AbstractEventLoop
         self._server: asyncio.Server | None = None
         self._tls_acceptor: TlsAcceptor | None = None
@@ -128,9 +127,11 @@ class GrpcServer:
         self._flush_queue: list[ServerConnection] = []
         self._memory_waiters: dict[ServerConnection, None] = {}
         """Connections to flush, so that they send their withheld window updates, when memory use drops."""
-        self._pending_request_bytes = 0
-        """Total request size of unfinished unary calls, as of each connection's last flush."""
-        self.output_budget = BufferBudget() if http is None else http.output_budget
+        self.request_budget = memory.for_use(REQUESTS)
+        """The requests of unfinished unary calls, as of each connection's last flush. While it is exceeded, clients
+        that send large requests get no window updates.
+        """
+        self.output_budget = memory.for_use(BUFFERS) if http is None else http.output_budget
         self.decompressed_bytes = 0
         """Bytes decompressed in this event loop iteration."""
         self._keepalive_timer: asyncio.TimerHandle | None = None
@@ -276,21 +277,17 @@ class GrpcServer:
 
     def adjust_request_bytes(self, delta_bytes: int) -> None:
         """Record a change in the total size of a connection's pending requests."""
-        self._pending_request_bytes += delta_bytes
-        if self._memory_waiters and not self.is_over_memory_limit:
+        self.request_budget.charge(delta_bytes)
+        if self._memory_waiters and not self.request_budget.is_exceeded:
             waiters, self._memory_waiters = self._memory_waiters, {}
             for connection in waiters:
                 if not connection.is_flush_scheduled:
                     self.schedule_flush(connection)
 
     @property
-    def is_over_memory_limit(self) -> bool:
-        return self._pending_request_bytes > MAX_TOTAL_REQUEST_BYTES
-
-    @property
     def must_defer_decompression(self) -> bool:
         """Whether decompression must wait, because of the memory limit or the budget for this iteration."""
-        return self.is_over_memory_limit or self.decompressed_bytes > MAX_DECOMPRESSED_BYTES
+        return self.request_budget.is_exceeded or self.decompressed_bytes > MAX_DECOMPRESSED_BYTES
 
     def flush_when_memory_frees(self, connection: ServerConnection) -> None:
         """Flush `connection` once the pending requests are below the memory limit again."""
@@ -299,25 +296,26 @@ class GrpcServer:
     def _flush(self) -> None:
         connections, self._flush_queue = self._flush_queue, []
         self.decompressed_bytes = 0
-        clock = self.input_scheduler.clock
-        deadline_s = clock() + FLUSH_BUDGET_S
-        for flushed_count, connection in enumerate(connections, 1):
-            try:
-                connection.flush()
-            except Exception as error:
-                # A flush also dispatches the requests that this connection has queued.
-                connection.abort()
-                report_contained_error(error)
-            if clock() > deadline_s:
-                for remaining in connections[flushed_count:]:
-                    self.schedule_flush(remaining)
-                return
+        self.scheduler.start(_flush_each(connections), Priority.CONTROL, self)
 
     def _check_keepalives(self) -> None:
         now_s = self._loop.time()
         for connection in list(self._connections):
             connection.check_keepalive(now_s)
         self._keepalive_timer = self._loop.call_later(KEEPALIVE_CHECK_INTERVAL_S, self._check_keepalives)
+
+
+def _flush_each(connections: list[ServerConnection]) -> Steps[None]:
+    """Flush one connection per step. There may be 10,000 with pending output."""
+    for index, connection in enumerate(connections):
+        if index:
+            yield 1
+        try:
+            connection.flush()
+        except Exception as error:
+            # A flush also dispatches the requests that this connection has queued.
+            connection.abort()
+            report_contained_error(error)
 
 
 def _expire_call(call: ServerCall) -> None:

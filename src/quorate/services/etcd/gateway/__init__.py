@@ -5,7 +5,6 @@ Start with `gateway`, which turns an HTTP request into a call of a gRPC handler.
 - `routes` maps URL paths to gRPC methods.
 - `json_decode` converts a JSON request to protobuf.
 - `json_encode` converts a protobuf response to JSON, incrementally.
-- `cpu_budget` limits the time spent on these conversions in one event loop iteration.
 - `call` presents an HTTP request to the handlers as a gRPC call.
 - `http_endpoints` serves /version, /health, /livez, /readyz and /metrics.
 - `metrics` produces the metrics that etcd dashboards expect.

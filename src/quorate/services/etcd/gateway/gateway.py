@@ -20,8 +20,8 @@ from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.headers import unknown_path_error
 from quorate.net.grpc.status import Code, GrpcError
 from quorate.net.http1.messages import AnyResponse, HandlerResult, Request, Response, StreamingResponse, text_response
+from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.services.etcd.gateway.call import HttpCall
-from quorate.services.etcd.gateway.cpu_budget import CHUNK_COST_US, CpuBudget
 from quorate.services.etcd.gateway.json_decode import (
     MAX_ELEMENTS,
     InvalidJsonError,
@@ -44,9 +44,11 @@ ELEMENTS_PER_OPERATION: Final = 24
 this much for each of `etcd.max_txn_ops`.
 """
 REQUEST_COST_US: Final = 200
-"""Estimated CPU time of a small request, which is charged to the `CpuBudget`."""
+"""Estimated CPU time of a small request."""
+CHUNK_COST_US: Final = 1_500
+"""Estimated time to encode one chunk of a large response."""
 REQUEST_BATCH_SIZE: Final = 50
-"""Requests of one stream that are handled between two charges to the `CpuBudget`."""
+"""Requests of one stream that are handled in one turn of the scheduler."""
 HTTP_STATUS_BY_CODE: Final[Mapping[Code, HTTPStatus]] = MappingProxyType(
     {
         Code.CANCELLED: HTTPStatus.REQUEST_TIMEOUT,
@@ -78,6 +80,7 @@ class Gateway:
         endpoints: Mapping[str, EndpointHandler],
         max_message_bytes: int,
         max_txn_ops: int,
+        scheduler: Scheduler,
     ) -> None:
         """Create a gateway for the gRPC server's `methods`, and for the GET `endpoints`. Both are keyed by path."""
         self._methods = methods
@@ -86,7 +89,7 @@ class Gateway:
         self._endpoints = endpoints
         self._max_message_bytes = max_message_bytes
         self._max_elements = max(MAX_ELEMENTS, ELEMENTS_PER_OPERATION * max_txn_ops)
-        self._cpu_budget = CpuBudget()
+        self._scheduler = scheduler
 
     def handle(self, request: Request) -> HandlerResult:
         """Handle one HTTP request. This is the callback of `quorate.net.http1.server.HttpServer`."""
@@ -118,10 +121,21 @@ class Gateway:
             elements = count_elements(request.body)
             if elements > self._max_elements:
                 raise GrpcError(Code.INVALID_ARGUMENT, f"the request has more than {self._max_elements} elements")
-            await self._cpu_budget.acquire(REQUEST_COST_US + 3 * elements + len(request.body) // 100)
+            await self._wait_for_time(REQUEST_COST_US + 3 * elements + len(request.body) // 100)
             return await (self._call_streaming if route.server_streaming else self._call_unary)(method, route, request)
         except GrpcError as error:
             return _error_response(error)
+
+    async def _wait_for_time(self, cost_us: int) -> None:
+        """Wait until a JSON conversion of this estimated cost may run.
+
+        Limiting the input is not enough: a small request can cause a lot of work, and many responses can become ready
+        at the same moment.
+        """
+        if cost_us >= CHUNK_COST_US:
+            await self._scheduler.turn(Priority.BULK, self, cost_us)
+        elif not self._scheduler.has_time(cost_us):
+            await self._scheduler.turn(Priority.FOREGROUND, self, cost_us)
 
     async def _call_unary(self, method: Method, route: Route, request: Request) -> AnyResponse:
         """Call a method that has one request and one response. Raises `GrpcError` if the call fails."""
@@ -141,7 +155,7 @@ class Gateway:
         assert response is not None, "a unary call must either respond or fail"
         if response.size_bytes > MAX_UNCHUNKED_BYTES:
             return StreamingResponse(JSON_CONTENT_TYPE, self._encode_response(request, route, response))
-        await self._cpu_budget.acquire(_encoding_cost_us(response))
+        await self._wait_for_time(_encoding_cost_us(response))
         return Response(
             HTTPStatus.OK, JSON_CONTENT_TYPE, b"".join(to_json_chunks(route.response_schema, MessageWindow(response)))
         )
@@ -191,7 +205,7 @@ class Gateway:
                     return
                 handler.on_message(self._to_protobuf(route, value))
                 if count % REQUEST_BATCH_SIZE == 0:
-                    await self._cpu_budget.acquire(CHUNK_COST_US)
+                    await self._wait_for_time(CHUNK_COST_US)
         if not call.is_done:
             handler.on_half_close()
 
@@ -211,7 +225,7 @@ class Gateway:
     ) -> AsyncIterator[bytes]:
         """Yield `response` as JSON. A small one is a single chunk, because some clients parse each chunk on its own."""
         is_small = response.size_bytes <= MAX_UNCHUNKED_BYTES
-        await self._cpu_budget.acquire(_encoding_cost_us(response) if is_small else CHUNK_COST_US)
+        await self._wait_for_time(_encoding_cost_us(response) if is_small else CHUNK_COST_US)
         window = MessageWindow(response)
         chunks = to_json_chunks(route.response_schema, window, prefix, suffix)
         if is_small:
@@ -221,7 +235,7 @@ class Gateway:
             yield chunk
             # The reported size drops with every second chunk, which shows the server that the client is still reading.
             request.set_held_bytes(response.held_bytes + len(window.data) + count % 2)
-            await self._cpu_budget.acquire(CHUNK_COST_US)
+            await self._wait_for_time(CHUNK_COST_US)
 
     # --- requests ------------------------------------------------------------------------------
 

@@ -16,7 +16,6 @@ iteration.
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
@@ -26,6 +25,8 @@ from google.protobuf.message import DecodeError
 
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
+from quorate.runtime.scheduler import Priority, Scheduler, Worker
+from quorate.runtime.steps import Steps
 from quorate.services.api import Group
 from quorate.services.common.keepalive_batches import KeepAliveBatcher
 from quorate.services.etcd.auth.authenticator import Authenticator, StreamAuthenticator
@@ -173,6 +174,7 @@ class KeepAliveManager:
         timeout_ms: int,
         batcher: KeepAliveBatcher,
         schedule_report: Callable[[], None],
+        scheduler: Scheduler,
     ) -> None:
         self.header: Final = header
         self.batcher: Final = batcher
@@ -194,7 +196,7 @@ class KeepAliveManager:
         """Requests for leases that are not in the local store."""
         self._ready_streams: dict[KeepAliveStream, None] = {}
         """The streams that have responses ready to send."""
-        self._send_scheduled = False
+        self._sender = Worker(scheduler, Priority.CONTROL, self._send_batches)
         self._read_index_in_flight = False
 
     def is_full(self, pending: int) -> bool:
@@ -290,20 +292,20 @@ class KeepAliveManager:
                 request.ttl_s = ttl_s
 
     def _send_batch(self) -> None:
-        """Send one batch of ready responses, and schedule the rest for the next event loop iteration."""
-        budget = 0 if self._send_scheduled else RESPONSE_BATCH_SIZE
-        for stream in list(islice(self._ready_streams, budget)):
-            budget -= 1 + stream.send_responses(budget)
-            if budget <= 0:
-                break
-            self._ready_streams.pop(stream, None)
-        if self._ready_streams and not self._send_scheduled:
-            self._send_scheduled = True
-            asyncio.get_running_loop().call_soon(self._send_next_batch)
+        """Send one batch of ready responses, unless the worker is sending them, and leave the rest to it."""
+        if not self._sender.is_active and next(self._send_batches(), None) is not None:
+            self._sender.wake()
 
-    def _send_next_batch(self) -> None:
-        self._send_scheduled = False
-        self._send_batch()
+    def _send_batches(self) -> Steps[None]:
+        while self._ready_streams:
+            budget = RESPONSE_BATCH_SIZE
+            for stream in list(islice(self._ready_streams, budget)):
+                budget -= 1 + stream.send_responses(budget)
+                if budget <= 0:
+                    break
+                self._ready_streams.pop(stream, None)
+            if self._ready_streams:
+                yield 4_000  # A full batch takes several milliseconds.
 
     # --- leases that are not in the local store -------------
 

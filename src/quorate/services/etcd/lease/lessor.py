@@ -89,7 +89,7 @@ class Lessor:
         batcher = KeepAliveBatcher()
         self.expiry = ExpiryManager(self, group, scheduler, batcher, margin_ms, MAX_EXPIRIES_PER_TICK)
         self._keepalives = KeepAliveManager(
-            store, group, header, authenticator, timeout_ms, batcher, self.expiry.schedule_report
+            store, group, header, authenticator, timeout_ms, batcher, self.expiry.schedule_report, scheduler
         )
         self._ttl_handler = TimeToLiveHandler(
             store, group, read_queue, authenticator, timeout_ms, self._local_remaining_ms

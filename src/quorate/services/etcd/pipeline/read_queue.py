@@ -7,9 +7,9 @@ A read passes through these stages of `ReadQueue`:
 
 1. `_incoming`, until the end of the event loop iteration in which it arrived.
 2. `_awaiting_index` or `_awaiting_retry`, until a read index succeeds.
-3. `_ready`, if the iteration's budget is used up. Connections are then served round-robin.
+3. `_ready`, if the iteration has no time left. A foreground job then serves the connections round-robin.
 4. `_blocked`, if its client first has to receive earlier responses.
-5. `_scheduler`, if it is too large to finish in one step.
+5. `_large_reads`, if it is too large to finish in one step.
 
 Serializable reads skip the first two stages. So do writes whose response still has to be read from the store
 (`Store.build_response`).
@@ -25,30 +25,25 @@ from typing import Any, Final, TypeAlias
 
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.chunked_message import ChunkedMessage
+from quorate.runtime.memory import READS, MemoryBudget
+from quorate.runtime.scheduler import Priority, Scheduler, Worker
+from quorate.runtime.steps import Steps
 from quorate.services.api import Group
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.mvcc.costs import STEP_COST
 from quorate.services.etcd.mvcc.response_parts import MAX_EAGER_BYTES
-from quorate.services.etcd.pipeline.read_scheduler import MAX_BODY_BYTES, ReadScheduler, ScheduledRead
+from quorate.services.etcd.pipeline.large_reads import MAX_BODY_BYTES, LargeRead, LargeReads
 from quorate.services.etcd.pipeline.unsent_responses import UnsentResponses
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
 from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
-ITERATION_BUDGET: Final = 2_000
-"""Approximate work spent on responses per event loop iteration, in the units of `quorate.services.etcd.mvcc.costs`. The
-remaining reads wait for later iterations, so that heartbeats and writes can run in between.
-"""
+TIME_CHECK_COST: Final = 25
+"""The clock is read after this much work, in the units of `quorate.services.etcd.mvcc.costs`. A small read costs 1."""
 ENQUEUE_COST: Final = 10
-"""The cost of passing a read to the scheduler."""
-MAX_PENDING_BYTES: Final = 16 << 20
-"""New reads are rejected once the pending ones take up this many bytes."""
-MAX_BLOCKED_BYTES: Final = MAX_PENDING_BYTES // 2
-"""Above this many pending bytes, a read that would wait for its own client or connection is rejected. This reserves the
-remaining capacity for other clients.
-"""
+"""The cost of passing a read to `LargeReads`."""
 READ_OVERHEAD_BYTES: Final = 1 << 10
 """Charged for each read in addition to its request size, to cover its call and stream objects."""
 VERSIONS_PER_MS: Final = 10
@@ -77,7 +72,7 @@ class _ReadBatch:
 
 
 class ReadQueue:
-    """Queues linearizable and serializable etcd reads, and serves them within a budget per event loop iteration."""
+    """Queues linearizable and serializable etcd reads, and serves them as time and memory allow."""
 
     def __init__(
         self,
@@ -87,6 +82,8 @@ class ReadQueue:
         authenticator: Authenticator,
         timeout_ms: int,
         schedule_flush: Callable[[], None],
+        scheduler: Scheduler,
+        memory: MemoryBudget,
     ) -> None:
         self._store = store
         self._group = group
@@ -101,20 +98,21 @@ class ReadQueue:
         self._awaiting_retry: list[_ReadBatch] = []
         """Batches whose read index failed and will be requested again."""
         self._ready: OrderedDict[str, deque[tuple[QueuedRead, int]]] = OrderedDict()
-        """Reads that only wait for budget, as (read, deadline in ms) by connection. The first connection is served
+        """Reads that only wait for time, as (read, deadline in ms) by connection. The first connection is served
         next.
         """
         self._blocked: dict[Call, tuple[QueuedRead, int]] = {}
         """Reads whose client has yet to receive earlier responses, as (read, deadline in ms)."""
-        self._scheduler = ReadScheduler(self._on_long_read_done, self._block_if_client_is_slow)
-        self._scheduled: dict[ScheduledRead, tuple[QueuedRead, int | None]] = {}
-        """For each read in `_scheduler`, the original entry and the auth store's change count at its permission
+        self._large_reads = LargeReads(scheduler, memory, self._on_long_read_done, self._block_if_client_is_slow)
+        self._scheduled: dict[LargeRead, tuple[QueuedRead, int | None]] = {}
+        """For each read in `_large_reads`, the original entry and the auth store's change count at its permission
         check.
         """
         self._unsent = UnsentResponses(store)
-        self._budget = ITERATION_BUDGET
-        """Budget left in the current iteration."""
-        self._pending_bytes = 0
+        self._scheduler = scheduler
+        self._ready_worker = Worker(scheduler, Priority.FOREGROUND, self._serve_ready)
+        self._budget = memory.for_use(READS)
+        """Charged for each pending read. While it is exceeded, new reads are rejected."""
         self.completed_count = 0
         """Number of reads that have received a result or an error from the store."""
 
@@ -125,7 +123,7 @@ class ReadQueue:
         if not self._incoming:
             self._schedule_flush()
         charged_bytes = size_bytes + READ_OVERHEAD_BYTES
-        self._pending_bytes += charged_bytes
+        self._budget.charge(charged_bytes)
         self._incoming.append((call, request, read_fn, charged_bytes))
 
     def add_serializable(self, call: Call, request: Any, read_fn: ReadFunction, size_bytes: int) -> None:
@@ -134,7 +132,7 @@ class ReadQueue:
             self.add_linearizable(call, request, read_fn, size_bytes)
         elif not self._reject_if_full(call):
             charged_bytes = size_bytes + READ_OVERHEAD_BYTES
-            self._pending_bytes += charged_bytes
+            self._budget.charge(charged_bytes)
             self._serve_batch(((call, request, read_fn, charged_bytes),), self._deadline_ms())
 
     def complete_write(self, call: Call, pinned_read: PinnedRead) -> None:
@@ -143,7 +141,7 @@ class ReadQueue:
         The write has taken effect, so the queue's size limit is not checked. The number of writes in flight bounds
         these entries.
         """
-        self._pending_bytes += READ_OVERHEAD_BYTES
+        self._budget.charge(READ_OVERHEAD_BYTES)
         self._serve_batch(((call, pinned_read, _identity, READ_OVERHEAD_BYTES),), self._deadline_ms())
 
     def _deadline_ms(self) -> int:
@@ -151,10 +149,14 @@ class ReadQueue:
 
     def _reject_if_full(self, call: Call) -> bool:
         """Fail `call` and return True if the queue is full."""
-        if self._pending_bytes > MAX_PENDING_BYTES:
+        if self._budget.is_exceeded:
             call.fail(*EtcdError.TOO_MANY_REQUESTS.value)
             return True
         return False
+
+    def _is_half_full(self) -> bool:
+        """Return whether to reject reads that would wait for their own connection, to keep room for other clients."""
+        return 2 * self._budget.used_bytes > self._budget.limit_bytes
 
     def _respond(self, call: Call, result: Result) -> None:
         self.completed_count += 1
@@ -164,14 +166,7 @@ class ReadQueue:
             call.fail(*result.error.value)
 
     def flush(self) -> None:
-        """Refill the budget, continue the deferred reads, and request one read index for the new reads."""
-        self._budget = ITERATION_BUDGET
-        if self._ready:
-            self._serve_ready()
-        if self._scheduler:
-            self._scheduler.run()
-            if self._scheduler:
-                self._schedule_flush()
+        """Request one read index for the new reads."""
         if self._incoming:
             reads, self._incoming = self._incoming, []
             self._request_read_index(_ReadBatch(reads, self._deadline_ms()))
@@ -188,25 +183,29 @@ class ReadQueue:
             self._awaiting_retry.append(batch)
 
     def _serve_batch(self, reads: Sequence[QueuedRead], deadline_ms: int) -> None:
-        """Serve `reads` while this iteration's budget lasts, and defer the rest."""
+        """Serve `reads` while this iteration has time, and defer the rest."""
+        has_time, cost = self._scheduler.has_time(), 0
         for index, read in enumerate(reads):
-            if self._budget <= 0:
+            if not has_time:
                 self._defer(reads[index:], deadline_ms)
                 return
-            self._serve(read, deadline_ms)
+            cost += self._serve(read, deadline_ms)
+            if cost >= TIME_CHECK_COST:
+                has_time, cost = self._scheduler.has_time(cost), 0
 
-    def _serve(self, queued: QueuedRead, deadline_ms: int) -> None:
-        """Run one read and respond, unless it has to wait for its client or continue in the scheduler."""
+    def _serve(self, queued: QueuedRead, deadline_ms: int) -> int:
+        """Run one read and respond, unless it has to wait for its client or is large. Return the cost."""
         call, request, read_fn, charged_bytes = queued
+        cost = 1
         if call.is_done:
-            self._pending_bytes -= charged_bytes
-            return
+            self._budget.charge(-charged_bytes)
+            return cost
         if call.defer_if_backlogged(self._unblock):
-            if self._pending_bytes > MAX_BLOCKED_BYTES:
+            if self._is_half_full():
                 self._reject(call, charged_bytes)
             else:
                 self._block(queued, deadline_ms)
-            return
+            return cost
         try:
             if self._auth_store.enabled:
                 self._authenticator.check_read(call, request)
@@ -214,38 +213,37 @@ class ReadQueue:
         except EtcdRequestError as rejection:
             result = Result(0, b"", rejection.error)
         if result is None:
-            self._pending_bytes -= charged_bytes
-            return
+            self._budget.charge(-charged_bytes)
+            return cost
         if isinstance(result, PinnedRead):
-            if self._scheduler or self._ready or result.expected_cost > 2 * STEP_COST:
+            if self._large_reads or self._ready or result.expected_cost > 2 * STEP_COST:
                 # Queue the read without starting it, so that small reads wait only for the enqueueing and not for its
                 # first step.
-                self._budget -= ENQUEUE_COST
+                cost += ENQUEUE_COST
             else:
-                self._budget -= result.step(STEP_COST + 2 * result.expected_cost)
+                cost += result.step(STEP_COST + 2 * result.expected_cost)
             if result.result is None:
                 extra_ms = self._store.version_count // VERSIONS_PER_MS
-                long_read = ScheduledRead(call, result, charged_bytes, deadline_ms + extra_ms)
-                if self._pending_bytes > MAX_BLOCKED_BYTES and not self._scheduler.can_start(long_read):
+                long_read = LargeRead(call, result, charged_bytes, deadline_ms + extra_ms)
+                if self._is_half_full() and not self._large_reads.can_start(long_read):
                     self._reject(call, charged_bytes)
-                    return
+                    return cost
                 # Recorded even while authentication is off, because it may be enabled before this read starts.
                 needs_auth_recheck = result is not request
                 self._scheduled[long_read] = queued, self._auth_store.change_count if needs_auth_recheck else None
-                self._scheduler.add(long_read)
-                self._schedule_flush()
-                return
+                self._large_reads.add(long_read)
+                return cost
             if result.size_bytes > MAX_EAGER_BYTES and result.result.error is None:
-                self._pending_bytes -= charged_bytes
+                self._budget.charge(-charged_bytes)
                 self._respond_chunked(call, result.result.revision, result)
-                return
+                return cost
             result = result.finish()
-        self._pending_bytes -= charged_bytes
-        self._budget -= 1 + (len(result.body) >> 10)
+        self._budget.charge(-charged_bytes)
         self._respond(call, result)
+        return cost + (len(result.body) >> 10)
 
     def _reject(self, call: Call, charged_bytes: int) -> None:
-        self._pending_bytes -= charged_bytes
+        self._budget.charge(-charged_bytes)
         call.fail(*EtcdError.TOO_MANY_REQUESTS.value)
 
     def _defer(self, reads: Sequence[QueuedRead], deadline_ms: int) -> None:
@@ -255,18 +253,16 @@ class ReadQueue:
             if peer not in ready:
                 ready[peer] = deque()
             ready[peer].append((read, deadline_ms))
-        self._schedule_flush()
+        self._ready_worker.wake()
 
-    def _serve_ready(self) -> None:
-        """Serve the deferred reads round-robin by connection, while the budget lasts."""
-        while self._ready and self._budget > 0:
+    def _serve_ready(self) -> Steps[None]:
+        """Serve the deferred reads round-robin by connection."""
+        while self._ready:
             peer, queue = self._ready.popitem(last=False)
             read, deadline_ms = queue.popleft()
             if queue:
                 self._ready[peer] = queue
-            self._serve(read, deadline_ms)
-        if self._ready:
-            self._schedule_flush()
+            yield self._serve(read, deadline_ms)
 
     def _unblock(self, call: Call) -> None:
         """Requeue the blocked read of `call`, now that its client has caught up."""
@@ -280,7 +276,7 @@ class ReadQueue:
             deadline_ms = self._group.now_ms() + CLIENT_TIMEOUT_MS
         self._blocked[read[0]] = (read, deadline_ms)
 
-    def _block_if_client_is_slow(self, read: ScheduledRead) -> bool:
+    def _block_if_client_is_slow(self, read: LargeRead) -> bool:
         """Block a scheduled read and return True if its client has fallen behind on other responses in the meantime.
 
         The read later restarts from `_serve`, because the user's permissions may have changed by then.
@@ -290,8 +286,8 @@ class ReadQueue:
         self._block(self._scheduled.pop(read)[0], read.deadline_ms)
         return True
 
-    def _on_long_read_done(self, read: ScheduledRead) -> None:
-        self._pending_bytes -= read.charged_bytes
+    def _on_long_read_done(self, read: LargeRead) -> None:
+        self._budget.charge(-read.charged_bytes)
         result = read.pinned_read.result
         _, auth_changes = self._scheduled.pop(read)
         if result is None or read.call.is_done:
@@ -332,7 +328,7 @@ class ReadQueue:
                 self._fail_batch(_ReadBatch((queue.popleft()[0],), 0), EtcdError.TIMEOUT)
         self._ready = OrderedDict((peer, queue) for peer, queue in self._ready.items() if queue)
         self._awaiting_retry = [batch for batch in self._awaiting_retry if batch.reads]
-        self._scheduler.tick(now_ms)
+        self._large_reads.tick(now_ms)
         self._unsent.abort_outdated()
         for call, (read, deadline_ms) in list(self._blocked.items()):
             if call.is_done or deadline_ms <= now_ms:
@@ -351,7 +347,8 @@ class ReadQueue:
         self._incoming, self._awaiting_retry = [], []
         self._blocked.clear()
         self._ready.clear()
-        self._scheduler.stop()
+        self._large_reads.stop()
+        self._budget.charge(-sum(read.charged_bytes for read in self._scheduled))
         self._scheduled.clear()
         for batch in batches:
             self._fail_batch(batch, EtcdError.STOPPED)
@@ -359,7 +356,7 @@ class ReadQueue:
     def _fail_batch(self, batch: _ReadBatch, error: EtcdError) -> None:
         reads, batch.reads = batch.reads, ()
         for call, _, _, charged_bytes in reads:
-            self._pending_bytes -= charged_bytes
+            self._budget.charge(-charged_bytes)
             call.fail(*error.value)
 
     def pending_count(self) -> int:
@@ -369,7 +366,7 @@ class ReadQueue:
             len(self._incoming)
             + ready
             + len(self._blocked)
-            + len(self._scheduler)
+            + len(self._large_reads)
             + sum(len(batch.reads) for batch in batches)
         )
 

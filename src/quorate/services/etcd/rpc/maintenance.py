@@ -15,6 +15,7 @@ from hashlib import sha256
 from typing import Final, TypeVar
 
 from quorate.net.grpc.api import Call, StreamHandler
+from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.runtime.steps import Steps
 from quorate.services.api import ClusterAdmin, ClusterChangeError, ClusterErrorCode, Group
 from quorate.services.etcd.backup.bbolt.writer import DatabaseWriter
@@ -66,6 +67,7 @@ class MaintenanceServer:
         proposer: Proposer,
         header: HeaderWriter,
         max_request_bytes: int,
+        scheduler: Scheduler,
     ) -> None:
         self._store = store
         self._group = group
@@ -74,8 +76,7 @@ class MaintenanceServer:
         self._proposer = proposer
         self._header = header
         self._max_request_bytes = max_request_bytes
-        self._step_lock = asyncio.Lock()
-        """Held during each step of an export, so that only one step runs per event loop iteration."""
+        self._scheduler = scheduler
         self._export_count = 0
         """Number of exports in progress."""
 
@@ -218,8 +219,8 @@ class MaintenanceServer:
 
     async def _send_database(self, call: AsyncCall, writer: DatabaseWriter) -> None:
         started_s = asyncio.get_running_loop().time()
-        digest, remaining_bytes, page_chunks = sha256(), writer.size_bytes, writer.write()
-        while (pages := await self._next_pages(page_chunks)) is not None:
+        digest, remaining_bytes = sha256(), writer.size_bytes
+        for pages in writer.write():
             digest.update(pages)
             for start in range(0, len(pages), SNAPSHOT_CHUNK_BYTES):
                 blob = pages[start : start + SNAPSHOT_CHUNK_BYTES]
@@ -232,6 +233,7 @@ class MaintenanceServer:
                         )
                 except TimeoutError:
                     raise RpcError.from_etcd_error(EtcdError.TIMEOUT) from None
+            await self._scheduler.turn(Priority.BACKGROUND, self)
         await call.send(pb.SnapshotResponse(blob=digest.digest(), version=STORAGE_VERSION))
 
     async def _hash(self, call: AsyncCall, request: pb.HashRequest) -> pb.HashResponse:
@@ -252,18 +254,5 @@ class MaintenanceServer:
             header=header, hash=checksum, compact_revision=compacted_revision, hash_revision=revision
         )
 
-    async def _run_steps(self, steps: Steps[T]) -> T:
-        """Run `steps` to completion, at most one step per event loop iteration, and return the result."""
-        while True:
-            async with self._step_lock:
-                await asyncio.sleep(0)
-                try:
-                    next(steps)
-                except StopIteration as stop:
-                    result: T = stop.value
-                    return result
-
-    async def _next_pages(self, pages: Iterator[bytes]) -> bytes | None:
-        async with self._step_lock:
-            await asyncio.sleep(0)
-            return next(pages, None)
+    def _run_steps(self, steps: Steps[T]) -> asyncio.Future[T]:
+        return self._scheduler.run(steps, Priority.BACKGROUND, self)

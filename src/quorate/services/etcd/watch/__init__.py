@@ -7,7 +7,7 @@ catches up from the history.
 - `watcher_group` groups watchers by revision and filter, and `range_index` finds them by key.
 - `unsynced_groups` schedules the groups that are catching up.
 - `event_batch` collects the events of one step, and `bulk_fanout` handles changes that are too large for a step.
-- `sender` applies flow control, and `memory_quota` limits the memory that watchers hold.
+- `sender` applies flow control.
 """
 
 from quorate.services.etcd.watch.manager import WatchManager

@@ -18,7 +18,7 @@ from quorate.net.grpc.chunked_message import CHUNK_BYTES, DeferredPart
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.mvcc.key_value import KeyVersion
-from quorate.services.etcd.pipeline.read_scheduler import MAX_BODY_BYTES
+from quorate.services.etcd.pipeline.large_reads import MAX_BODY_BYTES
 from quorate.services.etcd.store.store import CompactedError, Store
 from quorate.services.etcd.watch.event_batch import Event
 from quorate.services.etcd.watch.range_index import NO_END, SINGLE_KEY

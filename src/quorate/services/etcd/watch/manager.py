@@ -40,6 +40,9 @@ from typing import Final
 
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
+from quorate.runtime.memory import WATCHES, MemoryBudget
+from quorate.runtime.scheduler import Priority, Scheduler
+from quorate.runtime.steps import Steps
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.common.response_header import HeaderWriter
@@ -48,7 +51,6 @@ from quorate.services.etcd.store.store import Store
 from quorate.services.etcd.watch import responses, sender
 from quorate.services.etcd.watch.bulk_fanout import BulkFanout
 from quorate.services.etcd.watch.event_batch import EventBatch
-from quorate.services.etcd.watch.memory_quota import STREAM_OVERHEAD_BYTES, WatchMemoryQuota
 from quorate.services.etcd.watch.sender import EncodedWatchResponse, WatchSender, events_for_first_response
 from quorate.services.etcd.watch.stream import WatchStream
 from quorate.services.etcd.watch.unsynced_groups import UnsyncedGroups, aligned_start
@@ -57,6 +59,8 @@ from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
 FRAGMENT_OVERHEAD_BYTES: Final = 512 << 10
 """etcd fragments a response that exceeds the maximum request size by more than this."""
+STREAM_OVERHEAD_BYTES: Final = 2 << 10
+"""The memory charged for each Watch call."""
 MAX_INLINE_STEPS: Final = 4
 """An applied batch is delivered immediately if its changes and responses amount to at most this many catch-up steps."""
 MAX_INLINE_BYTES: Final = 32 << 20
@@ -68,7 +72,16 @@ TOO_LARGE_MESSAGE: Final = (
 class WatchManager:
     """Manages one node's etcd watchers: sends new events to the synced ones, and catches up the unsynced ones."""
 
-    def __init__(self, store: Store, header: HeaderWriter, authenticator: Authenticator, options: EtcdConfig) -> None:
+    def __init__(
+        self,
+        store: Store,
+        header: HeaderWriter,
+        authenticator: Authenticator,
+        options: EtcdConfig,
+        scheduler: Scheduler,
+        memory: MemoryBudget,
+    ) -> None:
+        self._scheduler = scheduler
         self._store = store
         self._authenticator = authenticator
         self._auth_store = store.auth_store
@@ -83,7 +96,7 @@ class WatchManager:
         fragment_bytes = options.max_request_bytes + FRAGMENT_OVERHEAD_BYTES
         self._sender = WatchSender(fragment_bytes, options.watch_round_bytes, self._unsent, self._block)
         self._bulk_fanout = BulkFanout(store, header, self._sender, options, self._block, self._cancel_oversized)
-        self._quota = WatchMemoryQuota()
+        self._memory = memory.for_use(WATCHES)
         self._synced = WatcherGroup(store.revision + 1)
         self._unsynced = UnsyncedGroups()
         self._streams: dict[WatchStreamState, None] = {}
@@ -112,8 +125,8 @@ class WatchManager:
 
     def open(self, call: Call) -> WatchStream:
         """Return the handler of a new Watch call. This is the method's `quorate.net.grpc.api.StreamingMethod.open`."""
-        stream = WatchStream(self, call, self._quota.usage_of(call.peer))
-        if self._quota.reserve(stream.usage, STREAM_OVERHEAD_BYTES):
+        stream = WatchStream(self, call)
+        if self._memory.reserve(stream.peer, STREAM_OVERHEAD_BYTES):
             self._streams[stream] = None
         else:
             call.fail(*EtcdError.TOO_MANY_REQUESTS.value)
@@ -213,15 +226,15 @@ class WatchManager:
         watcher = Watcher(
             stream, watch_id, watch_filter, start_revision or self._synced.cursor, allows_fragments, wants_progress
         )
-        if not self._quota.reserve(stream.usage, watcher.charged_bytes):
+        if not self._memory.reserve(stream.peer, watcher.charged_bytes):
             self.reject(stream, EtcdError.TOO_MANY_REQUESTS.message)
             return
         stream.call.send(responses.encode_created(self._header.write(store.revision), watcher.id_field))
         if stream not in self._streams:  # The send closed the stream.
-            self._quota.release(stream.usage, watcher.charged_bytes)
+            self._memory.release(stream.peer, watcher.charged_bytes)
             return
         if watcher.start_revision < store.compacted_revision:
-            self._quota.release(stream.usage, watcher.charged_bytes)
+            self._memory.release(stream.peer, watcher.charged_bytes)
             self._send_compacted(watcher)
             return
         if wants_progress:
@@ -369,7 +382,7 @@ class WatchManager:
         del stream.watchers[watcher.watch_id]
         self._watcher_count -= 1
         self._progress_due_ms.pop(watcher, None)
-        self._quota.release(stream.usage, watcher.charged_bytes)
+        self._memory.release(stream.peer, watcher.charged_bytes)
 
     def _cancel_oversized(self, watcher: Watcher) -> None:
         """Cancel a watcher whose next response would exceed the gRPC message limit."""
@@ -464,14 +477,17 @@ class WatchManager:
         if not self._step_scheduled:
             self._step_scheduled = True
             if self._step_delay_s:
-                asyncio.get_running_loop().call_later(self._step_delay_s, self._step)
+                asyncio.get_running_loop().call_later(self._step_delay_s, self._spawn_step)
             else:
-                asyncio.get_running_loop().call_soon(self._step)
+                self._spawn_step()
 
-    def _step(self) -> None:
+    def _spawn_step(self) -> None:
+        self._scheduler.spawn(self._step(), Priority.BULK, self)
+
+    def _step(self) -> Steps[None]:
         """Do a bounded amount of each kind of pending work.
 
-        This runs once per event loop iteration, so that other requests can run in between.
+        Each step is a new job, which starts in the next event loop iteration, after the events have been flushed.
         """
         self._step_scheduled = False
         self._cleanup_budget = self._step_budget
@@ -489,6 +505,7 @@ class WatchManager:
             self._step_fanout(*self._active_fanout)
         if self._unsynced.has_runnable() or self._active_fanout is not None or self._resuming or self._synced.merging:
             self._schedule_step()
+        yield 1
 
     def _clean_up_closed_streams(self) -> None:
         """Remove watchers of closed streams, within this iteration's cleanup budget."""
@@ -499,7 +516,7 @@ class WatchManager:
                 self._remove(watcher)
             if not stream.watchers:
                 del self._closed_streams[stream]
-                self._quota.release(stream.usage, STREAM_OVERHEAD_BYTES)
+                self._memory.release(stream.peer, STREAM_OVERHEAD_BYTES)
         self._schedule_step()
 
     def _resume_blocked(self) -> None:

@@ -13,7 +13,6 @@ from google.protobuf.message import DecodeError
 
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
-from quorate.services.etcd.watch.memory_quota import ConnectionWatchMemory
 from quorate.services.etcd.watch.range_index import NO_END, SINGLE_KEY
 from quorate.services.etcd.watch.watcher_group import Watcher, WatchFilter, WatchStreamState
 from quorate.wire.etcd import etcd_pb2 as pb
@@ -57,8 +56,8 @@ class WatchStream(WatchStreamState):
 
     __slots__ = ("_manager", "_next_id")
 
-    def __init__(self, manager: WatchRequestHandler, call: Call, usage: ConnectionWatchMemory) -> None:
-        super().__init__(call, usage)
+    def __init__(self, manager: WatchRequestHandler, call: Call) -> None:
+        super().__init__(call)
         self._manager = manager
         self._next_id = 0
 

@@ -16,9 +16,11 @@ from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from quorate.net.grpc.api import Call
-from quorate.services.etcd.watch.memory_quota import WATCHER_OVERHEAD_BYTES, ConnectionWatchMemory
 from quorate.services.etcd.watch.range_index import RangeIndex
 from quorate.services.etcd.watch.responses import watch_id_field
+
+WATCHER_OVERHEAD_BYTES: Final = 1 << 10
+"""Charged for each watcher, in addition to the size of its key range."""
 
 MERGE_BATCH_SIZE: Final = 2_000
 """Watchers that are moved between groups in one batch, which takes a few milliseconds."""
@@ -38,12 +40,12 @@ class WatchFilter(NamedTuple):
 class WatchStreamState:
     """The watchers of one etcd Watch call, and the call's flow-control state."""
 
-    __slots__ = ("blocked", "budget_bytes", "call", "last_resumed", "send_round", "usage", "user", "watchers")
+    __slots__ = ("blocked", "budget_bytes", "call", "last_resumed", "peer", "send_round", "user", "watchers")
 
-    def __init__(self, call: Call, usage: ConnectionWatchMemory) -> None:
+    def __init__(self, call: Call) -> None:
         self.call: Final = call
-        self.usage: Final = usage
-        """The memory usage of the call's connection."""
+        self.peer: Final = call.peer
+        """Identifies the connection to which the call's memory is charged."""
         self.watchers: dict[int, Watcher] = {}
         self.blocked: dict[Watcher, int] = {}
         """The watchers that wait for the client to read, each with the revision at which it will resume."""

@@ -6,7 +6,6 @@ znodes. The znode with the lowest sequence number holds the lock.
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -15,6 +14,7 @@ from itertools import islice, takewhile
 from types import MappingProxyType
 from typing import Final
 
+from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.services.common.browse import (
     HOLDER_CHANGED,
     MAX_CLAIMS_PER_QUEUE,
@@ -65,8 +65,13 @@ class ZnodeBrowser:
     """
 
     def __init__(
-        self, store: Store, watches: WatchManager[Connection], create_connection: Callable[[], Connection]
+        self,
+        store: Store,
+        watches: WatchManager[Connection],
+        create_connection: Callable[[], Connection],
+        scheduler: Scheduler,
     ) -> None:
+        self._scheduler = scheduler
         self._store = store
         self._watches = watches
         self._create_connection = create_connection
@@ -94,7 +99,7 @@ class ZnodeBrowser:
         smallest: list[bytes] = []
         while names := [*islice(children, SCAN_BATCH_SIZE)]:
             smallest = nsmallest(PAGE_SIZE + 1, [*smallest, *(name for name in names if name >= start)])
-            await asyncio.sleep(0)
+            await self._scheduler.turn(Priority.BACKGROUND, self._store)
         return smallest
 
     async def _search(self, parent: bytes, start: bytes, search: bytes) -> list[bytes]:
@@ -115,7 +120,7 @@ class ZnodeBrowser:
                 if child.children:
                     stack.append(path)
                 if scanned % SCAN_BATCH_SIZE == 0:
-                    await asyncio.sleep(0)
+                    await self._scheduler.turn(Priority.BACKGROUND, self._store)
         return sorted(matches)
 
     async def item(self, path: bytes, with_value: bool) -> KeyDetails | None:
@@ -149,7 +154,7 @@ class ZnodeBrowser:
             for path in islice([*paths], MAX_SCANNED_EPHEMERALS - scanned):
                 scanned += 1
                 if scanned % SCAN_BATCH_SIZE == 0:
-                    await asyncio.sleep(0)
+                    await self._scheduler.turn(Priority.BACKGROUND, self._store)
                 if (match := _CLAIM_PATH.fullmatch(path)) is not None:
                     claims_by_parent.setdefault(match[1], []).append((int(match[3]), match[2], path))
         return [

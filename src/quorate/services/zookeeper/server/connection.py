@@ -5,7 +5,7 @@ be in flight. A read is answered immediately from the local store, unless the co
 case, parsing pauses at the read until the last write is answered, so the read sees all earlier writes of the connection
 and no later ones. Replies are therefore in request order without a reply queue.
 
-Large replies are built in steps (see `background_work`). Nothing is written to the socket in the meantime, so later
+Large replies are built in steps (see `scheduler`). Nothing is written to the socket in the meantime, so later
 output stays behind them.
 
 Each reason to pause parsing is a bit in `pause_reasons`. Bytes that arrive during a pause are buffered in `backlog`,
@@ -49,8 +49,6 @@ MAX_CONNECT_BYTES: Final = 256
 MAX_BACKLOG_BYTES: Final = 64 << 10
 LARGE_REPLY_BYTES: Final = 16 << 10
 """Replies of at least this size are passed to the transport separately, to avoid copying them."""
-REQUEST_COST_BYTES: Final = 200
-"""The fixed cost of one request, expressed as the number of reply bytes that take the same time."""
 REPLY_BUDGET_BYTES: Final = 256 << 10
 """After producing this many reply bytes in one pass, parsing pauses until they are flushed."""
 
@@ -225,7 +223,7 @@ class Connection(asyncio.Protocol):
         self.pause(PauseReason.SLOW_CLIENT)
 
     def on_budget_exceeded(self) -> None:
-        """Abort the connection because the shared buffer limit is exceeded (see `quorate.net.server.output_budget`)."""
+        """Abort the connection because the shared buffer limit is exceeded (see `quorate.runtime.memory`)."""
         self.fail("unsent", "is the slowest client, and the total buffer limit for all clients is exceeded")
 
     def resume_writing(self) -> None:
@@ -399,11 +397,9 @@ class Connection(asyncio.Protocol):
                 self.pause_reasons |= PauseReason.BUDGET_EXHAUSTED
                 break
         self.has_large_reply |= produced_bytes > count * LARGE_REPLY_BYTES
-        self.scheduler.produced_bytes += produced_bytes + count * REQUEST_COST_BYTES
         self.request_count += count
         context.counters.requests += count
-        if not self.is_flush_scheduled:
-            self.scheduler.schedule(self)
+        self.scheduler.schedule(self)
         return offset
 
     def _ping(self) -> None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 from typing import Final, Generic, TypeVar
 
-from quorate.net.server.output_budget import BufferBudget
-from quorate.net.server.standalone_input_scheduler import default_input_scheduler
+from quorate.net.server.input_scheduler import InputScheduler
 from quorate.runtime.log_throttle import LogLimiter
+from quorate.runtime.memory import BUFFERS
 from quorate.services.api import FrontendConfig, Group, Waiter
 from quorate.services.common import keepalive_batches
-from quorate.services.zookeeper.server.background_work import ChildListCache
+from quorate.services.zookeeper.server.child_lists import ChildListCache
 from quorate.services.zookeeper.server.stats import ServerStats
 from quorate.services.zookeeper.server.watches import WatchManager
 from quorate.services.zookeeper.store.store import Store
@@ -36,8 +36,8 @@ class ServerContext(Generic[C]):
         self.store = store
         self.group = group
         self.config = config
-        self.input_scheduler = config.input_scheduler or default_input_scheduler()
-        self.watches: WatchManager[C] = WatchManager()
+        self.input_scheduler = InputScheduler(config.scheduler, config.memory)
+        self.watches: WatchManager[C] = WatchManager(config.memory)
         self.keepalives = keepalive_batches.KeepAliveBatcher()
         self.counters = ServerStats()
         self.commands: list[bytes] = []
@@ -47,7 +47,7 @@ class ServerContext(Generic[C]):
         self.has_multi = False
         """Whether `commands` contains a multi."""
         self.min_in_flight = min(MIN_IN_FLIGHT_WRITES, config.limits.max_requests_in_flight)
-        self.output_budget = BufferBudget()
+        self.output_budget = config.memory.for_use(BUFFERS)
         self.child_lists = ChildListCache()
         self._log_limiter = LogLimiter()
 

@@ -16,7 +16,7 @@ from types import MappingProxyType
 from typing import Any, Final, Protocol, TypeAlias
 
 from quorate.runtime.steps import Steps
-from quorate.services.zookeeper.server.background_work import NAME_BATCH_SIZE
+from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.watches import WatchKind
 from quorate.services.zookeeper.store.costs import sort_in_steps

@@ -1,27 +1,22 @@
 """Batches the work of all ZooKeeper connections into one callback per event-loop iteration.
 
-The callback resumes paused connections, advances background work, lets the frontend submit all pending commands
-in one call, and then writes to each socket once.
+The callback resumes paused connections, lets the frontend submit all pending commands in one call, and then writes to
+each socket once. A change can affect thousands of connections, each of which may have requested a megabyte, so the
+node's scheduler takes over the connections for which there is no time. It also runs the *tasks*: large replies and the
+removal of watches. A large reply reflects the state at the time of the request, and later output waits behind it.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Final, Protocol
+from typing import Protocol
 
-from quorate.net.server.input_scheduler import InputScheduler
+from quorate.runtime.scheduler import TURN_WORK, Priority, Scheduler, Worker
 from quorate.runtime.steps import Steps
-from quorate.services.zookeeper.server.background_work import BackgroundTasks
 from quorate.services.zookeeper.store.store import Store
-
-RESUME_BUDGET_BYTES: Final = 1 << 20
-"""Once this many reply bytes were produced, the remaining connections are resumed in the next iteration."""
-FLUSH_BUDGET_S: Final = 0.01
-"""Time limit for flushing in one iteration. A change can affect thousands of connections, each of which may have
-requested a megabyte.
-"""
 
 
 class SchedulableConnection(Protocol):
@@ -38,19 +33,18 @@ class SchedulableConnection(Protocol):
 
 
 class ConnectionScheduler:
-    """Resumes and flushes ZooKeeper connections at the end of an event loop iteration, within a budget."""
+    """Resumes and flushes ZooKeeper connections at the end of an event loop iteration, and runs their tasks."""
 
-    def __init__(self, store: Store, input_scheduler: InputScheduler, before_flush: Callable[[], None]) -> None:
+    def __init__(self, store: Store, scheduler: Scheduler, before_flush: Callable[[], None]) -> None:
         self._store = store
-        self._input_scheduler = input_scheduler
+        self._scheduler = scheduler
         self._before_flush = before_flush
         self.resumable: list[SchedulableConnection] = []
         """Paused connections that may continue to parse requests."""
-        self.produced_bytes = 0
-        """The size of the responses that resumed connections produced in this iteration."""
         self.store_waiters: list[Callable[[], None]] = []
         """Callbacks that wait until the store has no partly applied command."""
-        self._tasks = BackgroundTasks()
+        self._tasks: deque[Steps[None]] = deque()
+        self._task_worker = Worker(scheduler, Priority.BULK, self._advance_tasks)
         self._to_flush: list[SchedulableConnection] = []
         self._is_run_scheduled = False
 
@@ -70,50 +64,40 @@ class ConnectionScheduler:
     def run(self) -> None:
         """Do the work that has accumulated since the last call."""
         self._is_run_scheduled = False
-        self.produced_bytes = 0
         if self.resumable:
             resumable, self.resumable = self.resumable, []
-            for index, connection in enumerate(resumable):
-                if self.produced_bytes > RESUME_BUDGET_BYTES:
-                    self.resumable = [*resumable[index:], *self.resumable]
-                    self.wake()
-                    break
-                connection.resume()
-        if self._tasks:
-            if self._store.tree.undo is None:
-                self._advance_tasks()
-            elif self._advance_tasks not in self.store_waiters:
-                self.store_waiters.append(self._advance_tasks)
+            self._scheduler.start(_resume_each(resumable), Priority.FOREGROUND, self)
         self._before_flush()
         to_flush, self._to_flush = self._to_flush, []
         if len(to_flush) == 1:
             to_flush[0].flush()
         elif to_flush:
-            self._flush(to_flush)
-
-    def _flush(self, connections: list[SchedulableConnection]) -> None:
-        """Flush connections until the time budget is used up, starting with those that have no large replies."""
-        connections.sort(key=attrgetter("has_large_reply"))
-        clock = self._input_scheduler.clock
-        deadline_s = clock() + FLUSH_BUDGET_S
-        for flushed, connection in enumerate(connections, 1):
-            connection.flush()
-            if clock() > deadline_s:
-                self._to_flush = connections[flushed:] + self._to_flush
-                break
-        if self._to_flush:
-            self.wake()
+            self._scheduler.start(_flush_each(to_flush), Priority.CONTROL, self)
 
     def start_task(self, steps: Steps[None]) -> None:
-        """Start an incremental task, and continue it in later iterations if necessary."""
-        self._tasks.start(steps)
-        if self._tasks:
-            self.wake()
+        """Run the first step of a task now, and the others while no command is partly applied."""
+        if next(steps, None) is not None:
+            self._tasks.append(steps)
+            self._task_worker.wake()
 
-    def _advance_tasks(self) -> None:
-        self._tasks.advance()
-        if self._tasks:
-            self.wake()
+    def _advance_tasks(self) -> Steps[None]:
+        while self._tasks and self._store.tree.undo is None:
+            steps, work = self._tasks.popleft(), 0
+            for step_work in steps:
+                work += step_work
+                if work >= TURN_WORK:
+                    self._tasks.append(steps)
+                    break
+            yield work
+        if self._tasks and self._continue_tasks not in self.store_waiters:
+            self.store_waiters.append(self._continue_tasks)
+
+    def _continue_tasks(self) -> None:
+        """Advance the tasks before the next command starts, and leave the rest to the worker."""
+        for work in self._advance_tasks():
+            if not self._scheduler.has_time(work):
+                self._task_worker.wake()
+                return
 
     def resume_store_waiters(self) -> None:
         """Run the callbacks in `store_waiters` if no command is partly applied.
@@ -125,3 +109,16 @@ class ConnectionScheduler:
             callbacks, self.store_waiters = self.store_waiters, []
             for callback in callbacks:
                 callback()
+
+
+def _resume_each(connections: list[SchedulableConnection]) -> Steps[None]:
+    for connection in connections:
+        connection.resume()
+        yield 1_000 if connection.has_large_reply else 1  # A large reply costs its time later, in the flush.
+
+
+def _flush_each(connections: list[SchedulableConnection]) -> Steps[None]:
+    """Flush one connection per step, starting with those that have no large replies."""
+    for connection in sorted(connections, key=attrgetter("has_large_reply")):
+        connection.flush()
+        yield 1

@@ -22,6 +22,7 @@ import enum
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Generic, TypeAlias, TypeVar
 
+from quorate.runtime.memory import WATCHES, MemoryBudget
 from quorate.runtime.steps import Steps
 
 W = TypeVar("W")
@@ -37,6 +38,8 @@ Event: TypeAlias = tuple[int, bytes]
 
 WATCH_OVERHEAD_BYTES: Final = 600
 """Approximate memory that a watch uses in addition to its path."""
+WATCH_MEMORY: Final = WATCHES._replace(share=2 * WATCHES.share)
+"""Twice the usual share, because ZooKeeper clients that cache a subtree often set watches on each of its znodes."""
 
 
 class WatchKind(enum.IntEnum):
@@ -49,41 +52,12 @@ class WatchKind(enum.IntEnum):
     RECURSIVE = 5
 
 
-class WatchBudget(Generic[W]):
-    """Limits the memory that ZooKeeper watches use on one node, both per watcher and in total."""
-
-    __slots__ = ("_bytes_by_watcher", "_total_bytes", "max_total_bytes", "max_watcher_bytes")
-
-    def __init__(self) -> None:
-        self.max_total_bytes = 512 << 20
-        self.max_watcher_bytes = 128 << 20
-        self._total_bytes = 0
-        self._bytes_by_watcher: dict[W, int] = {}
-
-    def add(self, watcher: W, path: bytes) -> bool:
-        """Account for a new watch. Return False, and change nothing, if it would exceed a limit."""
-        size = WATCH_OVERHEAD_BYTES + len(path)
-        watcher_bytes = self._bytes_by_watcher.get(watcher, 0) + size
-        if watcher_bytes > self.max_watcher_bytes or self._total_bytes + size > self.max_total_bytes:
-            return False
-        self._bytes_by_watcher[watcher] = watcher_bytes
-        self._total_bytes += size
-        return True
-
-    def remove(self, watcher: W, path: bytes) -> None:
-        size = WATCH_OVERHEAD_BYTES + len(path)
-        self._total_bytes -= size
-        self._bytes_by_watcher[watcher] -= size
-        if not self._bytes_by_watcher[watcher]:
-            del self._bytes_by_watcher[watcher]
-
-
 class WatchTable(Generic[W]):
     """A two-way index of the ZooKeeper watches of one kind, from paths to watchers and from watchers to paths."""
 
     __slots__ = ("_budget", "by_path", "by_watcher")
 
-    def __init__(self, budget: WatchBudget[W]) -> None:
+    def __init__(self, budget: MemoryBudget) -> None:
         self.by_path: dict[bytes, dict[W, None]] = {}
         self.by_watcher: dict[W, dict[bytes, None]] = {}
         self._budget = budget
@@ -93,7 +67,7 @@ class WatchTable(Generic[W]):
         paths = self.by_watcher.get(watcher)
         if paths is not None and path in paths:
             return True
-        if not self._budget.add(watcher, path):
+        if not self._budget.reserve(watcher, WATCH_OVERHEAD_BYTES + len(path)):
             return False
         if paths is None:
             paths = self.by_watcher[watcher] = {}
@@ -123,7 +97,7 @@ class WatchTable(Generic[W]):
         return watcher in self.by_path.get(path, ())
 
     def _remove_from_watcher(self, watcher: W, path: bytes) -> None:
-        self._budget.remove(watcher, path)
+        self._budget.release(watcher, WATCH_OVERHEAD_BYTES + len(path))
         paths = self.by_watcher[watcher]
         del paths[path]
         if not paths:
@@ -138,12 +112,12 @@ class WatchManager(Generic[W]):
         *("tables", "watch_children", "watch_data", "watch_persistent", "watch_recursive"),
     )
 
-    def __init__(self) -> None:
-        self.budget: WatchBudget[W] = WatchBudget()
-        self._data = WatchTable(self.budget)
-        self._child = WatchTable(self.budget)
-        self._persistent = WatchTable(self.budget)
-        self._recursive = WatchTable(self.budget)
+    def __init__(self, memory: MemoryBudget) -> None:
+        self.budget = memory.for_use(WATCH_MEMORY)
+        self._data: WatchTable[W] = WatchTable(self.budget)
+        self._child: WatchTable[W] = WatchTable(self.budget)
+        self._persistent: WatchTable[W] = WatchTable(self.budget)
+        self._recursive: WatchTable[W] = WatchTable(self.budget)
         self.tables = (self._data, self._child, self._persistent, self._recursive)
         self.watch_data: Callable[[bytes, W], bool] = self._data.add
         """Sets a data watch for (path, watcher), as getData and exists do.

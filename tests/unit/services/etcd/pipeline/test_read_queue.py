@@ -8,22 +8,13 @@ import pytest
 from google.protobuf.message import Message
 
 from quorate.consensus.api.replica import Leadership, Role
+from quorate.runtime.memory import READS, RESPONSES, MemoryBudget
+from quorate.runtime.scheduler import INLINE_SHARE_S, SHARES_S, WORK_UNIT_S, Priority
 from quorate.runtime.steps import Steps
 from quorate.services.etcd.mvcc.costs import STEP_COST
 from quorate.services.etcd.mvcc.response_parts import ResponseParts
-from quorate.services.etcd.pipeline.read_queue import (
-    CLIENT_TIMEOUT_MS,
-    ITERATION_BUDGET,
-    MAX_PENDING_BYTES,
-    VERSIONS_PER_MS,
-)
-from quorate.services.etcd.pipeline.read_scheduler import (
-    MAX_ACTIVE_PER_CONNECTION,
-    MAX_BUFFERED_BYTES,
-    MAX_SHORT_READ_COST,
-    ROUND_ROBIN_WIDTH,
-    SCHEDULER_BUDGET,
-)
+from quorate.services.etcd.pipeline.large_reads import MAX_ACTIVE_PER_CONNECTION, MAX_SHORT_READ_COST, ROUND_ROBIN_WIDTH
+from quorate.services.etcd.pipeline.read_queue import CLIENT_TIMEOUT_MS, VERSIONS_PER_MS
 from quorate.services.etcd.store import auth_store
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.result import Result
@@ -31,6 +22,11 @@ from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 from tests.support.etcd.frontend_fakes import TIMEOUT_MS, FakeUnaryCall, PipelineHarness
 from tests.support.etcd.store_helpers import put
+
+ITERATION_BUDGET = round(INLINE_SHARE_S / WORK_UNIT_S)
+BULK_BUDGET = round(SHARES_S[Priority.BULK] / WORK_UNIT_S)
+MAX_PENDING_BYTES = MemoryBudget().for_use(READS).limit_bytes
+MAX_BUFFERED_BYTES = MemoryBudget().for_use(RESPONSES).limit_bytes // 2
 
 
 def test_reads_of_one_iteration_share_one_read_index() -> None:
@@ -179,7 +175,7 @@ def test_read_deferred_for_slow_client_times_out() -> None:
     harness.tick(1)
     assert slow.responses == ["etcdserver: request timed out"]
     assert harness.reads.pending_count() == 0
-    assert harness.reads._pending_bytes == 0
+    assert harness.memory.used_bytes == 0
 
 
 def test_slow_clients_cannot_fill_read_queue() -> None:
@@ -199,7 +195,7 @@ def test_slow_clients_cannot_fill_read_queue() -> None:
 
 def test_long_reads_of_one_connection_cannot_fill_read_queue() -> None:
     harness = PipelineHarness()
-    clients = [harness.read_long(SCHEDULER_BUDGET, size_bytes=MAX_PENDING_BYTES // 12) for _ in range(12)]
+    clients = [harness.read_long(BULK_BUDGET, size_bytes=MAX_PENDING_BYTES // 12) for _ in range(12)]
     for client in clients:
         client.peer = "one connection"
     harness.run_iteration()
@@ -214,7 +210,7 @@ def test_long_reads_of_one_connection_cannot_fill_read_queue() -> None:
 
 def test_long_read_spans_iterations_without_blocking_short_reads() -> None:
     harness = PipelineHarness()
-    long_read = harness.read_long(3 * SCHEDULER_BUDGET)
+    long_read = harness.read_long(3 * BULK_BUDGET)
     harness.run_iteration()
     harness.read_index_callbacks[0](True)
     iterations = 0
@@ -227,12 +223,12 @@ def test_long_read_spans_iterations_without_blocking_short_reads() -> None:
         assert small.responses == ["revision 7"]
     assert iterations >= 3
     assert harness.reads.pending_count() == 0
-    assert harness.reads._pending_bytes == 0
+    assert harness.memory.used_bytes == 0
 
 
 def test_serializable_long_read_spans_iterations() -> None:
     harness = PipelineHarness()
-    long_read = harness.read_long(3 * SCHEDULER_BUDGET, serializable=True)
+    long_read = harness.read_long(3 * BULK_BUDGET, serializable=True)
     iterations = 0
     while not long_read.responses:
         harness.run_iteration()
@@ -256,13 +252,13 @@ def test_cheap_read_does_not_wait_for_expensive_reads() -> None:
     """This holds however many expensive reads there are, and the oldest of them finish before the newest."""
     harness = PipelineHarness()
     greedy = [harness.read_long(10 * MAX_SHORT_READ_COST, serializable=True) for _ in range(3 * ROUND_ROBIN_WIDTH)]
-    for _ in range(3 * ROUND_ROBIN_WIDTH * MAX_SHORT_READ_COST // SCHEDULER_BUDGET * 3):
+    for _ in range(3 * ROUND_ROBIN_WIDTH * MAX_SHORT_READ_COST // BULK_BUDGET * 3):
         harness.run_iteration()
     assert not any(client.responses for client in greedy)
     latest = [harness.read_long(10 * MAX_SHORT_READ_COST, serializable=True) for _ in range(10)]
     for _ in range(100):
         harness.run_iteration()
-    cheap_read = harness.read_long(2 * SCHEDULER_BUDGET, serializable=True)
+    cheap_read = harness.read_long(2 * BULK_BUDGET, serializable=True)
     for _ in range(5):
         harness.run_iteration()
     assert cheap_read.responses == ["revision 7"]
@@ -285,8 +281,8 @@ def test_no_new_read_starts_while_buffer_limit_is_exceeded() -> None:
 
 def test_long_read_does_not_start_until_slow_client_resumes() -> None:
     harness = PipelineHarness()
-    slow = harness.read_long(SCHEDULER_BUDGET)
-    other = harness.read_long(SCHEDULER_BUDGET)
+    slow = harness.read_long(BULK_BUDGET)
+    other = harness.read_long(BULK_BUDGET)
     slow.is_reading = False
     harness.run_iteration()
     harness.read_index_callbacks[0](True)
@@ -312,7 +308,7 @@ def test_deferred_read_is_denied_after_permission_is_revoked() -> None:
         apply_auth_change(auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=name, role="root"))
     apply_auth_change(auth_store.ENABLE, pb.AuthEnableRequest())
     first, short, cancelled = (
-        harness.read_long(cost, serializable=True, principal_name="ann") for cost in (2 * SCHEDULER_BUDGET, 100, 100)
+        harness.read_long(cost, serializable=True, principal_name="ann") for cost in (2 * BULK_BUDGET, 100, 100)
     )
     short.is_reading = cancelled.is_reading = False
     while harness.scheduled_flushes:
@@ -345,14 +341,14 @@ def test_active_long_reads_per_connection_are_limited() -> None:
         read = PinnedRead(partial(steps, number))
         harness.reads.complete_write(client, read)
     while harness.reads.pending_count():
-        harness.reads.flush()
+        harness.run_iteration()
         assert len(set(started)) - sum(bool(client.responses) for client in clients) <= MAX_ACTIVE_PER_CONNECTION
     assert all(client.responses for client in clients)
 
 
 def test_cancelled_long_read_is_abandoned() -> None:
     harness = PipelineHarness()
-    cancelled, late = harness.read_long(5 * SCHEDULER_BUDGET), harness.read_long(5 * SCHEDULER_BUDGET)
+    cancelled, late = harness.read_long(5 * BULK_BUDGET), harness.read_long(5 * BULK_BUDGET)
     harness.run_iteration()
     harness.read_index_callbacks[0](True)
     harness.run_iteration()
@@ -365,14 +361,14 @@ def test_cancelled_long_read_is_abandoned() -> None:
     harness.run_iteration()
     assert not harness.scheduled_flushes
     assert harness.reads.pending_count() == 0
-    assert harness.reads._pending_bytes == 0
+    assert harness.memory.used_bytes == 0
 
 
 def test_the_timeout_of_a_long_read_grows_with_the_store() -> None:
     harness = PipelineHarness()
     for number in range(10 * VERSIONS_PER_MS):
         put(harness.store, b"%d" % number, b"")
-    client = harness.read_long(5 * SCHEDULER_BUDGET, serializable=True)
+    client = harness.read_long(5 * BULK_BUDGET, serializable=True)
     harness.tick(TIMEOUT_MS + 9)
     assert client.responses == []
     harness.tick(1)
@@ -381,13 +377,14 @@ def test_the_timeout_of_a_long_read_grows_with_the_store() -> None:
 
 def test_shutdown_fails_deferred_and_long_reads() -> None:
     harness = PipelineHarness()
-    unread, long_read = harness.read_short(), harness.read_long(5 * SCHEDULER_BUDGET)
+    unread, long_read = harness.read_short(), harness.read_long(5 * BULK_BUDGET)
     unread.is_reading = False
     harness.run_iteration()
     harness.read_index_callbacks[0](True)
     harness.run_iteration()
     harness.reads.stop()
     assert (unread.responses, long_read.responses) == ([EtcdError.STOPPED.message],) * 2
+    assert harness.memory.used_bytes == 0
 
 
 def test_shutdown_fails_reads_awaiting_read_index() -> None:
@@ -401,7 +398,7 @@ def test_shutdown_fails_reads_awaiting_read_index() -> None:
 
 def test_queued_anonymous_read_fails_if_authentication_is_enabled_before_it_runs() -> None:
     harness = PipelineHarness()
-    client = harness.read_long(3 * SCHEDULER_BUDGET, serializable=True)
+    client = harness.read_long(3 * BULK_BUDGET, serializable=True)
     for opcode, request in [
         (auth_store.ADD_USER, pb.AuthUserAddRequest(name="root", hashedPassword="cm9vdA==")),
         (auth_store.GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root")),

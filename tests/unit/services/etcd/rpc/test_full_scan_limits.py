@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from quorate.runtime.scheduler import Scheduler
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.rpc import maintenance
 from quorate.services.etcd.rpc.maintenance import MAX_EXPORTS, MaintenanceServer
@@ -27,7 +28,9 @@ class MaintenanceHarness:
         self.store = Store()
         pipeline: Any = PipelineHarness()
         pipeline.describe = lambda: {"applied_index": 1}
-        self._maintenance = MaintenanceServer(self.store, pipeline, unused, unused, unused, HeaderWriter(1, 2), 1 << 20)
+        self._maintenance = MaintenanceServer(
+            self.store, pipeline, unused, unused, unused, HeaderWriter(1, 2), 1 << 20, Scheduler()
+        )
 
     def start_call(self, method: str, *, reads: bool = True) -> RecordedCall:
         call = RecordedCall()

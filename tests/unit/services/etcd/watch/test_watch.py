@@ -14,7 +14,8 @@ from quorate.net.grpc.api import StreamingMethod
 from quorate.net.grpc.status import Code
 from quorate.services.etcd.pipeline.async_handlers import RpcError
 from quorate.services.etcd.rpc.local_client import WATCH_PATH, LocalClient
-from quorate.services.etcd.watch import bulk_fanout, memory_quota
+from quorate.services.etcd.watch import bulk_fanout
+from quorate.services.etcd.watch.manager import STREAM_OVERHEAD_BYTES
 from quorate.services.etcd.watch.watcher_group import Watcher
 from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.recorded_call import RecordedCall
@@ -225,11 +226,8 @@ def test_malformed_request_ends_stream_and_empty_request_is_ignored(harness: Wat
     assert harness.manager.watcher_count() == 0
 
 
-def test_watch_memory_is_limited_per_connection_and_per_node(
-    harness: WatchHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(memory_quota, "MAX_CONNECTION_BYTES", 10_000)
-    monkeypatch.setattr(memory_quota, "MAX_NODE_BYTES", 15_000)
+def test_watch_memory_is_limited_per_connection_and_per_node(harness: WatchHarness) -> None:
+    harness.memory.connection_limit_bytes, harness.memory.limit_bytes = 10_000, 15_000
     first, second = harness.open(), harness.open("elsewhere")
     first.create(bytes(4_000))
     first.create(bytes(4_000))
@@ -357,11 +355,9 @@ def test_watch_canceled_by_server_unblocks_progress_response(monkeypatch: pytest
         ]
 
 
-def test_local_client_watch_raises_when_memory_quota_is_exceeded(
-    harness: WatchHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_local_client_watch_raises_when_memory_quota_is_exceeded(harness: WatchHarness) -> None:
     """Regression test: a lock waiter mistook the rejection for a compaction and retried in a busy loop."""
-    monkeypatch.setattr(memory_quota, "MAX_CONNECTION_BYTES", memory_quota.STREAM_OVERHEAD_BYTES)
+    harness.memory.connection_limit_bytes = STREAM_OVERHEAD_BYTES
     harness.apply(put(b"a"), put(b"a"), compact(3))
 
     async def follow(start_revision: int) -> None:
@@ -372,7 +368,7 @@ def test_local_client_watch_raises_when_memory_quota_is_exceeded(
 
     with pytest.raises(RpcError, match="too many requests"):
         harness.run(follow(0))
-    monkeypatch.undo()
+    harness.memory.connection_limit_bytes = harness.memory.limit_bytes
     harness.run(follow(2))
 
 

@@ -9,10 +9,9 @@ import asyncio
 
 import pytest
 
-from quorate.services.zookeeper.server.background_work import NAME_BATCH_SIZE
+from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
 from quorate.services.zookeeper.server.connection import REPLY_BUDGET_BYTES, Connection
 from quorate.services.zookeeper.server.handlers import MAX_IDENTITIES, MAX_MULTI_READ_OPERATIONS
-from quorate.services.zookeeper.server.scheduler import RESUME_BUDGET_BYTES
 from quorate.services.zookeeper.server.session_manager import MAX_EXPIRIES_PER_TICK
 from quorate.wire.zookeeper.jute import JuteReader, pack_buffer, pack_strings
 from quorate.wire.zookeeper.protocol import (
@@ -116,7 +115,7 @@ def test_watches_over_budget_are_rejected_until_budget_is_freed() -> None:
         async with Cluster() as cluster:
             raw = await RawClient.open(cluster.endpoints[0])
             budget = cluster.nodes[1].frontend.watches.budget
-            budget.max_watcher_bytes = 3_000
+            budget.connection_limit_bytes = 3_000
             assert (await raw.call(1, Op.EXISTS, read_record(b"/" + b"a" * 2_000, True)))[0] == NO_NODE
             for op, record in (
                 (Op.EXISTS, read_record(b"/b", True)),
@@ -131,7 +130,7 @@ def test_watches_over_budget_are_rejected_until_budget_is_freed() -> None:
             assert (await raw.event())[0] == 1 and (await raw.reply())[0] == 4
             assert (await raw.call(5, Op.GET_DATA, read_record(b"/", True)))[0] == 0
             other = await RawClient.open(cluster.endpoints[0])
-            budget.max_total_bytes = 1_500
+            budget.limit_bytes = 1_500
             assert (await other.call(1, Op.EXISTS, read_record(b"/b", True)))[0] == NO_NODE
             assert (await other.call(2, Op.EXISTS, read_record(b"/c", True)))[0] == THROTTLED
             # Clients ignore the reply to setWatches, so the server closes the connection instead of returning an error.
@@ -159,7 +158,7 @@ def test_many_watches_are_restored_and_removed_incrementally() -> None:
             raw.close()
             assert (await other.call(1, Op.CREATE, Create(b"/4998", b"").encode()))[0] == 0
             assert await other.is_silent(0.1)
-            assert watches.count() == 0 and watches.budget._total_bytes == 0
+            assert watches.count() == 0 and watches.budget.used_bytes == 0
 
     on_simulated_loop(scenario)
 
@@ -181,7 +180,7 @@ def test_slowest_reader_is_closed_when_total_buffer_limit_is_exceeded() -> None:
     async def scenario() -> None:
         async with Cluster() as cluster:
             frontend = cluster.nodes[1].frontend
-            frontend.context.output_budget.max_bytes = 5_000_000
+            frontend.context.output_budget.limit_bytes = 5_000_000
             active_client = await RawClient.open(cluster.endpoints[0])
             await active_client.call(1, Op.CREATE, Create(b"/big", bytes(1_000_000)).encode())
             stalled_clients = [await RawClient.open(cluster.endpoints[0]) for _ in range(10)]
@@ -205,7 +204,7 @@ def test_clients_are_closed_when_buffered_requests_exceed_total_limit(fraction: 
     async def scenario() -> None:
         async with Cluster() as cluster:
             frontend = cluster.nodes[1].frontend
-            frontend.context.output_budget.max_bytes = 2_500_000
+            frontend.context.output_budget.limit_bytes = 2_500_000
             active_client = await RawClient.open(cluster.endpoints[0])
             assert (await active_client.call(1, Op.CREATE, Create(b"/big", b"").encode()))[0] == 0
             frame = pack_buffer(REQUEST_HEADER.pack(1, Op.SET_DATA) + SetData(b"/big", bytes(1_000_000)).encode())
@@ -220,7 +219,7 @@ def test_clients_are_closed_when_buffered_requests_exceed_total_limit(fraction: 
             for raw in clients[2:]:
                 raw.send_bytes(frame[int(fraction * len(frame)) :])
                 assert (await raw.reply())[0] == 1
-            assert frontend.context.output_budget._total_bytes == 0
+            assert frontend.context.output_budget.used_bytes == 0
 
     on_simulated_loop(scenario)
 
@@ -272,21 +271,21 @@ def test_acl_entry_count_is_limited() -> None:
     on_simulated_loop(scenario)
 
 
-def test_resumed_clients_share_a_reply_budget_per_loop_iteration() -> None:
+def test_resumed_clients_share_a_reply_budget_per_loop_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with Cluster() as cluster:
             frontend = cluster.nodes[1].frontend
             clients = [await RawClient.open(cluster.endpoints[0]) for _ in range(20)]
             await clients[0].call(1, Op.CREATE, Create(b"/big", bytes(200_000)).encode())
-            peak_bytes = 0
-            original_run = frontend.scheduler.run
+            peak_count = 0
+            original_resume = Connection.resume
 
-            def spy_run() -> None:
-                nonlocal peak_bytes
-                original_run()
-                peak_bytes = max(peak_bytes, frontend.scheduler.produced_bytes)
+            def spy_resume(connection: Connection) -> None:
+                nonlocal peak_count
+                original_resume(connection)
+                peak_count = max(peak_count, sum(other.has_large_reply for other in frontend.connections))
 
-            frontend.scheduler.run = spy_run  # type: ignore[method-assign]
+            monkeypatch.setattr(Connection, "resume", spy_resume)
             cluster.hold()
             for raw in clients:
                 raw.cork()
@@ -299,7 +298,7 @@ def test_resumed_clients_share_a_reply_budget_per_loop_iteration() -> None:
             cluster.release()
             for raw in clients:
                 assert [(await raw.reply())[0] for _ in range(10)] == [*range(10)]
-            assert RESUME_BUDGET_BYTES < peak_bytes < RESUME_BUDGET_BYTES + 2 * REPLY_BUDGET_BYTES + 400_000
+            assert 1 < peak_count < 15, "the connections must not all hold unwritten replies at once"
 
     on_simulated_loop(scenario)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from quorate.runtime.memory import MemoryBudget
 from quorate.runtime.steps import run_to_completion
 from quorate.services.zookeeper.server.watches import (
     NODE_CHILDREN_CHANGED,
@@ -14,7 +15,7 @@ from quorate.services.zookeeper.server.watches import (
 
 
 def test_a_watch_fires_once() -> None:
-    watches: WatchManager[str] = WatchManager()
+    watches: WatchManager[str] = WatchManager(MemoryBudget())
     watches.watch_data(b"/a", "ann")
     watches.watch_data(b"/a", "ann")
     assert list(watches.fire(NODE_DATA_CHANGED, b"/a")) == ["ann"]
@@ -23,14 +24,14 @@ def test_a_watch_fires_once() -> None:
 
 
 def test_watchers_are_notified_in_registration_order() -> None:
-    watches: WatchManager[str] = WatchManager()
+    watches: WatchManager[str] = WatchManager(MemoryBudget())
     for name in ("cid", "ann", "bob"):
         watches.watch_data(b"/a", name)
     assert list(watches.fire(NODE_DATA_CHANGED, b"/a")) == ["cid", "ann", "bob"]
 
 
 def test_data_and_child_watches_are_independent() -> None:
-    watches: WatchManager[str] = WatchManager()
+    watches: WatchManager[str] = WatchManager(MemoryBudget())
     watches.watch_data(b"/a", "ann")
     watches.watch_children(b"/a", "bob")
     assert list(watches.fire(NODE_CHILDREN_CHANGED, b"/a")) == ["bob"]
@@ -38,13 +39,13 @@ def test_data_and_child_watches_are_independent() -> None:
 
 
 def test_creation_fires_an_exists_watch() -> None:
-    watches: WatchManager[str] = WatchManager()
+    watches: WatchManager[str] = WatchManager(MemoryBudget())
     watches.watch_data(b"/a", "ann")
     assert list(watches.fire(NODE_CREATED, b"/a")) == ["ann"]
 
 
 def test_deletion_fires_data_and_child_watches_once_per_watcher() -> None:
-    watches: WatchManager[str] = WatchManager()
+    watches: WatchManager[str] = WatchManager(MemoryBudget())
     watches.watch_data(b"/a", "ann")
     watches.watch_children(b"/a", "ann")
     watches.watch_children(b"/a", "bob")
@@ -53,7 +54,7 @@ def test_deletion_fires_data_and_child_watches_once_per_watcher() -> None:
 
 
 def test_remove_watcher_removes_all_of_its_watches() -> None:
-    watches: WatchManager[str] = WatchManager()
+    watches: WatchManager[str] = WatchManager(MemoryBudget())
     watches.watch_data(b"/a", "ann")
     watches.watch_data(b"/a", "bob")
     watches.watch_children(b"/b", "ann")
@@ -64,7 +65,7 @@ def test_remove_watcher_removes_all_of_its_watches() -> None:
 
 
 def test_persistent_and_recursive_watches_fire_repeatedly() -> None:
-    watches: WatchManager[str] = WatchManager()
+    watches: WatchManager[str] = WatchManager(MemoryBudget())
     watches.watch_persistent(b"/a", "ann")
     watches.watch_recursive(b"/a", "bob")
     watches.watch_recursive(b"/", "cid")
@@ -83,7 +84,7 @@ def test_persistent_and_recursive_watches_fire_repeatedly() -> None:
 
 
 def test_watcher_with_every_watch_type_is_notified_once() -> None:
-    watches: WatchManager[str] = WatchManager()
+    watches: WatchManager[str] = WatchManager(MemoryBudget())
     for watch in (
         watches.watch_data,
         watches.watch_children,
@@ -97,7 +98,7 @@ def test_watcher_with_every_watch_type_is_notified_once() -> None:
 
 
 def test_watches_are_removed_by_type() -> None:
-    watches: WatchManager[str] = WatchManager()
+    watches: WatchManager[str] = WatchManager(MemoryBudget())
     watches.watch_data(b"/a", "ann")
     assert watches.has(WatchKind.DATA, b"/a", "ann")
     assert watches.has(WatchKind.ANY, b"/a", "ann")
@@ -108,7 +109,7 @@ def test_watches_are_removed_by_type() -> None:
 
 
 def test_restore_returns_missed_events_and_registers_remaining_watches() -> None:
-    watches: WatchManager[str] = WatchManager()
+    watches: WatchManager[str] = WatchManager(MemoryBudget())
     zxids = {b"/old": (5, 5), b"/new": (9, 5), b"/kids": (5, 9)}
     restore_steps = watches.restore(
         "ann",
