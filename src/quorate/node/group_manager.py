@@ -37,6 +37,7 @@ from quorate.node.replication.outbox import Outbox
 from quorate.node.replication.snapshot_header import SnapshotHeader
 from quorate.node.replication.snapshotter import Snapshotter
 from quorate.runtime.format_version import DIRECTORY_FORMAT
+from quorate.runtime.memory import WRITES
 from quorate.services.api import FrontendConfig, RejectReason, Service
 from quorate.services.membership.directory import GroupDirectory, GroupRecord, replica_identity
 from quorate.services.membership.store import ClusterStore
@@ -361,7 +362,9 @@ class GroupManager:
         if hosted.problem or is_secondary:
             group.attach(NoFrontend())
         else:
-            group.attach(hosted.service.create_frontend(replica.store, group, self._node.frontend_config(hosted)))
+            config = self._node.frontend_config(hosted)
+            group.proposals.admission.budget = config.memory.for_use(WRITES)
+            group.attach(hosted.service.create_frontend(replica.store, group, config))
         if replica.snapshot is not None:
             group.on_snapshot_loaded(*replica.snapshot)
         self._set_replica_set(group, record)

@@ -36,7 +36,7 @@ BUFFERS: Final = Use("buffers", 1 / 8, 1 / 2)
 INPUT: Final = Use("input", 1 / 8)
 """Received bytes that wait for the scheduler."""
 WATCHES: Final = Use("watches", 1 / 8, 1 / 4)
-WRITES: Final = Use("writes", 1 / 16)
+WRITES: Final = Use("writes", 1 / 8)
 """Writes that wait for admission."""
 RESPONSES: Final = Use("responses", 1 / 16)
 """Large responses that are being built."""

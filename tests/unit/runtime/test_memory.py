@@ -24,7 +24,7 @@ def test_default_limits_in_mib() -> None:
         "buffers": 256,
         "input": 256,
         "watches": 256,
-        "writes": 128,
+        "writes": 256,
         "responses": 128,
         "requests": 32,
         "reads": 16,

@@ -22,6 +22,7 @@ from typing import Final
 from quorate.consensus.api.replica import NodeId, Replica
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import Batch
+from quorate.runtime.memory import WRITES, MemoryBudget
 from quorate.services.api import Cost, CostFunction, Flows, RejectReason, Waiter
 
 LARGE_COMMAND_BYTES: Final = 32 << 10
@@ -36,7 +37,6 @@ BACKLOG_BYTES: Final = 16 * WINDOW
 """The window of the plain lane, which must fill the link to a distant leader. While more than this is queued, the flows
 with queued commands are backlogged.
 """
-MAX_QUEUED_BYTES: Final = 256 << 20
 QUEUED_OVERHEAD_BYTES: Final = 1 << 10
 """Added to the size of a queued command, to cover its waiter and the client's call."""
 COMMAND_OVERHEAD_BYTES: Final = 32
@@ -133,6 +133,8 @@ class AdmissionController:
         """The callbacks of `defer_if_backlogged`, by flow."""
         self._scan_tokens = SCAN_BURST
         self._refilled_ms = now_ms()
+        self.budget = MemoryBudget().for_use(WRITES)
+        """Limits `queued_bytes`. The node substitutes the listener's budget before any command is submitted."""
         self.queued_bytes = 0
         self.queued_cost = 0
 
@@ -213,7 +215,7 @@ class AdmissionController:
 
     def _enqueue(self, key: Hashable, command: _Command) -> None:
         size_bytes = len(command.data) + QUEUED_OVERHEAD_BYTES
-        if key in self._overflow or self.queued_bytes + size_bytes > MAX_QUEUED_BYTES:
+        if key in self._overflow or self.budget.used_bytes + size_bytes > self.budget.limit_bytes:
             self._overflow.setdefault(key, []).append(command.waiter)
             return
         flow = self._flows.get(key)
@@ -221,13 +223,17 @@ class AdmissionController:
             flow = self._flows[key] = _Flow(key)
             command.charge.lane.flows[flow] = None
         flow.queue.append(command)
-        self.queued_bytes += size_bytes
+        self._add_queued_bytes(size_bytes)
         self.queued_cost += command.charge.cost
+
+    def _add_queued_bytes(self, delta_bytes: int) -> None:
+        self.queued_bytes += delta_bytes
+        self.budget.charge(delta_bytes)
 
     def _dequeue(self, flow: _Flow) -> None:
         """Remove a flow's oldest command, and move the flow to the lane of its next one."""
         command = flow.queue.popleft()
-        self.queued_bytes -= len(command.data) + QUEUED_OVERHEAD_BYTES
+        self._add_queued_bytes(-len(command.data) - QUEUED_OVERHEAD_BYTES)
         self.queued_cost -= command.charge.cost
         lane = command.charge.lane
         if not flow.queue:
@@ -305,7 +311,8 @@ class AdmissionController:
         waiters = [command.waiter for flow in self._flows.values() for command in flow.queue]
         waiters += [waiter for overflow in self._overflow.values() for waiter in overflow]
         self._flows, self._overflow = {}, {}
-        self.queued_bytes = self.queued_cost = 0
+        self._add_queued_bytes(-self.queued_bytes)
+        self.queued_cost = 0
         for lane in self._lanes:
             lane.flows.clear()
         if waiters:

@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from quorate.node.replication.admission import (
     BACKLOG_BYTES,
     LARGE_COMMAND_BYTES,
-    MAX_QUEUED_BYTES,
     OPERATION_COST,
     WINDOW,
     AdmissionController,
@@ -127,7 +126,7 @@ def test_flows_keep_their_order_and_every_waiter_is_returned_once(
         else:
             controller.reject_queued(RejectReason.NO_LEADER)
             assert not any(model.waiting.values())
-        assert controller.queued_bytes <= MAX_QUEUED_BYTES
+        assert controller.queued_bytes == controller.budget.used_bytes <= controller.budget.limit_bytes
         assert controller.in_flight_cost() == sum(charge.cost for charge in model.in_flight)
     model.followers_lag = False
     while model.in_flight or controller.needs_flush():

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from quorate.node.replication.admission import BACKLOG_BYTES, MAX_QUEUED_BYTES
+from quorate.node.replication.admission import BACKLOG_BYTES
 from quorate.services.api import RejectReason
 from quorate.services.zookeeper.server import connection as connection_module
 from quorate.services.zookeeper.server.context import MAX_OUTSTANDING_WRITES
@@ -511,7 +511,7 @@ def test_no_write_follows_a_queued_write_that_was_dropped(cause: str) -> None:
             (connection,) = node.frontend.connections
             node.group.followers_lagging = True
             if cause == "full queue":
-                node.group.admission.queued_bytes = MAX_QUEUED_BYTES
+                node.group.admission.budget.limit_bytes = 0
             connection.process_input(_create_frame(1, b"/" + b"large" * 10_000))
             node.frontend.scheduler.run()
             connection.process_input(_create_frame(2, b"/later"))

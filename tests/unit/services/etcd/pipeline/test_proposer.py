@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.consensus.api.replica import Leadership, Role
-from quorate.node.replication.admission import BACKLOG_BYTES, MAX_QUEUED_BYTES, WINDOW
+from quorate.node.replication.admission import BACKLOG_BYTES, WINDOW
 from quorate.services.api import RejectReason
 from quorate.services.etcd.common.response_header import HeaderWriter, etcd_cluster_id, etcd_member_id
 from quorate.services.etcd.store.result import Result
@@ -165,7 +165,7 @@ def test_queue_is_bounded_and_regains_its_capacity() -> None:
     harness, large = PipelineHarness(max_command_bytes=1 << 20), bytes(1 << 20)
     for _ in range(2):
         harness.followers_lagging = True
-        clients = [harness.propose(large) for _ in range(MAX_QUEUED_BYTES >> 20)]
+        clients = [harness.propose(large) for _ in range(harness.admission.budget.limit_bytes >> 20)]
         harness.run_iteration()
         assert [client.responses for client in clients[-2:]] == [[], [EtcdError.TOO_MANY_REQUESTS.message]]
         harness.followers_lagging = False

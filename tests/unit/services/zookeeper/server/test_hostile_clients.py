@@ -197,9 +197,8 @@ def test_slowest_reader_is_closed_when_total_buffer_limit_is_exceeded() -> None:
     on_simulated_loop(scenario)
 
 
-@pytest.mark.parametrize("fraction", [0.9, 1.0])
-def test_clients_are_closed_when_buffered_requests_exceed_total_limit(fraction: float) -> None:
-    """The limit covers both partially received requests and large pending writes."""
+def test_clients_are_closed_when_buffered_requests_exceed_total_limit() -> None:
+    """The limit covers partially received requests. Complete writes are charged to the admission controller."""
 
     async def scenario() -> None:
         async with Cluster() as cluster:
@@ -211,13 +210,13 @@ def test_clients_are_closed_when_buffered_requests_exceed_total_limit(fraction: 
             clients = [await RawClient.open(cluster.endpoints[0]) for _ in range(4)]
             cluster.hold()
             for raw in clients:
-                raw.send_bytes(frame[: int(fraction * len(frame))])
+                raw.send_bytes(frame[:900_000])
                 await asyncio.sleep(0.5)
             connected_sessions = {connection.session for connection in frontend.connections}
             assert [raw.session in connected_sessions for raw in clients] == [False, False, True, True]
             cluster.release()
             for raw in clients[2:]:
-                raw.send_bytes(frame[int(fraction * len(frame)) :])
+                raw.send_bytes(frame[900_000:])
                 assert (await raw.reply())[0] == 1
             assert frontend.context.output_budget.used_bytes == 0
 
