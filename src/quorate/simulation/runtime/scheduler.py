@@ -16,6 +16,8 @@ from collections.abc import Callable, Coroutine
 from random import Random
 from typing import TYPE_CHECKING, Any, TypeVar
 
+import msgspec
+
 from quorate.simulation.runtime.loop import SimulatedLoop
 from quorate.simulation.runtime.machine import Machine
 from quorate.simulation.runtime.network import Network
@@ -211,7 +213,7 @@ class Simulation:
     # --- digest and errors -----------------------------------------------------------------------------
 
     def add_to_digest(self, *values: object) -> None:
-        """Add an event to the digest. The values must be numbers, bytes or text, whose `repr` is portable."""
+        """Add an event to the digest. The values must be numbers, bytes or text."""
         self._digest_buffer.append(values)
         if len(self._digest_buffer) >= DIGEST_BATCH_SIZE:
             self._flush_digest()
@@ -222,7 +224,7 @@ class Simulation:
         return self._hash.hexdigest()
 
     def _flush_digest(self) -> None:
-        self._hash.update(repr(self._digest_buffer).encode())
+        self._hash.update(msgspec.msgpack.encode(self._digest_buffer))
         self._digest_buffer.clear()
 
     def report_unhandled(self, machine: Machine, context: dict[str, Any]) -> None:
