@@ -40,6 +40,7 @@ function findProblems() {
   for (const service of services()) if (!leaderOf(service)) problems.push(["bad", t("trouble.leaderless", { service })]);
   for (const [node, report] of Object.entries(state.reports)) {
     if (report.disk_full) problems.push(["bad", t("trouble.full", { node })]);
+    for (const [service, why] of Object.entries(report.service_problems ?? {})) problems.push(["bad", t("trouble.unserved", { node, service, why })]);
     if (report.state !== "member") problems.push(["warn", t("trouble.waits", { node, why: report.waiting_for ?? report.state })]);
     for (const group of report.groups) if (group.divergent_voters.length) problems.push(["bad", t("trouble.differs", { service: group.service })]);
   }

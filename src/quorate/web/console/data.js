@@ -192,7 +192,7 @@ async function selectService(requestedService, path) {
 
 export function showData() {
   const [, requestedService, path] = /^(\w*)\/?(.*)$/.exec(state.subpath);
-  const chosen = services().includes(requestedService) ? requestedService : service || services()[0];
+  const chosen = [requestedService, service].find((name) => services().includes(name)) ?? services()[0];
   if (chosen !== service) selectService(chosen, path);
   else if (path && requestedService === service && decodeURIComponent(path) !== item?.path && !item?.isMissing) {
     item = { path: decodeURIComponent(path), isMissing: true };
