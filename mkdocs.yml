@@ -129,6 +129,7 @@ nav:
       - operations/backup.md
       - operations/upgrade.md
       - operations/members.md
+      - operations/services.md
       - operations/tuning.md
       - operations/migrate-from-etcd.md
       - operations/troubleshoot.md

@@ -23,10 +23,12 @@ import msgspec
 from quorate.consensus.api.records import RecoveredState
 from quorate.consensus.api.replica import ConsensusProtocol, Leadership, NodeId, ReplicaConfig
 from quorate.consensus.paxos import flexible
+from quorate.node.config.address import Address
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP, quorum_sizes
 from quorate.node.data_dir import DataDirectory
 from quorate.node.host.environment import NodeEnvironment
+from quorate.node.host.port_check import address_problem
 from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.replication.decode_check import check_log, decoding
 from quorate.node.replication.driver import Driver
@@ -218,6 +220,17 @@ class GroupManager:
         """Return the reason for each enabled service that this node cannot serve."""
         return dict(self._problems.values())
 
+    async def hosting_problem(self, name: str) -> str | None:
+        """Return why this node could not serve a service that is about to be enabled, or None if it could."""
+        hosted = await self._find(name)
+        if hosted is None:
+            return f"its release or its program does not include the service {name}"
+        if hosted.problem or not hosted.host or not self._environment.process_id:  # A simulated node has no real ports.
+            return hosted.problem or None
+        address = Address(hosted.host, hosted.port)
+        problem = await asyncio.to_thread(address_problem, address)
+        return problem and f"listen.{name} = {address} {problem}"
+
     def served(self) -> list[HostedService]:
         """Return the services whose clients this node serves."""
         names = {group.service_name for group in self._groups.values() if group.group_id != CLUSTER_GROUP}
@@ -324,11 +337,13 @@ class GroupManager:
 
     # --- one replica -------------------------------------------------------------------------
 
+    async def _find(self, name: str) -> HostedService | None:
+        hosted = self._services.get(name)
+        return hosted if hosted is not None or self._find_service is None else await self._find_service(name)
+
     async def _load(self, record: GroupRecord) -> _LoadedReplica | None:
         """Read a replica's snapshot and check its log. If the service is unknown, keep both and return None."""
-        hosted = self._services.get(record.service)
-        if hosted is None and self._find_service is not None:
-            hosted = await self._find_service(record.service)
+        hosted = await self._find(record.service)
         if hosted is None:
             self._report(record.group, record.service, "this node does not know the service, so it holds no replica")
             return None

@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator
 from functools import partial
 
-from quorate.node.config.address import wildcard_mismatch
+from quorate.node.config.address import Address, wildcard_mismatch
 from quorate.node.config.config import NodeConfig, listener_exposure
 from quorate.node.group_manager import HostedService, NoFrontend
 from quorate.node.host.environment import NodeEnvironment
@@ -126,10 +126,10 @@ async def run_until_stopped(
     gc_task = asyncio.create_task(gc_scheduler.run())
     gc_task.add_done_callback(lambda task: task.cancelled() or task.result())
     # Until the node joins a cluster it has no client listeners, and `Node.start` logs what it is waiting for.
-    clients = "".join(f"{name} clients on {address}, " for name, address in config.client_listeners().items())
-    clients = clients if node.groups() else ""
+    served = {hosted.service.name: Address(hosted.host, hosted.port) for hosted in node.served()}
+    clients = "".join(f"{name} clients on {address}, " for name, address in served.items()) if node.groups() else ""
     _log.info("serving %speers on %s, admin on %s", clients, config.listen.peer, config.listen.admin)
-    for name, address in config.client_listeners().items():
+    for name, address in served.items():
         if (mismatch := wildcard_mismatch(address, config.members[config.node])) is not None:
             _log.warning("listen.%s: %s", name, mismatch)
     node.failed.add_done_callback(lambda _: stop_event.set())

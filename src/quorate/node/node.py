@@ -14,6 +14,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Coroutine, Mapping
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any
 
@@ -39,6 +40,7 @@ from quorate.node.admin.cluster_api import ClusterApi
 from quorate.node.admin.console import Console
 from quorate.node.admin.operations import AdminOperations
 from quorate.node.admin.server import AdminListener, AdminRouter, CachedResponse, read_only_routes
+from quorate.node.admin.services import ServiceOperations
 from quorate.node.admin.status_stream import StatusStream
 from quorate.node.config.address import NO_ADDRESS, Address
 from quorate.node.config.config import NodeConfig, config_to_dict, listener_protections
@@ -63,6 +65,8 @@ from quorate.node.replication.messages import (
     NodeHeartbeat,
     OpenedEnvelope,
     PayloadCodec,
+    ServiceQuery,
+    ServiceReport,
     Sleep,
     StatusRequest,
     StatusResponse,
@@ -81,6 +85,7 @@ from quorate.services.api import FrontendConfig, Group, Service
 from quorate.services.membership.directory import replica_identity
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
+from quorate.services.registry import SERVICES
 from quorate.storage.datadir.quarantine import has_quarantined_member
 from quorate.storage.snapshots import SnapshotInfo
 
@@ -193,6 +198,7 @@ class Node:
         event_log = self.event_log = self._monitor.event_log
         self.peer_status = self._build_peer_tracker()
         self.status_stream = StatusStream(config.node, self._console_status, event_log, self._links, driver.schedule)
+        self._service_operations = ServiceOperations(self, self._links, driver.schedule, manager)
         self.admin_router = self._build_admin_router()
         self._admin = AdminListener(self.admin_router, self._scheduler, self._memory.child("admin"))
 
@@ -213,6 +219,7 @@ class Node:
         routes = {
             **read_only_routes(self.status, CachedResponse(metrics.render, self._now_ms)),
             **self.operations.routes(),
+            **self._service_operations.routes(),
             ("POST", "/delete"): console.delete,
             ("POST", "/unlock"): console.unlock,
         }
@@ -602,6 +609,8 @@ class Node:
             self.peer_status.on_applied_indexes(peer, incarnation, message)
         elif isinstance(message, StatusRequest | StatusResponse):
             self.status_stream.on_message(peer, message)
+        elif isinstance(message, ServiceQuery | ServiceReport):
+            self.spawn(self._service_operations.on_message(peer, message), "service-query")
         elif group is None:
             return
         elif isinstance(message, Sleep):
@@ -675,6 +684,10 @@ class Node:
         """Return the consensus groups by ID, with the cluster group last. A non-member has none."""
         return sorted(self._groups.values(), key=lambda group: (group.group_id == CLUSTER_GROUP, group.group_id))
 
+    def served(self) -> list[HostedService]:
+        """Return the services whose clients this node serves."""
+        return self._group_manager.served()
+
     def start_snapshots(self) -> dict[str, Any]:
         """Start a snapshot of each group that has changed since its last one, and return the JSON response."""
         return {"started": self.snapshotter.request_all()}
@@ -719,13 +732,13 @@ class Node:
         }
 
     @cached_property
-    def _config_status(self) -> dict[str, Any]:
-        """The part of the status that describes the configuration.  It holds paths of secrets, never secrets."""
-        return {"settings": config_to_dict(self.config), "protections": listener_protections(self.config)}
+    def _settings(self) -> dict[str, Any]:
+        """The configuration for the status. It holds paths of secrets, never secrets."""
+        return config_to_dict(self.config)
 
     def status(self) -> dict[str, Any]:
         """Return the status document that `GET /status` serves (see docs/reference/admin-api.md)."""
-        config = self.config
+        config, directory = self.config, self.members.directory
         groups = [group.describe() for group in self.groups()]
         # The top-level role, leader and term are those of the first service's group.
         first_group: Mapping[str, Any] = groups[0] if groups else {}
@@ -743,7 +756,14 @@ class Node:
             "groups": groups,
             "service_problems": self._group_manager.problems(),
             **self._driver.describe(),
-            **self._config_status,
+            "directory": {
+                "groups": [*directory.groups],
+                "next_group": directory.next_group if directory.version else 0,
+            },
+            "settings": self._settings,
+            "protections": listener_protections(
+                replace(config, services=directory.filter_services(SERVICES) or config.services)
+            ),
             "trusted_cas": {listener: files.trusted_cas for listener, files in self._security.tls.items()},
             "certificate_expiry_s": {listener: files.expiry_s for listener, files in self._security.tls.items()},
             "event_loop_max_stall_ms": round(self._monitor.loop_lag.max_stall_ms, 3),

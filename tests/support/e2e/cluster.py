@@ -274,12 +274,13 @@ class Cluster:
         data_directories: Mapping[int, Path] | None = None,
         wrapper: Callable[[int], Sequence[str]] = lambda node: (),
         services: Sequence[str] = ("zookeeper",),
+        spare_services: Sequence[str] = (),
         protocol: str | None = PROTOCOL,
     ) -> None:
         """Configure the nodes without starting them.
 
         `settings` holds configuration sections shared by all nodes. `wrapper` returns a prefix for a node's command
-        line.
+        line. `spare_services` get a port, but are not enabled.
         """
         self._reservation = PortReservation()
         peers = {str(node): f"127.0.0.1:{port}" for node, port in enumerate(self._reservation.take(nodes))}
@@ -287,6 +288,7 @@ class Cluster:
         self.name = name
         self._settings = settings or {}
         self._services = services
+        self._listeners = [*services, *spare_services, "admin"]
         self._protocol = protocol
         self._clients: list[Any] = []
         self._closed = False
@@ -303,8 +305,8 @@ class Cluster:
     def _make_node(
         self, node: int, peers: Mapping[str, str], data: Path | None, wrapper: Sequence[str] = (), join: bool = False
     ) -> Node:
-        ports = self._reservation.take(len(self._services) + 1)
-        listeners = zip([*self._services, "admin"], ports, strict=True)
+        ports = self._reservation.take(len(self._listeners))
+        listeners = zip(self._listeners, ports, strict=True)
         directory = self.directory / f"node-{node}"
         settings = {
             "cluster": self.name,
@@ -482,7 +484,9 @@ def same_leadership(first: NodeStatus, second: NodeStatus) -> bool:
 def quorate(*arguments: str, within_s: float = READY_TIMEOUT_S) -> subprocess.CompletedProcess[str]:
     """Run the CLI in a subprocess, as a user would."""
     command = [sys.executable, "-m", "quorate", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=2 * within_s, check=False)
+    return subprocess.run(
+        command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=2 * within_s, check=False
+    )
 
 
 def succeed(result: subprocess.CompletedProcess[str]) -> str:

@@ -76,6 +76,16 @@ class MembershipStatus(msgspec.Struct, frozen=True):
     cluster_id: str | None = None
 
 
+class DirectoryStatus(msgspec.Struct, frozen=True):
+    """The group IDs in the group directory that a node has applied. The defaults stand for having no directory."""
+
+    groups: tuple[int, ...] = ()
+    next_group: int = 0
+
+    def is_dropped(self, group: int) -> bool:
+        return group < self.next_group and group not in self.groups
+
+
 class MemberList(msgspec.Struct, frozen=True):
     """The cluster's members and membership version, as the CLI receives them from the admin API's `GET /members`."""
 
@@ -87,6 +97,30 @@ class MemberList(msgspec.Struct, frozen=True):
 
     def member(self, node: int) -> MemberStatus | None:
         return next((member for member in self.members if member.node == node), None)
+
+
+class ServiceMemberStatus(msgspec.Struct, frozen=True):
+    """The state of one service on one member, as the CLI receives it from the admin API's `GET /services`."""
+
+    node: int
+    state: str
+    """One of "starting", "serving", "failed", "stopping" and "stopped", or "unknown" without a response."""
+    address: str | None = None
+    problem: str | None = None
+
+
+class ServiceStatus(msgspec.Struct, frozen=True):
+    """One service of the cluster, as the CLI receives it from the admin API's `GET /services`."""
+
+    name: str
+    enabled: bool
+    group: int | None
+    protocol: str | None
+    members: tuple[ServiceMemberStatus, ...]
+
+
+class _ServiceList(msgspec.Struct, frozen=True):
+    services: tuple[ServiceStatus, ...]
 
 
 class GroupStatus(msgspec.Struct, frozen=True):
@@ -148,6 +182,9 @@ class NodeStatus(msgspec.Struct, frozen=True):
     wal_bytes: int = 0
     disk_full: bool = False
     endpoints: Mapping[str, str] = {}
+    service_problems: Mapping[str, str] = {}
+    """The reason for each enabled service that the node cannot serve."""
+    directory: DirectoryStatus = DirectoryStatus()
     settings: Mapping[str, Any] | None = None
     """The node's configuration, in the shape of the TOML file. `None` if the node is too old to report it."""
     protections: Mapping[str, tuple[str, ...]] = {}
@@ -169,6 +206,8 @@ class ChangeResponse(msgspec.Struct, frozen=True):
     """The admin API's response to a change that the CLI requested: what the node did or, in a dry run, would do."""
 
     done: bool = False
+    changed: bool = True
+    """False if the cluster was already in the requested state."""
     version: int = 0
     lines: tuple[str, ...] = ()
     problem: str | None = None
@@ -189,6 +228,10 @@ class AdminRequestError(Exception):
 
 class UnreachableError(AdminRequestError):
     """The address timed out or has no route. Unlike a refused connection, this may be a network partition."""
+
+
+class UnknownRouteError(AdminRequestError):
+    """The server does not know the path, usually because it runs an older release."""
 
 
 class NoTlsError(AdminRequestError):
@@ -215,6 +258,12 @@ async def fetch_status(address: Address, credentials: Credentials, timeout_s: fl
 async def fetch_members(address: Address, credentials: Credentials, timeout_s: float) -> MemberList:
     """Fetch `GET /members` from an admin listener, or raise `AdminRequestError`."""
     return _decode(await _get(address, credentials, "/members", timeout_s), MemberList)
+
+
+async def fetch_services(address: Address, credentials: Credentials, timeout_s: float) -> dict[str, ServiceStatus]:
+    """Fetch `GET /services` from an admin listener and return the services by name, or raise `AdminRequestError`."""
+    listing = _decode(await _get(address, credentials, "/services", timeout_s), _ServiceList)
+    return {service.name: service for service in listing.services}
 
 
 async def request_change(
@@ -364,7 +413,7 @@ async def _get(address: Address, credentials: Credentials, path: str, timeout_s:
     status, response = await _with_timeout(_http_request(address, credentials, "GET", path), timeout_s, credentials)
     _check_authorized(status, response)
     if status != 200:
-        raise AdminRequestError(f"unexpected HTTP status {status}")
+        raise (UnknownRouteError if status == 404 else AdminRequestError)(f"unexpected HTTP status {status}")
     return response
 
 

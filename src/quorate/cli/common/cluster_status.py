@@ -74,8 +74,13 @@ class ClusterView:
         return max(self.statuses(), key=_membership_freshness)
 
     def group_ids(self) -> list[int]:
-        """Return the IDs of all groups that any node reports, with the cluster group last."""
-        group_ids = {group.group for status in self.statuses() for group in status.groups}
+        """Return the IDs of all groups that any node reports, with the cluster group last.
+
+        A dropped group is omitted even if a lagging node still runs it.
+        """
+        statuses = self.statuses()
+        reported = {group.group for status in statuses for group in status.groups}
+        group_ids = {group for group in reported if not any(status.directory.is_dropped(group) for status in statuses)}
         return sorted(group_ids, key=lambda group: (group == CLUSTER_GROUP, group))
 
     def services(self) -> dict[int, str]:
@@ -110,7 +115,12 @@ class ClusterView:
             for group in status.groups
             if group.frontend.get("alarm")
         }
-        return disk_full + not_ready + sorted(alarms)
+        unserved = [
+            f"node {status.node} cannot serve {service}: {problem}"
+            for status in self.statuses()
+            for service, problem in status.service_problems.items()
+        ]
+        return disk_full + unserved + not_ready + sorted(alarms)
 
     def partition_warnings(self) -> list[str]:
         """Return one message for each member that is cut off from a leader which the quorum follows."""

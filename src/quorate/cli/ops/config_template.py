@@ -19,8 +19,10 @@ from typing import Any, TypeAlias
 from quorate.cli.common.errors import InvalidConfigError
 from quorate.node.config.address import WILDCARD_HOSTS, Address, parse_address
 from quorate.node.config.config import ConfigError, ListenConfig, NodeConfig, SettingValue, load_config
+from quorate.node.config.protocols import CLUSTER_SERVICE, format_protocols, parse_stored_protocols
 from quorate.node.config.reader import toml_value
 from quorate.node.config.security import is_loopback
+from quorate.services.registry import SERVICES
 
 Settings: TypeAlias = Mapping[str, Any]
 """A configuration in the shape of the parsed TOML file."""
@@ -104,7 +106,8 @@ def render_node_config(spec: NodeSpec, template: Settings, in_use: Collection[Ad
         "cluster": spec.cluster,
         "node": spec.node,
         "data": spec.data,
-        "protocol": spec.protocol,
+        # The setting must not name a service that has been disabled since the cluster was formed.
+        "protocol": format_protocols(parse_stored_protocols(spec.protocol, (CLUSTER_SERVICE, *spec.services))),
         "services": list(spec.services),
         "join": True,
         "members": {str(node): str(address) for node, address in sorted(spec.members.items())},
@@ -157,7 +160,9 @@ def _listen_section(
     port_offset = peer.port - old_peer.port if used_ports else 0
     used_ports.add(peer.port)
     listen = {}
-    for name in ("peer", "admin", *spec.services):
+    # A disabled service keeps its address, so that it can be enabled later.
+    spare = [name for name in template_listen if name in SERVICES and not SERVICES[name].launcher]
+    for name in dict.fromkeys(("peer", "admin", *spec.services, *spare)):
         address: Address = parse_address(template_listen[name]) if name in template_listen else defaults[name]
         is_portable = address.host in WILDCARD_HOSTS or (is_loopback(address.host) and address.host != old_peer.host)
         stays_local = is_loopback(address.host) and not is_loopback(peer.host)

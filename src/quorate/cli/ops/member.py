@@ -17,6 +17,7 @@ from quorate.cli.ops.config_template import NodeSpec, listening_addresses, rende
 from quorate.cli.ops.member_change import MembershipWaiter, change_members
 from quorate.node.config.address import Address, parse_address, unreachable_reason
 from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.services.registry import SERVICES
 
 DEFAULT_TIMEOUT_S = 60.0
 
@@ -482,7 +483,9 @@ def format_start_instructions(node: int, address: Address, members: MemberList, 
         )
     peers = {m.node: parse_address(m.peer) for m in members.members if m.node != node and not m.leaving}
     admins = [admin for m in members.members if m.node != node and (admin := admin_address(m)) is not None]
-    spec = NodeSpec(status.cluster, node, "DIR", status.protocol, template["services"], {**peers, node: address})
+    running = {group.service for group in status.groups}
+    services = [name for name in SERVICES if name in running] if status.directory.groups else template["services"]
+    spec = NodeSpec(status.cluster, node, "DIR", status.protocol, services, {**peers, node: address})
     return f"""\
 Save these settings as FILE:
 

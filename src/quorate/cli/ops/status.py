@@ -16,9 +16,9 @@ from quorate.cli.common.admin_client import AdminRequestError, Endpoints
 from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult, query_cluster, term_heading
 from quorate.cli.common.endpoints import endpoint_option, to_command_error
 from quorate.cli.common.errors import EXIT_FAILURE
+from quorate.cli.common.exposure_check import extra_ca_warnings, weaker_listener_warnings
 from quorate.cli.common.tables import format_bytes, render_table
-from quorate.cli.ops.exposure_check import extra_ca_warnings, weaker_listener_warnings
-from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols
 from quorate.security.certificate_identity import EXPIRY_WARNING_S
 
 EPILOG = """\b
@@ -103,6 +103,9 @@ def format_status(view: ClusterView) -> str:
     if not statuses:
         return "the nodes stopped responding"
     first = statuses[0]
+    # `first.protocol` describes only the groups with which the cluster was formed.
+    current = {group.service: group.protocol for group in first.groups}
+    protocol = format_protocols(current) if first.directory.groups else first.protocol
     services = [*view.leaders()]
     groups = [group for status in statuses for group in status.groups if group.group != CLUSTER_GROUP]
     term_header = term_heading(group.term_name_and_value()[0] for group in groups)
@@ -126,7 +129,7 @@ def format_status(view: ClusterView) -> str:
         rows = [row[:1] + row[2:] for row in rows]
     numeric_columns = frozenset({term_header, "committed", "applied", "lag", "log", "snapshot"})
     lines = [
-        _format_headline(view, first.cluster, first.protocol),
+        _format_headline(view, first.cluster, protocol),
         "",
         render_table(headers, rows, right_aligned=numeric_columns),
     ]

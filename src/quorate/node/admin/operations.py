@@ -117,7 +117,7 @@ class AdminOperations:
     # --- membership --------------------------------------------------------------------------
 
     async def _handle_members(self, body: Body) -> Response:
-        request = _parse_body(body, _MembershipChangeRequest)
+        request = parse_body(body, _MembershipChangeRequest)
         try:
             result = await self.change_membership(_to_command(request), dry_run=request.dry_run, force=request.force)
         except MembershipUnavailableError as error:
@@ -208,7 +208,7 @@ class AdminOperations:
     # --- leadership --------------------------------------------------------------------------
 
     async def _handle_transfer(self, body: Body) -> Response:
-        request = _parse_body(body, _TransferRequest)
+        request = parse_body(body, _TransferRequest)
         node = self._node
         groups = [group for group in node.groups() if request.service in (None, group.service_name)]
         if not groups:
@@ -247,7 +247,7 @@ class AdminOperations:
     # --- outbound requests -------------------------------------------------------------------
 
     async def _handle_enable_outbound(self, body: Body) -> Response:
-        _parse_body(body, _EmptyRequest)
+        parse_body(body, _EmptyRequest)
         senders = [frontend for group in self._node.groups() if isinstance(frontend := group.frontend, OutboundResumer)]
         if not senders:
             return _rejection_response("this node serves no objects, so it has no outbound requests")
@@ -329,7 +329,7 @@ async def wait_until_caught_up(group: ReplicatedGroup) -> bool:
         return False
 
 
-def _parse_body(body: Body, request_type: type[_Request]) -> _Request:
+def parse_body(body: Body, request_type: type[_Request]) -> _Request:
     try:
         return msgspec.convert(body or {}, request_type)
     except msgspec.ValidationError as error:

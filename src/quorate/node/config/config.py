@@ -207,8 +207,8 @@ class NodeConfig:
     limits: LimitsConfig = LimitsConfig()
     storage: StorageConfig = StorageConfig()
     services: tuple[str, ...] = DEFAULT_SERVICES
-    """The services that the cluster provides: any of `zookeeper`, `etcd` and `objects`. The list must be the same on
-    every node and cannot be changed after the cluster is bootstrapped.
+    """The services with which a new cluster is formed: any of `zookeeper`, `etcd` and `objects`. The list must be the
+    same on the founding nodes. To change the services later, use `quorate service`.
     """
     service_configs: Mapping[str, ServiceConfig] = field(
         default_factory=lambda: MappingProxyType({name: spec.config_type() for name, spec in SERVICES.items()}),
@@ -242,15 +242,15 @@ class NodeConfig:
     def display_name(self) -> str:
         return self.name or f"node-{self.node}"
 
-    def advertised_addresses(self) -> tuple[tuple[str, str], ...]:
+    def advertised_addresses(self, services: Iterable[str]) -> tuple[tuple[str, str], ...]:
         """Return each service with the `host:port` at which clients reach it.
 
         A wildcard host is replaced by the host of this node's peer address.
         """
-        peer_address = self.members[self.node]
+        host, addresses = self.members[self.node].host, {service: self.listen[service] for service in services}
         return tuple(
-            (service, str(Address(peer_address.host, address.port) if address.host in WILDCARD_HOSTS else address))
-            for service, address in self.client_listeners().items()
+            (service, str(address._replace(host=host) if address.host in WILDCARD_HOSTS else address))
+            for service, address in addresses.items()
         )
 
     def client_listeners(self) -> dict[str, Address]:

@@ -38,6 +38,7 @@ from quorate.services.membership.commands import (
 from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore, MembershipResult
+from quorate.services.registry import SERVICES
 from quorate.storage.datadir.metadata import Identity
 
 _log = logging.getLogger(__name__)
@@ -235,7 +236,7 @@ class MembershipReconciler:
             str(config.members[config.node]),
             str(config.listen.admin),
             config.display_name(),
-            config.advertised_addresses(),
+            config.advertised_addresses(self._store.directory.filter_services(SERVICES) or config.services),
         )
         if (member.address, member.admin, member.name, member.client_addresses) != current:
             self._submit(UpdateAddresses(config.node, self._identity.incarnation, *current), now_ms)

@@ -205,6 +205,28 @@ def seal(sender_replica: int, recipient_replica: int, message: Message) -> Repli
     return ReplicaEnvelope(sender_replica, recipient_replica, msgspec.msgpack.encode(message))
 
 
+class ServiceQuery(Message, frozen=True, array_like=True, tag="ServiceQuery", gc=False):
+    """Asks a member, on behalf of an operator, which services it runs. It is sent only in format 5 or later."""
+
+    query_id: int
+    check: str
+    """The name of a service that the operator is about to enable, or empty."""
+
+
+class ServiceReport(Message, frozen=True, array_like=True, tag="ServiceReport", gc=False):
+    """A member's response to a `ServiceQuery`."""
+
+    query_id: int
+    addresses: dict[str, str]
+    """The address at which clients reach each service that the member knows, or would reach it once it is enabled."""
+    groups: dict[str, int]
+    """The group of each service that the member runs."""
+    serving: list[int]
+    """The groups that have a leader and accept clients on the member."""
+    problems: dict[str, str]
+    """The reason for each enabled service that the member cannot serve, and for the one in `check` if it could not."""
+
+
 NodeMessage: TypeAlias = (
     Forward
     | ForwardRejected
@@ -222,6 +244,8 @@ NodeMessage: TypeAlias = (
     | NodeHeartbeat
     | Sleep
     | WakeUp
+    | ServiceQuery
+    | ServiceReport
 )
 
 

@@ -7,6 +7,7 @@ configurations list a replica under its node's incarnation together with that ID
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -78,6 +79,10 @@ class GroupDirectory(msgspec.Struct, frozen=True, array_like=True):
     def groups_of(self, service: str) -> list[GroupRecord]:
         """Return the records of a service's groups, oldest first."""
         return [record for record in self.groups.values() if record.service == service]
+
+    def filter_services(self, names: Iterable[str]) -> tuple[str, ...]:
+        """Return those of the services that have a group."""
+        return tuple(name for name in names if any(record.service == name for record in self.groups.values()))
 
     def is_dropped(self, group: int) -> bool:
         """Return whether the group is gone for good, as opposed to existing or being created by a later change."""

@@ -10,16 +10,14 @@ from quorate.services.api import FrontendConfig, Group, Service
 from quorate.services.config import ServiceContext
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.frontend import Listener, ObjectsFrontend
+from quorate.services.objects.http import HttpListener
 from quorate.services.objects.store.store import Store
+from quorate.services.objects.workers.pool import WorkerPair
+from quorate.services.objects.workers.supervisor import WorkerOptions
 
 
 def create_service(config: ObjectsConfig, context: ServiceContext) -> Service:
     """Return the objects service for one node, which serves HTTP and runs the user's code in worker processes."""
-    # The simulator and `quorate.Server` use `make_service`, and need not import the code that manages processes.
-    from quorate.services.objects.http import HttpListener
-    from quorate.services.objects.workers.pool import WorkerPair
-    from quorate.services.objects.workers.supervisor import WorkerOptions
-
     assert config.code is not None, "the node checks `missing_settings` first"
     options = WorkerOptions(
         config.code, config.call_timeout_ms / 1000, config.max_memory_bytes, context.log, context.node

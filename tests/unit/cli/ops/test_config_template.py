@@ -20,6 +20,7 @@ from click.testing import CliRunner
 
 from quorate.cli.common.cluster_status import ClusterView, query_members
 from quorate.cli.common.credentials import Credentials
+from quorate.cli.common.exposure_check import weaker_listener_warnings
 from quorate.cli.main import main
 from quorate.cli.ops.config_template import (
     NodeSpec,
@@ -29,7 +30,6 @@ from quorate.cli.ops.config_template import (
     render_node_config,
     start_command,
 )
-from quorate.cli.ops.exposure_check import weaker_listener_warnings
 from quorate.cli.run.node import EPILOG
 from quorate.node.config.address import parse_address
 from quorate.node.config.config import (

@@ -1,0 +1,284 @@
+"""Handlers for the admin API's routes that list, enable and disable services.
+
+    GET  /services
+    POST /services/enable    {"service": "zookeeper", "protocol": "zab" | null}
+    POST /services/disable   {"service": "zookeeper", "group": 100 | null}
+
+Enabling a service creates a group in the group directory, and disabling it drops the group. The node that receives the
+request asks the other members over the peer links, because their admin listeners may be open only to their own
+machines.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from http import HTTPStatus
+from typing import Any, Final
+
+import msgspec
+
+from quorate.consensus.api.replica import NodeId
+from quorate.net.http1.messages import Response, json_response
+from quorate.net.peer.transport import PeerTransport
+from quorate.node.admin.api import AdministeredNode
+from quorate.node.admin.operations import CHANGE_WAIT_TIMEOUT_S, parse_body, wait_until_caught_up
+from quorate.node.admin.server import Body, Handler, Route
+from quorate.node.config.address import parse_address
+from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.config.security import is_loopback
+from quorate.node.group_manager import GroupManager
+from quorate.node.replication.messages import ServiceQuery, ServiceReport
+from quorate.runtime.format_version import DIRECTORY_FORMAT
+from quorate.services.membership.commands import CreateGroup, DropGroup
+from quorate.services.membership.directory import GroupRecord
+from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
+from quorate.services.registry import SERVICES
+
+REPORT_TIMEOUT_S: Final = 1.0
+"""How long a listing waits for the members. A check before enabling waits longer, because it imports the service."""
+
+
+class _EnableRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of `POST /services/enable`."""
+
+    service: str
+    protocol: str | None = None
+
+
+class _DisableRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of `POST /services/disable`."""
+
+    service: str
+    group: int | None = None
+    """The group whose deletion the operator confirmed. The request is rejected if the service has another one."""
+
+
+class _RejectedError(Exception):
+    """The request is rejected, and nothing was changed."""
+
+
+class ServiceOperations:
+    """Lists, enables and disables services for the admin API, and answers the same queries from other members."""
+
+    def __init__(
+        self,
+        node: AdministeredNode,
+        links: PeerTransport,
+        schedule_flush: Callable[[], None],
+        group_manager: GroupManager,
+    ) -> None:
+        self._node = node
+        self._links = links
+        self._schedule_flush = schedule_flush
+        self._group_manager = group_manager
+        self._last_query_id = node.wall_ms() << 16
+        """Starts from the clock, so that a late response to a query from before a restart matches no query."""
+        self._waiting: dict[tuple[NodeId, int], asyncio.Future[ServiceReport]] = {}
+
+    def routes(self) -> dict[Route, Handler]:
+        return {
+            ("GET", "/services"): self._list,
+            ("POST", "/services/enable"): lambda body: _respond(self._enable, parse_body(body, _EnableRequest)),
+            ("POST", "/services/disable"): lambda body: _respond(self._disable, parse_body(body, _DisableRequest)),
+        }
+
+    # --- requests ----------------------------------------------------------------------------
+
+    async def _list(self, body: Body) -> Response:
+        reports = await self._query_members("", REPORT_TIMEOUT_S)
+        directory = self._node.members.directory
+        # Until the directory exists, the services are those with which the cluster was formed.
+        founding = [GroupRecord(g.group_id, g.service_name, g.protocol.name) for g in self._node.groups()]
+        records = {record.service: record for record in (directory.groups.values() if directory.version else founding)}
+        names = dict.fromkeys([*SERVICES, *(name for name in records if records[name].group != CLUSTER_GROUP)])
+        return json_response({"services": [_describe(name, records.get(name), reports) for name in names]})
+
+    async def _enable(self, request: _EnableRequest) -> str | None:
+        name = request.service
+        await self._prepare_change(name)
+        if not self._node.members.directory.groups_of(name):
+            version = self._node.members.version
+            problems = self._enable_problems(name, await self._query_members(name, CHANGE_WAIT_TIMEOUT_S))
+            if self._node.members.version != version:
+                problems = ["the membership changed while the members were checked; try again"]
+            problem = "; ".join(problems) or await self._submit(
+                CreateGroup(name, request.protocol or SERVICES[name].protocol)
+            )
+            if problem is None:
+                return None
+            # A concurrent request may have enabled the service, which also occupies its ports.
+            if not self._node.members.directory.groups_of(name):
+                raise _RejectedError(f"{name} cannot be enabled: {problem}")
+        protocol = self._node.members.directory.groups_of(name)[0].protocol
+        if request.protocol not in (None, protocol):
+            raise _RejectedError(f"{name} is already enabled with the protocol {protocol}, which cannot be changed")
+        return f"{name} is already enabled"
+
+    async def _disable(self, request: _DisableRequest) -> str | None:
+        name = request.service
+        await self._prepare_change(name)
+        directory = self._node.members.directory
+        records = directory.groups_of(name)
+        if not records:
+            return f"{name} is already disabled"
+        if request.group not in (None, records[0].group):
+            raise _RejectedError(f"{name} was enabled again and is now group {records[0].group}, not {request.group}")
+        if len(directory.groups) == len(records) + 1:
+            raise _RejectedError(f"{name} is the cluster's last service: enable another one first")
+        for record in records:
+            problem = await self._submit(DropGroup(record.group))
+            if problem is not None and not self._node.members.directory.is_dropped(record.group):
+                raise _RejectedError(f"{name} cannot be disabled: {problem}")
+        return None
+
+    async def _prepare_change(self, name: str) -> None:
+        """Check the service's name, and wait until this node has the current directory. Raises `_RejectedError`."""
+        node, loop = self._node, asyncio.get_running_loop()
+        if name not in SERVICES:
+            raise _RejectedError(f"unknown service {name[:40]!r}: expected one of {', '.join(SERVICES)}")
+        cluster_group = next((group for group in node.groups() if group.group_id == CLUSTER_GROUP), None)
+        if cluster_group is None:
+            raise _RejectedError("this node is not a member of a cluster yet")
+        if not await wait_until_caught_up(cluster_group):
+            raise _RejectedError("the cluster group has no leader with a quorum")
+        # The directory appears shortly after the cluster has formed, or after its last member was upgraded.
+        deadline_s = loop.time() + CHANGE_WAIT_TIMEOUT_S
+        while not node.members.directory.version:
+            obstacles = [obstacle for member in node.members.members if (obstacle := self._format_obstacle(member))]
+            if obstacles or loop.time() >= deadline_s:
+                raise _RejectedError(
+                    f"services cannot be changed until the cluster has adopted format {DIRECTORY_FORMAT}: "
+                    + ("; ".join(obstacles) or "try again in a moment")
+                )
+            await asyncio.sleep(0.05)
+
+    def _format_obstacle(self, member: NodeId) -> str | None:
+        if member == self._node.config.node:
+            return None
+        link = self._links.links.get(member)
+        if link is None or not link.is_connected:
+            return f"node {member} is not connected"
+        if link.peer_formats[1] < DIRECTORY_FORMAT:
+            return f"node {member} runs a release that is too old, so upgrade it first"
+        return None
+
+    def _enable_problems(self, name: str, reports: dict[NodeId, ServiceReport | None]) -> list[str]:
+        problems = []
+        owners: dict[tuple[str, str], NodeId] = {}
+        for node, report in reports.items():
+            member = self._node.members.member(node)
+            if report is None or member is None:
+                problems.append(self._format_obstacle(node) or f"node {node} did not respond")
+            elif name in report.problems:
+                problems.append(f"node {node}: {report.problems[name]}")
+            else:
+                # Each node finds the port free, even if several nodes on one machine are about to use it.
+                host, address = parse_address(member.address).host, report.addresses.get(name, "")
+                owner = owners.setdefault(("" if is_loopback(host) else host, address), node)
+                if owner != node:
+                    problems.append(f"node {node}: listen.{name} = {address} is also the address of node {owner}")
+        return problems
+
+    async def _submit(self, command: CreateGroup | DropGroup) -> str | None:
+        """Replicate a command, and return the reason if it was rejected. Raises `OutcomeUnknownError`."""
+        assert self._node.cluster_frontend is not None
+        try:
+            return (await self._node.cluster_frontend.submit(command)).problem
+        except ChangeRejectedError as error:
+            return str(error)
+
+    # --- queries between members -------------------------------------------------------------
+
+    async def _query_members(self, check: str, timeout_s: float) -> dict[NodeId, ServiceReport | None]:
+        """Return the report of each member, or None for a member that cannot be asked or does not respond in time."""
+        self._last_query_id += 1
+        query = ServiceQuery(self._last_query_id, check)
+
+        async def ask(member: NodeId) -> ServiceReport | None:
+            if member == self._node.config.node:
+                return await self._build_report(query)
+            # Until the directory exists, a member may run a release that does not know the message.
+            if not self._node.members.directory.version or self._format_obstacle(member):
+                return None
+            response: asyncio.Future[ServiceReport] = asyncio.get_running_loop().create_future()
+            self._waiting[member, query.query_id] = response
+            self._send(member, query)
+            try:
+                async with asyncio.timeout(timeout_s):
+                    return await response
+            except TimeoutError:
+                return None
+            finally:
+                del self._waiting[member, query.query_id]
+
+        members = sorted(self._node.members.members)
+        return dict(zip(members, await asyncio.gather(*map(ask, members)), strict=True))
+
+    async def on_message(self, peer: NodeId, message: ServiceQuery | ServiceReport) -> None:
+        """Respond to a member's query, or deliver a member's report to the request that waits for it."""
+        if isinstance(message, ServiceQuery):
+            self._send(peer, await self._build_report(message))
+        elif (response := self._waiting.get((peer, message.query_id))) is not None and not response.done():
+            response.set_result(message)
+
+    async def _build_report(self, query: ServiceQuery) -> ServiceReport:
+        problem = await self._group_manager.hosting_problem(query.check) if query.check else None
+        node = self._node
+        return ServiceReport(
+            query.query_id,
+            dict(node.config.advertised_addresses(SERVICES)),
+            {group.service_name: group.group_id for group in node.groups()},
+            [
+                group.group_id
+                for group in node.groups()
+                if group.opened.is_set() and group.leadership.leader is not None
+            ],
+            self._group_manager.problems() | ({query.check: problem} if problem else {}),
+        )
+
+    def _send(self, peer: NodeId, message: ServiceQuery | ServiceReport) -> None:
+        if (link := self._links.links.get(peer)) is not None:
+            link.enqueue((CLUSTER_GROUP, message))
+            self._schedule_flush()
+
+
+async def _respond(change: Callable[[Any], Awaitable[str | None]], request: object) -> Response:
+    """Run a change, which returns a note if there was nothing to do, and describe its outcome."""
+    try:
+        note = await change(request)
+    except _RejectedError as error:
+        return json_response({"done": False, "changed": False, "lines": [], "problem": str(error)})
+    except OutcomeUnknownError:
+        problem = "the cluster group lost its leader"
+        return json_response({"done": False, "lines": [], "problem": problem}, HTTPStatus.SERVICE_UNAVAILABLE)
+    return json_response({"done": True, "changed": note is None, "lines": [note] if note else [], "problem": None})
+
+
+def _describe(name: str, record: GroupRecord | None, reports: dict[NodeId, ServiceReport | None]) -> dict[str, Any]:
+    """Return one service's entry in the response to `GET /services`."""
+
+    def state(report: ServiceReport | None) -> str:
+        if report is None:
+            return "unknown"
+        if record is None:
+            return "stopping" if name in report.groups else "stopped"
+        if name in report.problems:
+            return "failed"
+        return "serving" if record.group in report.serving else "starting"
+
+    return {
+        "name": name,
+        "enabled": record is not None,
+        "group": record and record.group,
+        "protocol": record and record.protocol,
+        "members": [
+            {
+                "node": node,
+                "state": state(report),
+                "address": report and report.addresses.get(name),
+                "problem": report and report.problems.get(name),
+            }
+            for node, report in reports.items()
+        ],
+    }

@@ -1,0 +1,169 @@
+"""Tests that enable and disable services on real nodes."""
+
+from __future__ import annotations
+
+import json
+import re
+import socket
+import subprocess
+import sys
+import threading
+import tomllib
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import grpc
+import pytest
+
+from quorate import Client
+from quorate.node.config.config import make_config, render_config
+from quorate.wire.etcd import etcd_pb2 as pb
+from tests.support.e2e.cluster import Cluster, eventually, fail, quorate, running, succeed
+from tests.support.e2e.up_command import UpCommand
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    with closing(Cluster(tmp_path, 3, services=("zookeeper",), spare_services=("etcd",))) as cluster:
+        yield cluster.start()
+
+
+def etcd_address(cluster: Cluster) -> str:
+    return ",".join(str(node.config.listen["etcd"]) for node in cluster.nodes)
+
+
+def test_enabling_and_disabling_a_service_fails_no_request_of_another(cluster: Cluster) -> None:
+    # The clients do not retry, so a lost connection or a rejected write raises. Each uses another node.
+    clients, written = [cluster.client([node]) for node in cluster.nodes], []
+
+    def write(stopping: threading.Event) -> None:
+        client = clients.pop()
+        while not stopping.is_set():
+            path = client.create("/load-", b"x" * 100, sequence=True)
+            assert client.get(path)[0] == b"x" * 100
+            written.append(path)
+
+    with running(write, len(clients)):
+        eventually(lambda: len(written) > 30, "the load has started")
+        result = json.loads(succeed(cluster.command("service", "enable", "etcd", "--protocol", "paxos", "--json")))
+        assert (result["changed"], result["protocol"]) == (True, "paxos")
+        assert [member["state"] for member in result["members"]] == ["serving"] * 3
+        with Client(etcd_address(cluster)) as etcd:
+            etcd.put("key", "value")
+        assert "etcd is disabled" in succeed(cluster.command("service", "disable", "etcd", "--yes"))
+        count = len(written)
+        eventually(lambda: len(written) > count + 30, "the load continues")
+    assert len(cluster.client().get_children("/")) == len(written) + 1
+    audit = [json.loads(line) for line in (cluster.nodes[0].data / "audit.log").read_text().splitlines()]
+    assert [entry["operation"] for entry in audit if entry["outcome"] == "ok"] == [
+        "POST /services/enable",
+        "POST /services/disable",
+    ]
+
+
+@pytest.mark.thorough
+def test_impossible_and_repeated_changes_have_clear_results(cluster: Cluster) -> None:
+    def service(*arguments: str) -> subprocess.CompletedProcess[str]:
+        return cluster.command("service", *arguments)
+
+    assert "unknown service 'redis': expected one of zookeeper, etcd" in fail(service("enable", "redis"))
+    assert "node 2: objects.code is not set" in fail(service("enable", "objects"))
+    assert "must use raft" in fail(service("enable", "etcd", "--protocol", "gossip"))
+    assert "zookeeper is the cluster's last service" in fail(service("disable", "zookeeper", "--yes"))
+    assert "etcd is already disabled" in succeed(service("disable", "etcd"))
+    last = cluster.node(2)
+    with closing(socket.create_server(last.config.listen["etcd"])):
+        assert f"node 2: listen.etcd = {last.config.listen['etcd']} is in use" in fail(service("enable", "etcd"))
+    last.stop()
+    assert "node 2 is not connected" in fail(service("enable", "etcd"))
+    last.config_path.write_text(re.sub(r'etcd = "127.0.0.1', 'etcd = "0.0.0.0', render_config(last.config)))
+    cluster.start_node(last)
+    cluster.wait_ready()
+    assert "the traffic is not encrypted" in fail(service("enable", "etcd"))
+    last.stop()
+    last.config_path.write_text(render_config(last.config))
+    cluster.start_node(last)
+    cluster.wait_ready()
+
+    assert f"etcd is served at {etcd_address(cluster)}" in succeed(service("enable", "etcd"))
+    assert "etcd is already enabled" in succeed(service("enable", "etcd"))
+    assert "already enabled with the protocol raft" in fail(service("enable", "etcd", "--protocol", "zab"))
+    unconfirmed = service("disable", "etcd")
+    assert unconfirmed.returncode == 2 and "pass --yes" in unconfirmed.stderr
+    assert re.search(r"^etcd +enabled +raft +100 +3 of 3", succeed(service("list")), re.MULTILINE)
+    with grpc.insecure_channel(str(last.config.listen["etcd"])) as channel:
+        call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/etcdserverpb.Cluster/MemberList")
+        members = pb.MemberListResponse.FromString(call(b"")).members
+    assert sorted(member.clientURLs[0] for member in members) == sorted(
+        f"http://{node.config.listen['etcd']}" for node in cluster.nodes
+    )
+
+    last.kill()
+    assert "node 2 did not respond" in succeed(service("disable", "zookeeper", "--yes"))
+    cluster.start_node(last)
+    eventually(
+        lambda: (status := last.status()) and "zookeeper" not in status.raw["endpoints"], "node 2 has dropped it"
+    )
+    eventually(lambda: cluster.command("status").returncode == 0, "the cluster is healthy")
+    template = succeed(cluster.command("member", "add", "3", "127.0.0.1:9"))
+    assert 'services = ["etcd"]' in template
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("source", ["backup", "survivor"])
+def test_service_that_was_enabled_again_is_restored(cluster: Cluster, tmp_path: Path, source: str) -> None:
+    for key, protocol in (("deleted", "raft"), ("kept", "zab")):
+        succeed(cluster.command("service", "disable", "etcd", "--yes"))
+        succeed(cluster.command("service", "enable", "etcd", "--protocol", protocol))
+        with Client(etcd_address(cluster)) as etcd:
+            etcd.put(key, "value")
+    succeed(cluster.command("service", "disable", "zookeeper", "--yes"))
+    succeed(cluster.command("snapshot", "save", str(tmp_path / "backup")))
+    for node in cluster.nodes:
+        node.kill()
+    node = cluster.node(0)
+    assert re.search(r" 101 entry ", succeed(quorate("log", "inspect", str(node.data))))
+    if source == "backup":
+        arguments = ("snapshot", "restore", str(tmp_path / "backup"), "--data", str(tmp_path / "new"), "--node", "0")
+        output = succeed(quorate(*arguments, "--peer", node.peer, "--config", str(node.config_path)))
+    else:
+        output = succeed(quorate("recover", "--data", str(node.data), "--yes", "--config", str(node.config_path)))
+    printed = re.search(r"^  cluster = .*?\n\n", output, re.MULTILINE | re.DOTALL)
+    assert printed is not None and make_config(tomllib.loads(printed[0])).services == ("etcd",), output
+    node.config_path.write_text(printed[0])
+    cluster.start_node(node)
+    cluster.wait_ready()
+    with Client(str(node.config.listen["etcd"])) as etcd:
+        assert (etcd.get("deleted"), etcd.get("kept") is not None) == (None, True)
+    assert "zookeeper is served" in succeed(cluster.command("service", "enable", "zookeeper"))
+
+
+@pytest.mark.thorough
+def test_up_follows_the_services_across_a_restart(tmp_path: Path) -> None:
+    up = UpCommand(tmp_path)
+    up.data = tmp_path / "quorate-data"
+
+    def run(*arguments: str) -> str:
+        """Run a command that has to discover the cluster's ports and tokens."""
+        command = [sys.executable, "-m", "quorate", *arguments]
+        return succeed(subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False))
+
+    up.start("--services", "zookeeper")
+    try:
+        up.wait_until_ready()
+        run("service", "enable", "etcd")
+        run("put", "greeting", "hello")
+        run("service", "disable", "zookeeper", "--yes")
+        eventually(lambda: "zookeeper is disabled" in up.output(), "up reports the change")
+        assert "no leader" not in up.output()
+        assert up.stop() == 0
+        up.start("--services", "zookeeper")
+        banner = up.wait_until_ready()
+        assert f"127.0.0.1:{up.ports['etcd'] + 2}" in banner and "zkCli" not in banner
+        assert run("get", "greeting") == "hello"
+        assert "zookeeper" not in run("status")
+    finally:
+        up.stop()
