@@ -181,7 +181,7 @@ class BaseReplica(Generic[StateT]):
         elif isinstance(event, Wake):
             if isinstance(role, BaseLeader):
                 role.on_wake(event.heard_ms)
-            elif isinstance(role, BaseFollower) and role.leader in event.heard_ms:
+            elif isinstance(role, BaseFollower) and role.leader is not None and role.leader in event.heard_ms:
                 role.on_wake(event.heard_ms[role.leader])
         else:
             assert isinstance(event, ChangeMembers | TransferLeadership), event
