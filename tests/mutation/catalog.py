@@ -16,7 +16,7 @@ from tests.mutation.consensus_mutants import (
     zab,
 )
 from tests.mutation.mutant import Mutant
-from tests.mutation.node_mutants import membership, rejoin, replication, storage
+from tests.mutation.node_mutants import groups, membership, rejoin, replication, storage
 from tests.mutation.service_mutants import (
     etcd_auth,
     etcd_frontend,
@@ -37,6 +37,7 @@ ALL: Final[tuple[Mutant, ...]] = (
     *membership.MUTANTS,
     *leader_transfer.MUTANTS,
     *rejoin.MUTANTS,
+    *groups.MUTANTS,
     *zookeeper_store.MUTANTS,
     *zookeeper_frontend.MUTANTS,
     *etcd_store.MUTANTS,

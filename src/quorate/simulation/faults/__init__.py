@@ -21,6 +21,7 @@ from quorate.simulation.faults.disks import (
     PowerLossAfterDirChange,
     SlowDisk,
 )
+from quorate.simulation.faults.groups import GroupChurn
 from quorate.simulation.faults.leader_churn import LeaderChurn
 from quorate.simulation.faults.members import MEMBER_FAULTS
 from quorate.simulation.faults.network import (
@@ -74,12 +75,13 @@ _ALL: tuple[Fault, ...] = (
     CrashDuringRead(),
     WriteBurst(),
     PersistentSlowDisk(),
+    GroupChurn(),
 )
 
 FAULTS: Mapping[str, Fault] = MappingProxyType({fault.name: fault for fault in _ALL})
 
 MEMBERSHIP_CHANGING_FAULTS = frozenset(
-    {"add-member", "remove-member", "replace-member", "wipe", "corruption", "crash-during-reconfig"}
+    {"add-member", "remove-member", "replace-member", "wipe", "corruption", "crash-during-reconfig", "group-churn"}
 )
 """Faults that request a membership change, or after which a node can only return as a new incarnation."""
 

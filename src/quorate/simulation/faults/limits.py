@@ -9,7 +9,7 @@ from types import MappingProxyType
 from quorate.simulation.faults import FAULTS
 from quorate.simulation.runtime.plan import Injection
 
-UNTARGETED_FAULTS = frozenset({"leader-churn", "add-member", "write-burst"})
+UNTARGETED_FAULTS = frozenset({"leader-churn", "add-member", "write-burst", "group-churn"})
 """Faults that choose their own targets."""
 MIN_INTERVAL_S = 0.001
 """A fault that repeats with an interval of zero would stop virtual time from advancing."""
@@ -36,6 +36,7 @@ AMOUNT_RANGES: Mapping[str, tuple[float, float]] = MappingProxyType(
         "full-disk": (0.0, 1e12),
         "corruption": (1.0, 1_000.0),
         "leader-transfer": (MIN_INTERVAL_S, 1_000.0),
+        "group-churn": (MIN_INTERVAL_S, 1_000.0),
         "add-member": (0.0, 1.0),
         "remove-member": (0.0, 1.0),
         "wipe": (0.0, 1.0),

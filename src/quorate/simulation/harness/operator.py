@@ -19,15 +19,16 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from quorate.consensus.api.membership import Configuration
+from quorate.consensus.api.membership import NO_CONFIGURATION, Configuration
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.node import Node
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.services.membership.commands import Add, Promote, Remove
+from quorate.services.membership.directory import GroupDirectory
 from quorate.services.membership.safety_check import assess_change
 from quorate.services.membership.store import ClusterStore, MembershipResult
 from quorate.simulation.harness.cluster import SERVICE_GROUP, SimulatedCluster
-from quorate.simulation.invariants.observer import InvariantObserver
+from quorate.simulation.invariants.observer import InvariantObserver, split_identity
 from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runtime.violation import Violation
 from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, read_identity
@@ -62,6 +63,7 @@ class SimulatedOperator:
     ) -> None:
         self.corrupted: dict[int, dict[str, None]] = {}
         """The corrupted files of each node, which the node may not have noticed yet."""
+        self._directory = GroupDirectory()
         self._cluster = cluster
         self._observer = observer
         self._coverage = coverage
@@ -69,6 +71,8 @@ class SimulatedOperator:
         self._agreement = StateHashChecker(on_violation)
         self._random = Random(f"{cluster.simulation.seed}/operator")
         self._pending_changes: list[_PendingRemoval] = []
+        self._requested_sets: list[Collection[int]] = []
+        """The nodes of each replica set that was requested and may still be committed."""
         self._targets: dict[int, Configuration] = {}
         """The target configuration first seen for each membership version."""
         self._removed: dict[str, int] = {}
@@ -76,19 +80,30 @@ class SimulatedOperator:
 
     # --- observing -------------------------------------------------------------------------------------
 
-    def _serving_nodes(self) -> dict[int, Node]:
+    def serving_nodes(self) -> dict[int, Node]:
         """Return the nodes that are running and serving as members."""
         cluster = self._cluster
         return {node: cluster.nodes[node] for node in sorted(cluster.nodes) if cluster.group(node) is not None}
 
     def latest_members(self) -> ClusterStore | None:
         """Return the most recent membership store on any node, or None if there is none yet."""
-        stores = [running.members for running in self._serving_nodes().values() if running.members.version]
-        return max(stores, key=lambda store: (store.version, sum(store.group_versions.values())), default=None)
+        stores = [running.members for running in self.serving_nodes().values() if running.members.version]
+        return max(
+            stores,
+            key=lambda store: (store.version, store.directory.version, sum(store.group_versions.values())),
+            default=None,
+        )
+
+    def latest_directory(self) -> GroupDirectory:
+        """Return the newest group directory that a node has had, even if that node is down by now."""
+        for running in self.serving_nodes().values():
+            if running.members.directory.version > self._directory.version:
+                self._directory = running.members.directory
+        return self._directory
 
     def poll(self) -> ClusterStore | None:
         """Check that all nodes agree on the membership, and return the most recent store."""
-        for node, running in self._serving_nodes().items():
+        for node, running in self.serving_nodes().items():
             store = running.members
             group = self._cluster.group(node, CLUSTER_GROUP)
             if group is not None and store.version and not group.is_installing() and not group.is_mid_entry():
@@ -112,6 +127,8 @@ class SimulatedOperator:
             )
             self._on_violation(Violation("membership agreement", text))
         for group_id, group in self._observer.groups.items():
+            if group_id not in store.group_versions or store.replica_set(group_id) is not None:
+                continue
             voters = group.history.voters_by_version.get(target.version)
             if voters is not None and voters != target.voters:
                 text = (
@@ -153,31 +170,51 @@ class SimulatedOperator:
 
     def can_lose_data(self, node: int) -> bool:
         """Return whether every configuration that can still decide keeps a quorum of intact voters without `node`."""
+        if not {*self._cluster.service_groups, CLUSTER_GROUP} <= self._observer.groups.keys():
+            return False
+        return self._is_survivable(self._possible_targets(), without=node)
+
+    def reserve_replica_set(self, nodes: Collection[int]) -> bool:
+        """Return whether a replica set would have a quorum of intact voters. If so, keep it intact until released."""
+        if not all(self._has_intact_quorum(_restrict(target, nodes), None) for target in self._possible_targets()):
+            return False
+        self._requested_sets.append(nodes)
+        return True
+
+    def release_replica_set(self, nodes: Collection[int]) -> None:
+        """Undo `reserve_replica_set`, because the request has been applied or rejected."""
+        self.latest_directory()  # From now on, the directory accounts for the set.
+        self._requested_sets.remove(nodes)
+
+    def _possible_targets(self) -> list[Configuration]:
         latest = self.latest_members()
         targets = [pending.target for pending in self._pending_changes]
-        if latest is not None:
-            targets.append(latest.target_configuration())
-        groups = self._observer.groups
-        if not {*self._cluster.service_groups, CLUSTER_GROUP} <= groups.keys():
-            return False
-        return all(self._has_intact_quorum(group_id, targets, without=node) for group_id in groups)
+        return targets if latest is None else [*targets, latest.target_configuration()]
 
-    def _has_intact_quorum(self, group_id: int, targets: list[Configuration], without: int | None) -> bool:
-        group = self._observer.groups[group_id]
-        active_configurations = group.active_configurations()
-        if not active_configurations:
-            return False
-        for configuration in [*active_configurations, *targets]:
-            intact = [
-                node
-                for node, view in group.views.items()
-                if node != without
-                and node not in self.corrupted
-                and configuration.voter_incarnation(node) == view.incarnation
-            ]
-            if configuration.voters and not configuration.quorum().is_quorum(intact):
-                return False
-        return True
+    def _is_survivable(self, targets: list[Configuration], without: int | None) -> bool:
+        """Return whether every group has a quorum of intact voters now, and in each of the membership's `targets`."""
+        directory = self.latest_directory()
+        node_sets = [*self._requested_sets, *(replica_set.nodes for replica_set in directory.replica_sets().values())]
+        configurations = [*targets, *(_restrict(target, nodes) for target in targets for nodes in node_sets)]
+        for group_id, group in self._observer.groups.items():
+            if not directory.is_dropped(group_id):
+                configurations += group.active_configurations() or [NO_CONFIGURATION]
+        configurations += [
+            record.initial_configuration
+            for group_id, record in directory.groups.items()
+            if group_id not in self._observer.groups
+        ]
+        return all(self._has_intact_quorum(configuration, without) for configuration in configurations)
+
+    def _has_intact_quorum(self, configuration: Configuration, without: int | None) -> bool:
+        intact = [
+            node
+            for node, view in self._observer.groups[CLUSTER_GROUP].views.items()
+            if node != without
+            and node not in self.corrupted
+            and split_identity(configuration.voter_incarnation(node) or "")[0] == view.incarnation
+        ]
+        return bool(configuration.voters) and configuration.quorum().is_quorum(intact)
 
     def record_corruption(self, node: int, path: str) -> None:
         self.corrupted.setdefault(node, {})[path] = None
@@ -206,7 +243,7 @@ class SimulatedOperator:
 
     def request_change(self, change: Add | Promote | Remove, *, forced: bool = False) -> None:
         """Submit a change once through a random node. Use `latest_members` to see whether it took effect."""
-        running = self._serving_nodes()
+        running = self.serving_nodes()
         if running:
             node = self._random.choice([*running])
             self._cluster.machine(node).loop.call_soon(self._submit, running[node], change, forced)
@@ -224,13 +261,10 @@ class SimulatedOperator:
             target = Configuration.make(
                 store.version, {voter: store.members[voter].incarnation for voter in verdict.after.voters}
             )
-            if len(target.voters) < MIN_VOTERS or not self._is_survivable(target):
+            if len(target.voters) < MIN_VOTERS or not self._is_survivable([target], None):
                 return
             self._pending_changes.append(_PendingRemoval(store.version, target))
         frontend.submit(change).add_done_callback(self._on_change_result)
-
-    def _is_survivable(self, target: Configuration) -> bool:
-        return all(self._has_intact_quorum(group_id, [target], without=None) for group_id in self._observer.groups)
 
     def _on_change_result(self, future: asyncio.Future[MembershipResult]) -> None:
         if future.cancelled() or future.exception() is not None:
@@ -286,7 +320,7 @@ class SimulatedOperator:
             if member.auto_promote or (member.replaces in latest.members and not member.voter):
                 return f"node {node} has not been promoted to voter yet: {member}"
             running = self._cluster.nodes.get(node)
-            if running is None or node in self._cluster.starting or not running.groups():
+            if running is None or node in self._cluster.starting or not self._runs_all_services(node):
                 return f"node {node} is not serving: {self._waiting_reason(node)}"
             if running.local_identity().incarnation != member.incarnation:
                 return f"node {node} has a different incarnation than {member}"
@@ -300,18 +334,23 @@ class SimulatedOperator:
                 return f"node {node} was removed but still considers itself a member"
         return ""
 
+    def _runs_all_services(self, node: int) -> bool:
+        return all(self._cluster.group(node, group_id) is not None for group_id in self._cluster.service_groups)
+
     def _waiting_reason(self, node: int) -> str:
         running = self._cluster.nodes.get(node)
         return str(running.status()["waiting_for"]) if running is not None else "it is down"
 
 
+def _restrict(target: Configuration, nodes: Collection[int]) -> Configuration:
+    """Return the voters that a group with an explicit replica set has when the membership is `target`."""
+    return Configuration.make(target.version, {node: target.voters[node] for node in nodes if node in target.voters})
+
+
 def _group_unsettled_reason(group: ReplicatedGroup, latest: ClusterStore) -> str:
-    configuration = group.replica.configuration()
-    if configuration != latest.target_configuration() or group.replica.committed_config_version() != latest.version:
-        return (
-            f"group {group.group_id} has the configuration {configuration}, but the target is "
-            f"{latest.target_configuration()}"
-        )
+    configuration, target = group.replica.configuration(), latest.group_configuration(group.group_id)
+    if configuration != target or group.replica.committed_config_version() != target.version:
+        return f"group {group.group_id} has the configuration {configuration}, but the target is {target}"
     return ""
 
 

@@ -24,6 +24,7 @@ from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.replication.snapshotter import CorruptDataError
 from quorate.simulation.harness.cluster import SERVICE_GROUP, SimulatedCluster, client_host, node_host
 from quorate.simulation.harness.fault_state import FaultState, Undo
+from quorate.simulation.harness.group_operator import GroupOperator
 from quorate.simulation.harness.operator import SimulatedOperator, members_of
 from quorate.simulation.invariants.observer import InvariantObserver
 from quorate.simulation.runtime.message_faults import MessageFaults
@@ -78,6 +79,7 @@ class World:
         self.in_service: dict[int, None] = dict.fromkeys(cluster.initial_members)
         """Nodes that should be running, starting with the initial members."""
         self.operator = SimulatedOperator(cluster, observer, self.coverage, on_violation)
+        self.groups = GroupOperator(cluster, self.operator, self.coverage, on_violation)
         self._on_violation = on_violation
         self._holds: dict[int, dict[int, None]] = {node: {} for node in cluster.all_node_ids}
         """For each node, the IDs of the `hold_down` calls that currently prevent it from starting."""
@@ -103,6 +105,7 @@ class World:
         """Periodically put all members into service, including those whose addition was committed late."""
         for node in members_of(self.operator.poll()):
             self.put_into_service(node)
+        self.groups.poll()
         self.simulation.after(MEMBERSHIP_POLL_INTERVAL_S, self._poll_members)
 
     def schedule(self, injections: Sequence[Injection], faults: Mapping[str, InjectableFault]) -> None:

@@ -39,7 +39,9 @@ from quorate.consensus.api.replica import (
     Status,
 )
 from quorate.consensus.registry import PROTOCOLS
+from quorate.node.replication.messages import OpenedEnvelope
 from quorate.runtime.random_source import RandomSource
+from quorate.services.membership.directory import replica_identity
 from quorate.simulation.invariants.common import CoverageCounts, GroupInvariants
 from quorate.simulation.invariants.membership import MembershipChangeCounts
 from quorate.simulation.invariants.registry import GroupCheckers, ProtocolInvariants, create_checkers
@@ -165,7 +167,7 @@ def _wrap_protocol(protocol: ConsensusProtocol, start: _NodeStart) -> ConsensusP
             except Violation as violation:
                 observer.report_violation(violation)
         return ObservedReplica(
-            protocol.build(config, recovered, random, now_ms), group_id, protocol.name, checkers, start
+            protocol.build(config, recovered, random, now_ms), config, protocol.name, checkers, start
         )
 
     return replace(protocol, build=build)
@@ -175,7 +177,7 @@ class ObservedReplica:
     """A simulator wrapper that checks and traces a `Replica`'s steps, and injects faults into incoming messages."""
 
     def __init__(
-        self, replica: Replica, group_id: int, protocol_name: str, checkers: GroupCheckers, start: _NodeStart
+        self, replica: Replica, config: ReplicaConfig, protocol_name: str, checkers: GroupCheckers, start: _NodeStart
     ) -> None:
         self.deadline_ms: Callable[[], int] = replica.deadline_ms
         self.status: Callable[[], Status] = replica.status
@@ -185,7 +187,8 @@ class ObservedReplica:
         self._replica = replica
         self._observer = start.observer
         self._group, self._protocol_checker = checkers
-        self._group_id = group_id
+        self._group_id = config.group_id
+        self._replica_id = split_identity(config.incarnation)[1]
         self._protocol_name = protocol_name
         self._node = start.node
         self._true_s = start.true_s
@@ -251,8 +254,11 @@ class ObservedReplica:
         self._delayed_event = event
         if self._observer.trace is not None:
             self._observer.trace(self._node, "mailbox", f"delivered late: {message_label(event.message)}")
+        replica_ids = split_identity(event.incarnation)[1], self._replica_id
+        # Restore the envelope, so that the node decides again whether the message is between current replicas.
+        message = OpenedEnvelope(*replica_ids, event.message) if any(replica_ids) else event.message
         try:
-            self._receive(event.sender, [(self._group_id, event.message)])
+            self._receive(event.sender, [(self._group_id, message)])
         finally:
             self._delayed_event = None
 
@@ -292,12 +298,23 @@ class ObservedReplica:
             )
 
 
+def split_identity(identity: str) -> tuple[str, int]:
+    """Return the incarnation and the replica ID from which `replica_identity` formed `identity`."""
+    incarnation, _, replica_id = identity.partition("/")
+    return incarnation, int(replica_id or 0)
+
+
 def describe_configuration(configuration: Configuration) -> str:
     """Return a one-line description of a configuration, with incarnations abbreviated to four characters."""
 
     def format_members(members: Mapping[int, str]) -> str:
-        return " ".join(f"{node}:{incarnation[:4]}" for node, incarnation in members.items()) or "-"
+        return " ".join(f"{node}:{_abbreviate(identity)}" for node, identity in members.items()) or "-"
 
     learners = f", learners {format_members(configuration.learners)}" if configuration.learners else ""
     old_voters = f", jointly with {format_members(configuration.old_voters)}" if configuration.is_joint else ""
     return f"version {configuration.version}: voters {format_members(configuration.voters)}{old_voters}{learners}"
+
+
+def _abbreviate(identity: str) -> str:
+    incarnation, replica_id = split_identity(identity)
+    return replica_identity(incarnation[:4], replica_id)

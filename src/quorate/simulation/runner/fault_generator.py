@@ -11,7 +11,8 @@ Some failures need several faults with related timing, which independent random 
 Half of the seeds also get one scenario from `faults.scenarios.rare_paths`, which replaces the faults that overlap it.
 It uses a separate random generator, so it does not affect the rest of the schedule.
 
-With some seeds, disks are also slow for the entire run, including the healing phase.
+With some seeds, disks are also slow for the entire run, including the healing phase. With some, groups are created,
+moved and dropped during much of the run. Both choices also use separate random generators.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from random import Random
 from quorate.simulation.faults import FAULTS, RARE_PATH_ONLY_FAULTS
 from quorate.simulation.faults.base import FaultContext
 from quorate.simulation.faults.disks import PersistentSlowDisk
+from quorate.simulation.faults.groups import GroupChurn
 from quorate.simulation.faults.scenarios.general import SEQUENCES
 from quorate.simulation.faults.scenarios.rare_paths import RARE_PATH_SEQUENCES
 from quorate.simulation.runtime.plan import Injection
@@ -42,6 +44,8 @@ BACKGROUND_FAULT_PROBABILITY = 0.3
 """The probability that a fault with a `background_range` is active at low intensity for the whole run."""
 SLOW_DISKS_PROBABILITY = 0.15
 """The fraction of seeds in which disks are permanently slow."""
+GROUP_CHURN_PROBABILITY = 0.4
+"""The fraction of seeds in which the group directory changes."""
 RARE_SCENARIO_PROBABILITY = 0.5
 """The fraction of seeds that include a rare-path scenario."""
 RARE_SCENARIO_MIN_RUN_S = 20.0
@@ -54,16 +58,21 @@ def generate_injections(seed: int | str, context: FaultContext, names: Sequence[
     """Return a run's injections of the faults in `names` within the window of `context`, sorted by start time."""
     if context.end_s <= context.begin_s:
         return ()
-    injections = _generate_slow_disks(Random(f"{seed}/lasting"), context, names) + _generate_transient(
-        seed, context, names
-    )
+    injections = [
+        *_generate_lasting(Random(f"{seed}/lasting"), context, names, PersistentSlowDisk.name, SLOW_DISKS_PROBABILITY),
+        *_generate_lasting(Random(f"{seed}/groups"), context, names, GroupChurn.name, GROUP_CHURN_PROBABILITY),
+        *_generate_transient(seed, context, names),
+    ]
     return tuple(sorted(injections, key=lambda injection: injection.at_s))
 
 
-def _generate_slow_disks(random: Random, context: FaultContext, names: Sequence[str]) -> list[Injection]:
-    if PersistentSlowDisk.name not in names or (len(names) > 1 and random.random() >= SLOW_DISKS_PROBABILITY):
+def _generate_lasting(
+    random: Random, context: FaultContext, names: Sequence[str], name: str, probability: float
+) -> list[Injection]:
+    """Return, with the given probability, a fault that lasts through many bursts of the others."""
+    if name not in names or (len(names) > 1 and random.random() >= probability):
         return []
-    return FAULTS[PersistentSlowDisk.name].generate(random, context)
+    return FAULTS[name].generate(random, context)
 
 
 def _generate_transient(seed: int | str, context: FaultContext, names: Sequence[str]) -> list[Injection]:
@@ -72,7 +81,7 @@ def _generate_transient(seed: int | str, context: FaultContext, names: Sequence[
     These are background faults, bursts and possibly a rare-path scenario.
     """
     random = Random(f"{seed}/faults")
-    excluded = {*RARE_PATH_ONLY_FAULTS, PersistentSlowDisk.name}
+    excluded = {*RARE_PATH_ONLY_FAULTS, PersistentSlowDisk.name, GroupChurn.name}
     enabled = [name for name in FAULTS if name in names and name not in excluded]
     if not enabled:
         return []

@@ -91,6 +91,7 @@ REQUIRED_COVERAGE = (
     *("partitions", "directories quarantined", "configuration changes", "joint configurations", "learners promoted"),
     *("members removed", "leaders removed", "resyncs", "transfers completed", "transfers aborted"),
     *("removed nodes exited", "wipe", "checksums compared"),
+    *("groups created", "groups dropped", "replicas removed", "replicas returned", "writes to created groups"),
 )
 """The coverage counters that a campaign with all faults must hit, in addition to those of its protocols and service.
 
@@ -271,7 +272,9 @@ class _Run:
         simulation.on_unhandled = self._on_unhandled_error
         message_faults = MessageFaults(Random(f"{plan.seed}/mailbox"))
         members = range(plan.nodes)
-        protocols = {name: resolve_protocol(name, PROTOCOLS) for name in _protocols_of(plan.protocol, plan.service)}
+        # A group that is created during the run may use any protocol.
+        names = sorted({*PROTOCOLS, *_protocols_of(plan.protocol, plan.service)})
+        protocols = {name: resolve_protocol(name, PROTOCOLS) for name in names}
         self._observer = InvariantObserver(
             members, self._on_violation, message_faults, self._trace if record else None, protocols
         )
@@ -381,6 +384,7 @@ class _Run:
                 lambda: all(map(Workload.is_done, workloads)), FINISH_TIMEOUT_S + grace_s, "all clients to finish"
             )
             self._wait_for(self._is_membership_settled, MEMBERSHIP_TIMEOUT_S, "all membership changes to finish")
+            self._wait_for(self._are_groups_settled, MEMBERSHIP_TIMEOUT_S, "all changes to groups to finish")
             self._wait_for(self._has_converged, CONVERGENCE_TIMEOUT_S, "all nodes to reach the same state version")
             self._wait_for(
                 self._has_no_pending_reads, PENDING_READS_TIMEOUT_S, "all pending read index requests to finish"
@@ -446,6 +450,9 @@ class _Run:
     def _is_membership_settled(self) -> bool:
         return not self._world.operator.unsettled_reason()
 
+    def _are_groups_settled(self) -> bool:
+        return not self._world.groups.unsettled_reason()
+
     def _has_no_pending_reads(self) -> bool:
         """Return whether every read has been confirmed or failed.
 
@@ -460,7 +467,7 @@ class _Run:
             for group_id in self._replicas
             for node, (role, leader, term, applied) in sorted(self._cluster.describe(group_id).items())
         )
-        unsettled = self._world.operator.unsettled_reason()
+        unsettled = self._world.operator.unsettled_reason() or self._world.groups.unsettled_reason()
         members = f"; members: {unsettled}" if unsettled else ""
         return f"{nodes}{members}; {self._completed()} operations completed in total"
 

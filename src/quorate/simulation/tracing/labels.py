@@ -22,7 +22,8 @@ from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import messages as zab
 from quorate.net.framing import HEADER_BYTES
 from quorate.net.http2 import frames
-from quorate.node.replication.messages import Forward, frame_decoder
+from quorate.node.replication.messages import Forward, ReplicaEnvelope, frame_decoder
+from quorate.services.membership.directory import FIRST_CREATED_GROUP
 from quorate.wire.zookeeper.protocol import NOTIFICATION_XID, PING_XID, REPLY_HEADER, REQUEST_HEADER, Op
 
 Address: TypeAlias = tuple[str, int]
@@ -65,9 +66,16 @@ class TrafficLabeler:
                 yield "heartbeat (connection)"
                 continue
             try:
-                yield from (message_label(message) for _, message in self._decode(body))
+                yield from (self._label(*item) for item in self._decode(body))
             except msgspec.MsgspecError:
                 yield _tagged_label(body)
+
+    def _label(self, group_id: int, message: Message) -> str:
+        """Label a peer message, and name its group unless the run has only one service's and the cluster group."""
+        if isinstance(message, ReplicaEnvelope):
+            [(_, message)] = self._decode(msgspec.msgpack.encode([(group_id, msgspec.Raw(message.content))]))
+        is_ambiguous = len(self._describe_client) > 1 or group_id >= FIRST_CREATED_GROUP
+        return message_label(message) + (f" (group {group_id})" if is_ambiguous else "")
 
 
 def split_frames(data: bytes) -> Iterator[bytes]:

@@ -1,0 +1,77 @@
+"""Mutants of how groups are created and dropped, and of how replicas leave nodes and return."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tests.mutation.mutant import Change, Mutant
+
+_DIRECTORY: Final = "quorate.services.membership.directory"
+_GROUP_MANAGER: Final = "quorate.node.group_manager"
+_STORE: Final = "quorate.services.membership.store"
+
+MUTANTS: Final = (
+    Mutant(
+        "group_id_reused",
+        "Group IDs are unique: the ID of the newest group is assigned again after that group is dropped",
+        (
+            Change(
+                _STORE,
+                "group, initial = directory.next_group, ",
+                "group, initial = max(FIRST_CREATED_GROUP, max(directory.groups) + 1), ",
+            ),
+        ),
+    ),
+    Mutant(
+        "new_replica_starts_from_current_members",
+        "Election Safety: a replica that starts late takes the group's current target as its initial configuration",
+        (
+            Change(
+                _GROUP_MANAGER,
+                "initial = record.initial_configuration\n",
+                """initial = record.initial_configuration
+        if initial.voters and record.group in self._node.members.directory.groups:
+            initial = self._node.members.group_configuration(record.group)
+""",
+            ),
+        ),
+    ),
+    Mutant(
+        "dropped_group_keeps_running",
+        "A dropped group stops everywhere: nodes ignore that it has left the directory",
+        (Change(_GROUP_MANAGER, "return directory.is_dropped(group_id)", "return False"),),
+    ),
+    Mutant(
+        "deleted_replica_keeps_log",
+        "A dropped group releases its storage: its records stay in the WAL",
+        (Change(_GROUP_MANAGER, "(group_id, [DiscardGroup()])", "(group_id, [])"),),
+    ),
+    Mutant(
+        "deleted_replica_keeps_snapshots",
+        "A dropped group releases its storage: its snapshots stay on the disk",
+        (Change(_GROUP_MANAGER, "self._data_dir.snapshots.remove_all(group_id)", "pass"),),
+    ),
+    Mutant(
+        "old_directory_followed_after_restart",
+        "A deleted replica never returns: a restarted node acts on directory versions that it has already acted on",
+        (Change(_GROUP_MANAGER, " or directory.version < self._version", ""),),
+    ),
+    Mutant(
+        "replica_deleted_before_removal_commits",
+        "A group survives a move: a node deletes its replica while the group may still need its vote",
+        (
+            Change(
+                _DIRECTORY,
+                "return 0 if self.replica_set is None else",
+                """if self.replica_set is not None and node not in self.replica_set.nodes:
+            return None
+        return 0 if self.replica_set is None else""",
+            ),
+        ),
+    ),
+    Mutant(
+        "returning_replica_keeps_id",
+        "Election Safety: a replica that returns to a node without its votes has the identity of its first stay",
+        (Change(_STORE, "dict.fromkeys(nodes, version)", "dict.fromkeys(nodes, 0)"),),
+    ),
+)
