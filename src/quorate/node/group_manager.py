@@ -25,7 +25,7 @@ from quorate.consensus.api.replica import ConsensusProtocol, Leadership, NodeId,
 from quorate.consensus.paxos import flexible
 from quorate.node.config.address import Address
 from quorate.node.config.config import NodeConfig
-from quorate.node.config.protocols import CLUSTER_GROUP, quorum_sizes
+from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, quorum_sizes
 from quorate.node.data_dir import DataDirectory
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.port_check import address_problem
@@ -38,11 +38,11 @@ from quorate.node.replication.messages import PeerFrameDecoder
 from quorate.node.replication.outbox import Outbox
 from quorate.node.replication.snapshot_header import SnapshotHeader
 from quorate.node.replication.snapshotter import Snapshotter
-from quorate.runtime.format_version import DIRECTORY_FORMAT
 from quorate.runtime.memory import WRITES
 from quorate.services.api import FrontendConfig, RejectReason, Service
-from quorate.services.membership.directory import GroupDirectory, GroupRecord, replica_identity
+from quorate.services.membership.directory import FIRST_CREATED_GROUP, GroupDirectory, GroupRecord, replica_identity
 from quorate.services.membership.store import ClusterStore
+from quorate.storage.datadir.metadata import IdentityMismatchError
 from quorate.storage.snapshots import SnapshotInfo
 from quorate.storage.wal.format import DiscardGroup, SaveMetadata
 
@@ -154,7 +154,10 @@ class GroupManager:
                     self._saved[group_id] = msgspec.msgpack.decode(data, type=GroupRecord)
         [cluster_record] = [record for record in self.seed_records if record.group == CLUSTER_GROUP]
         cluster = await self._load(cluster_record)
-        loaded = [await self._load(record) for record in self._records_at_startup()]
+        records = self._records_at_startup()
+        if self._find_service is None and records:
+            self._check_fixed_services(records)
+        loaded = [await self._load(record) for record in records]
         # Modify the data directory only after everything has loaded successfully.
         data_dir.enable_writes()
         if self._version:
@@ -167,7 +170,7 @@ class GroupManager:
 
     def _records_at_startup(self) -> list[GroupRecord]:
         """Return the service groups that can start before the cluster group has a leader."""
-        data_dir, identity = self._data_dir, self._data_dir.identity
+        data_dir = self._data_dir
         unsaved = sorted(data_dir.recovered.keys() - self._saved.keys() - {CLUSTER_GROUP})
         if self._version and not unsaved:
             return sorted(self._saved.values(), key=lambda record: record.group)
@@ -178,11 +181,21 @@ class GroupManager:
             known = [latest.directory.groups[group] for group in unsaved if group in latest.directory.groups]
             records = [*self._saved.values(), *(record for record in known if record.replica_id(self._node_id) == 0)]
             return sorted(records, key=lambda record: record.group)
-        if identity.format >= DIRECTORY_FORMAT and not identity.founders and not unsaved:
+        if self._admission.local_identity().follows_directory() and not data_dir.identity.founders and not unsaved:
             return []  # This node has just joined, and its configuration may list any services.
         seeds = [record for record in self.seed_records if record.group != CLUSTER_GROUP]
         data_dir.check_services(latest, {record.group: record.service for record in seeds})
         return seeds
+
+    def _check_fixed_services(self, records: Sequence[GroupRecord]) -> None:
+        """Raise `IdentityMismatchError` if an embedded node was given the data directory of another application."""
+        configured = {record.service for record in self.seed_records if record.group != CLUSTER_GROUP}
+        original = {record.service for record in records if record.group < FIRST_CREATED_GROUP}
+        if not original <= configured <= {record.service for record in records}:
+            raise IdentityMismatchError(
+                f"this data directory belongs to a cluster that serves {' and '.join(r.service for r in records)}, "
+                f"but this node runs {' and '.join(sorted(configured))}"
+            )
 
     async def open_frontends(self) -> None:
         """Bind the client ports, serve each one once its group has caught up, and start following the directory.
@@ -232,10 +245,10 @@ class GroupManager:
         return problem and f"listen.{name} = {address} {problem}"
 
     def served(self) -> list[HostedService]:
-        """Return the services whose clients this node serves."""
-        names = {group.service_name for group in self._groups.values() if group.group_id != CLUSTER_GROUP}
-        names = names or {record.service for record in self.seed_records if not self._groups and record.group}
-        return [hosted for name, hosted in self._services.items() if name in names - self.problems().keys()]
+        """Return the services whose clients this node serves. Until it is a member, these are the seeds."""
+        running = {group.service_name for group in self._groups.values()} or self._services.keys()
+        names = running - self.problems().keys() - {CLUSTER_SERVICE}
+        return [hosted for name, hosted in self._services.items() if name in names]
 
     def tick(self, now_ms: int) -> None:
         """Give up leading the groups that this node cannot serve, because a leader's frontend runs their timers."""

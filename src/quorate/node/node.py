@@ -112,7 +112,8 @@ class Node:
             cluster's group directory decides which services run.
         protocols: The available consensus protocols, by name.
         security: TLS files, secrets and the audit log. The default only checks access to the admin API.
-        find_service: Provides any other service that the cluster enables.
+        find_service: Provides any other service that the cluster enables. Without it, the node refuses data
+            directories and peers with other services.
 
     Example:
         ```python
@@ -169,6 +170,7 @@ class Node:
             self._on_became_member,
             self._fail,
             lambda: self.cluster_frontend.leadership.leader if self.cluster_frontend is not None else None,
+            has_fixed_services=find_service is None,
         )
         secret_auth = SharedSecret(security.secret, environment.random) if security.secret is not None else None
         handshake = self.handshake = Handshake(self._admission, secret_auth, security.tls.get("peer"))

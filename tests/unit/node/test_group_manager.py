@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
+import itertools
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 import pytest
 
 from quorate.consensus.api.replica import Message, Role
+from quorate.net.peer.handshake import LocalIdentity
 from quorate.node.admin.health import health, readyz
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.group_manager import HostedService, NoFrontend
+from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import OpenedEnvelope, ServiceMessage
 from quorate.services.api import Service
@@ -22,6 +26,7 @@ from quorate.services.membership.store import ClusterStore, MembershipResult
 from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.simulation.harness.cluster import CLIENT_PORT, SERVICE_GROUP, node_host
 from quorate.storage.snapshots import SnapshotStore
+from quorate.storage.wal.log import WriteAheadLog
 from quorate.storage.wal.recovery import read_wal_contents
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
@@ -320,3 +325,70 @@ def test_crashes_during_creation_moves_and_removal_lose_nothing(seed: int) -> No
     execute_and_crash(DropGroup(group))
     cluster.wait_for(lambda: all(group not in cluster.stored_groups(node) for node in range(3)) or None)
     cluster.close()
+
+
+def test_cluster_of_format_4_gets_a_directory_without_restarting_its_groups(monkeypatch: pytest.MonkeyPatch) -> None:
+    original, old_nodes = PeerAdmission.local_identity, {2}
+
+    def local_identity(admission: PeerAdmission) -> LocalIdentity:
+        identity = original(admission)
+        return dataclasses.replace(identity, formats=(3, 4)) if identity.node in old_nodes else identity
+
+    monkeypatch.setattr(PeerAdmission, "local_identity", local_identity)
+    cluster = ZooKeeperCluster()
+    cluster.start_all()
+    cluster.pass_time(2)
+    assert cluster.is_settled(1) and not cluster.nodes[0].members.directory.version
+    assert not WriteAheadLog.read(cluster.disks[0])[1].metadata, "the previous release cannot read such records"
+    running = cluster.nodes[0].groups()
+    cluster.kill(2)
+    old_nodes.clear()
+    cluster.start(2)
+    cluster.wait_for(lambda: len(WriteAheadLog.read(cluster.disks[0])[1].metadata) == 2 or None)
+    records = cluster.nodes[0].members.directory.groups.values()
+    assert {(record.group, record.service, record.protocol) for record in records} == {
+        (group.group_id, group.service_name, group.protocol.name) for group in running
+    }
+    assert cluster.nodes[0].groups() == running
+    cluster.close()
+
+
+def test_snapshots_that_a_crash_left_behind_are_removed_at_the_next_start(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group = cluster.create()
+    cluster.append(group, b"one")
+    cluster.wait_for_data(group, [0], b"one")
+    cluster.take_snapshots(0)
+    cluster.wait_for(lambda: SnapshotStore(cluster.disks[0]).newest(group))
+    with monkeypatch.context() as patch:
+        patch.setattr(SnapshotStore, "remove_all", lambda snapshots, group: None)
+        cluster.execute(DropGroup(group))
+        cluster.pass_time(0.5)
+    cluster.kill(0)
+    assert group in cluster.stored_groups(0)
+    cluster.start_and_wait(0)
+    assert group not in cluster.stored_groups(0)
+
+
+def test_group_is_dropped_during_its_snapshot(cluster: Cluster) -> None:
+    group, disk = cluster.create(), cluster.disks[0]
+    cluster.append(group, b"one")
+    cluster.wait_for_data(group, [0], b"one")
+    # A snapshot without an end is certainly still in progress.
+    cluster.replica(0, group).store.snapshot = lambda: (b"" for _ in itertools.count())  # type: ignore[method-assign]
+    cluster.take_snapshots(0)
+    cluster.wait_for(lambda: any(name.startswith(f"{group}-") for name in disk.list("snapshots")) or None)
+    cluster.execute(DropGroup(group))
+    cluster.wait_for(lambda: not any(name.startswith(f"{group}-") for name in disk.list("snapshots")) or None)
+    cluster.wait_for(lambda: SnapshotStore(disk).newest(CLUSTER_GROUP))
+
+
+@pytest.mark.thorough
+def test_many_groups_survive_a_restart_and_a_membership_change(cluster: Cluster) -> None:
+    groups = [cluster.create() for _ in range(256)]
+    cluster.lose_power(0)
+    assert len(cluster.start_and_wait(0).groups()) >= 256
+    cluster.execute(Add(0, 3, cluster.peer_address(3)))
+    cluster.start(3)
+    cluster.wait_for(lambda: (len(cluster.holders(groups[-1])) == 4 and cluster.is_settled(3)) or None)

@@ -9,6 +9,7 @@ import os
 import signal
 import socket
 import threading
+import time
 import unittest
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -125,6 +126,17 @@ def test_data_directory_persists_across_servers(tmp_path: Path) -> None:
             client.put(f"{count}", "")
             with pytest.raises(quorate.CannotStart, match="in use by another process"):
                 quorate.Server(tmp_path / "data").start()
+
+
+class Note(quorate.Object):
+    text: str = ""
+
+
+def test_data_directory_with_other_services_is_refused(tmp_path: Path) -> None:
+    with quorate.Server(tmp_path / "data"):
+        time.sleep(0.5)  # The outcome is the same with and without a group directory.
+    with pytest.raises(quorate.CannotStart, match="belongs to a cluster that serves zookeeper and etcd"):
+        quorate.Server(tmp_path / "data", objects=[Note]).start()
 
 
 def test_port_can_be_chosen_and_port_in_use_is_reported() -> None:

@@ -89,6 +89,12 @@ class LocalIdentity:
     formats: tuple[int, int] = (OLDEST, NEWEST)
     format: int = OLDEST
     """The format that this node currently writes."""
+    has_fixed_services: bool = False
+    """Whether this node can run only `services`, as when it is embedded in an application."""
+
+    def follows_directory(self, peer_format: int = OLDEST) -> bool:
+        """Return whether the group directory decides what this node and a peer run, instead of their settings."""
+        return not self.has_fixed_services and max(self.format, peer_format) >= DIRECTORY_FORMAT
 
 
 @dataclass(frozen=True, slots=True)
@@ -375,7 +381,7 @@ def _needs_same_services(hello: Hello, local: LocalIdentity) -> bool:
     All nodes do before format 5, and a founding member does when it learns that its cluster has formed.
     """
     return (
-        max(hello.format, local.format) < DIRECTORY_FORMAT
+        not local.follows_directory(hello.format)
         or (not hello.cluster_id and hello.incarnation in local.founders.values())
         or (not local.cluster_id and local.incarnation in hello.founders.values())
     )

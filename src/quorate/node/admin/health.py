@@ -44,6 +44,8 @@ def _not_ready_reasons(status: Mapping[str, Any]) -> list[str]:
         reasons.append(f"the node is {status['state']}{waiting}")
     if any(member["node"] == status["node"] and member["resyncing"] for member in status["members"]):
         reasons.append("the node lost its data and is resyncing from its peers")
+    if [group["service"] for group in status["groups"]] == [CLUSTER_SERVICE]:
+        reasons.append("no service runs on this node: it has just joined, or none is enabled")
     for group in status["groups"]:
         # A load balancer must keep using the other services. `health` reports the one that cannot be served.
         if group["service"] == CLUSTER_SERVICE or group["service"] in status.get("service_problems", ()):

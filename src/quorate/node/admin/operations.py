@@ -34,7 +34,6 @@ from quorate.node.config.address import parse_address, unreachable_reason
 from quorate.node.config.protocols import fixed_membership_reason
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.snapshotter import SnapshotError
-from quorate.runtime.format_version import DIRECTORY_FORMAT
 from quorate.services.api import OutboundResumer
 from quorate.services.membership.commands import NO_NODE, Add, Promote, Remove
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
@@ -372,7 +371,7 @@ def _check_new_node(node_info: NodeInfo, change: Add, local: LocalIdentity) -> s
         )
     if node_info.node != change.node:
         return f"{subject} is node {node_info.node}, not node {change.node}"
-    has_directory = local.format >= DIRECTORY_FORMAT
+    has_directory = local.follows_directory()
     if node_info.services != local.services and not has_directory:
         services = json.dumps(local.services)
         return f"{subject} serves {' and '.join(node_info.services)}: set services = {services} in its configuration"

@@ -89,12 +89,14 @@ class PeerAdmission:
         on_member: Callable[[], None],
         on_removed: Callable[[RemovedFromClusterError], None],
         cluster_leader: Callable[[], NodeId | None],
+        has_fixed_services: bool = False,
     ) -> None:
         """`cluster_leader` returns this node's current view of the cluster group's leader."""
         self._config = config
         self._identity = identity
         self._store = store
         self._services = tuple(services)
+        self._has_fixed_services = has_fixed_services
         self._release = release
         self._now_ms = now_ms
         self._started_ms = now_ms()
@@ -318,6 +320,7 @@ class PeerAdmission:
             format=identity.format,
             address=str(config.members[config.node]),
             services=self._services,
+            has_fixed_services=self._has_fixed_services,
             release=self._release,
             founders=identity.founders,
             joining=self.state is JoinState.JOINING,

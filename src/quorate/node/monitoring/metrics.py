@@ -214,8 +214,12 @@ def _create_collector(
         def collect(self) -> Iterator[Metric]:
             document = status()
             yield from _node_metrics(document)
-            yield from _group_metrics(document["groups"])
-            yield from _service_metrics(document["groups"])
+            # The series are labeled by service, so only the oldest group of each service is exported.
+            oldest: dict[str, Mapping[str, Any]] = {}
+            for group in document["groups"]:
+                oldest.setdefault(group["service"], group)
+            yield from _group_metrics([*oldest.values()])
+            yield from _service_metrics([*oldest.values()])
             yield from _counter_metrics(metrics)
             yield from _flow_control_metrics(scheduler, memory)
 

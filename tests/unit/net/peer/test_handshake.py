@@ -173,6 +173,17 @@ def test_nodes_must_run_the_same_services() -> None:
     handshake.accept(hello(services=("zookeeper", "etcd")))
 
 
+def test_services_may_differ_once_the_group_directory_decides() -> None:
+    member: dict[str, Any] = {"services": ("etcd",), "protocol": "cluster=raft,etcd=paxos", "format": 5}
+    handshake = FakePeerAdmission(identity(1, **member)).handshake
+    handshake.accept(hello(protocol="raft"))
+    assert "runs the protocol paxos" in str(expect_rejection(handshake, hello(protocol="paxos")))
+    strict_cases: list[dict[str, Any]] = [{"has_fixed_services": True}, {"founders": {0: incarnation(0)}}]
+    for case in strict_cases:
+        handshake = FakePeerAdmission(identity(1, **member, **case)).handshake
+        assert "node 1 serves etcd" in str(expect_rejection(handshake, hello(cluster_id="")))
+
+
 def test_hello_without_services_defaults_to_zookeeper() -> None:
     message = msgspec.msgpack.decode(hello())
     del message["services"]
