@@ -137,7 +137,7 @@ class ZooKeeperFrontend:
             self._writes.submit_now([commands.delete_container(path) for path in paths], [None] * len(paths))
 
     def is_idle(self) -> bool:
-        return not (self.store.sessions or len(self.connections) or self.store.tree.containers)
+        return self.expiry.is_idle() and not (len(self.connections) or self.store.tree.containers)
 
     def stats(self) -> dict[str, int]:
         return {
