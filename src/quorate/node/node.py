@@ -175,7 +175,7 @@ class Node:
         secret_auth = SharedSecret(security.secret, environment.random) if security.secret is not None else None
         handshake = self.handshake = Handshake(self._admission, secret_auth, security.tls.get("peer"))
         self._links = PeerTransport(handshake, self, MAX_PEER_FRAME_BYTES)
-        outbox = Outbox(self._links)
+        outbox = Outbox(self._links, environment.clock)
         self._quiescence = Quiescence(config.timing, self._links, lambda: self._host)
         driver = self._driver = self._build_driver(outbox)
         self._groups: dict[int, ReplicatedGroup] = {}

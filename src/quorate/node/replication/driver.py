@@ -301,6 +301,8 @@ class Driver:
             # Send before the local write, so that the peers write in parallel. None of these messages acknowledges that
             # write.
             outbox.flush()
+        if not (block.has_records or block.messages or block.durable_callbacks):
+            return
         if block.has_records and not self._try_write():
             return
         self._written_block, self._next_block = block, _FsyncBatch()

@@ -3,7 +3,7 @@
 Every frame costs the receiver one event loop iteration, regardless of its content. Messages therefore wait for others
 to the same peer, and the most urgent message determines when all of them are sent:
 
-    LATER       a commit notification; sent within a millisecond
+    LATER       a commit notification; sent after about a millisecond
     THIS_FLUSH  a commit notification that clients of another node wait for; sent before the current flush ends
     IMMEDIATE   a message that a peer waits for; sent before any other work
 """
@@ -11,7 +11,7 @@ to the same peer, and the most urgent message determines when all of them are se
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from quorate.consensus.api.replica import Message, NodeId, Send
@@ -33,7 +33,8 @@ class Outbox:
     Messages that must wait for an fsync stay in the driver until it has completed.
     """
 
-    def __init__(self, links: PeerTransport) -> None:
+    def __init__(self, links: PeerTransport, clock: Callable[[], float]) -> None:
+        """`clock` must be the precise clock, in seconds."""
         self._loop = asyncio.get_running_loop()
         self._links = links
         self.urgency = LATER
@@ -41,6 +42,9 @@ class Outbox:
         self._expedite_until_ms = 0
         """Until this time, clients of other nodes are assumed to be waiting for commit notifications."""
         self._flush_timer: asyncio.TimerHandle | None = None
+        self._clock = clock
+        self._waiting_since_s: float | None = None
+        """The time since which queued messages have been waiting for `_flush_timer`."""
         self._closed = False
         self.replica_ids: dict[int, tuple[int, Mapping[NodeId, int]]] = {}
         """For each group with an explicit replica set, the ID of the local replica and that of each node's replica."""
@@ -82,6 +86,7 @@ class Outbox:
         """Send one frame to each peer that has queued messages."""
         if not self._closed:
             self.urgency = LATER
+            self._waiting_since_s = None
             self._links.flush()
 
     def flush_later(self) -> None:
@@ -89,12 +94,21 @@ class Outbox:
 
         The next entry usually carries the commit notification, so followers wake up only once.
         """
-        if self._flush_timer is None and self._links.has_queued:
-            self._flush_timer = self._loop.call_later(COMMIT_NOTIFICATION_DELAY_S, self._on_flush_timer)
+        if self._waiting_since_s is None and self._links.has_queued:
+            self._waiting_since_s = self._clock()
+            if self._flush_timer is None:
+                self._flush_timer = self._loop.call_later(COMMIT_NOTIFICATION_DELAY_S, self._on_flush_timer)
 
     def _on_flush_timer(self) -> None:
         self._flush_timer = None
-        self.flush()
+        if self._waiting_since_s is None:
+            return
+        if self._clock() - self._waiting_since_s < COMMIT_NOTIFICATION_DELAY_S / 2:
+            # The timer was started for earlier messages, or the loop's clock was about to reach the next millisecond.
+            # A sequential writer's next entry is probably on its way, and would have to wait for the extra frames.
+            self._flush_timer = self._loop.call_later(COMMIT_NOTIFICATION_DELAY_S, self._on_flush_timer)
+        else:
+            self.flush()
 
     def close(self) -> None:
         """Stop sending messages permanently."""

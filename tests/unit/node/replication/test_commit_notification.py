@@ -9,6 +9,7 @@ from __future__ import annotations
 import pytest
 
 from quorate.client.zookeeper.client import ZooKeeperClient
+from quorate.net.peer.transport import PeerLink
 from quorate.node.replication import outbox
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 
@@ -35,3 +36,28 @@ def test_commit_notification_is_delayed_only_if_no_client_waits_for_it(monkeypat
     assert cluster.run(longest_write_s(leader)) < DELAY_S / 2
     # The followers learn of the last commits even though no further entry follows.
     cluster.wait_for(lambda: len(cluster.store_digests()) == 1 or None, 2 * DELAY_S)
+
+
+def test_sequential_writer_rarely_causes_separate_commit_notifications(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The timer expires every few writes, at times that are unrelated to them.
+    monkeypatch.setattr(outbox, "COMMIT_NOTIFICATION_DELAY_S", DELAY_S)
+    cluster = ZooKeeperCluster()
+    client = ZooKeeperClient([endpoint_of(cluster.start_all())], cluster.random, timeout_ms=4_000)
+    cluster.run(client.start())
+    cluster.pass_time(1.0)
+    extra_frames = 0
+    flush = PeerLink.flush
+
+    def count_and_flush(link: PeerLink) -> None:
+        nonlocal extra_frames
+        extra_frames += bool(link._queue) and all(message.is_commit_notification() for _, message in link._queue)
+        flush(link)
+
+    async def write() -> None:
+        for number in range(200):
+            await client.create(f"/{number}")
+
+    monkeypatch.setattr(PeerLink, "flush", count_and_flush)
+    cluster.run(write())
+    assert extra_frames <= 2  # It is about 8 if the timer always flushes.
+    cluster.run(client.close())
