@@ -112,7 +112,7 @@ class Case:
         return f"{self.operation.name}-{self.value_bytes}-{self.shape}"
 
 
-def select_cases(only: str | None, quick: bool, rate: int | None) -> list[Case]:
+def select_cases(only: str | None, quick: bool, rate: int | None = None) -> list[Case]:
     """Return the cases that match a comma-separated word in `only`, those with targets if `quick`, or all cases."""
     shapes: Sequence[Concurrency | FixedRate] = SHAPES if rate is None else [FixedRate(rate)]
     cases = [

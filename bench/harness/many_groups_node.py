@@ -25,8 +25,9 @@ def main() -> None:
     from quorate.cli.main import main as run_cli
     from quorate.node import main as node_main
     from quorate.node.config.config import NodeConfig
+    from quorate.node.group_manager import HostedService
     from quorate.node.host.environment import NodeEnvironment
-    from quorate.node.node import HostedService, Node
+    from quorate.node.node import Node
 
     def create_node(
         config: NodeConfig, environment: NodeEnvironment, services: list[HostedService], **options: Any
