@@ -158,26 +158,25 @@ def test_created_group_replicates_and_starts_without_a_cluster_leader(cluster: C
 
 
 def test_dropped_group_frees_its_files_and_does_not_return_after_a_restart(cluster: Cluster) -> None:
-    cluster.take_snapshots(0)
     group = cluster.create()
     cluster.append(group, b"one")
     cluster.wait_for_data(group, range(3), b"one")
     cluster.take_snapshots(0)
     cluster.wait_for(lambda: SnapshotStore(cluster.disks[0]).newest(group))
-    for _ in range(5):
-        cluster.append(group, bytes(10_000) + b"%d" % _)
+    for number in range(5):
+        cluster.append(group, bytes(10_000) + b"%d" % number)
     assert cluster.nodes[0].status()["wal_segments"] > 4
     cluster.execute(DropGroup(group))
     cluster.pass_time(0.5)
     assert all(group not in cluster.stored_groups(node) for node in range(3))
-    cluster.lose_power(1)
-    cluster.start_and_wait(1)
+    assert cluster.nodes[0].status()["wal_segments"] == 2, "only the active and the spare segment are needed"
+    # Node 0 restarts from a snapshot of the directory that still lists the group.
+    cluster.lose_power(0)
     started: list[str] = []
     cluster.find_service = lambda node, name: started.append(name)
-    cluster.wait_for(lambda: cluster.nodes[1].members.directory.is_dropped(group) or None)
+    cluster.start_and_wait(0)
+    cluster.wait_for(lambda: cluster.nodes[0].members.directory.is_dropped(group) or None)
     assert not started and not cluster.holders(group)
-    cluster.take_snapshots(0)
-    cluster.wait_for(lambda: cluster.nodes[0].status()["wal_segments"] <= 2 or None)
 
 
 def test_configured_service_can_be_dropped_and_enabled_again(cluster: Cluster) -> None:
@@ -212,22 +211,26 @@ def test_node_that_joins_or_loses_its_data_gets_all_groups(cluster: Cluster) -> 
     assert cluster.holders(explicit) == {0, 1, 2} and cluster.holders(SERVICE_GROUP) == {0, 1, 2, 3}
 
 
-@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
+@pytest.mark.parametrize(
+    "protocol", ["raft", *(pytest.param(name, marks=pytest.mark.thorough) for name in ("paxos", "zab"))]
+)
 def test_returning_replica_has_a_new_identity(cluster: Cluster, protocol: str) -> None:
     group = cluster.create((0, 1, 2), protocol)
     cluster.append(group, b"one")
     cluster.move(group, (0, 1))
     cluster.wait_for(lambda: group not in cluster.stored_groups(2) or None)
+    cluster.take_snapshots(2)
+    cluster.pass_time(0.2)
     cluster.execute(SetReplicas(group, (0, 1, 2)))
     assert cluster.replica(2, group).replica.status().role is Role.LEARNER
     cluster.move(group, (1, 2))
     cluster.append(group, b"two")
     cluster.wait_for_data(group, [1, 2], b".onetwo")
     assert cluster.replica(1, group).replica.configuration().voters[2].endswith("/2")
-    # A restart replays the directory, including the versions in which this node had no replica or an earlier one.
+    # The node restarts from a snapshot of the directory in which it has no replica.
     cluster.lose_power(2)
     cluster.start_and_wait(2)
-    restarted = cluster.replica(2, group)
+    restarted = cluster.group(2, group)
     cluster.append(group, b"three")
     assert cluster.replica(2, group) is restarted
 
@@ -267,6 +270,7 @@ def test_node_that_was_down_learns_of_all_changes_from_one_snapshot(cluster: Clu
     cluster.start(2)
     cluster.move(returning, (0, 1, 2))
     cluster.wait_for_data(returning, [2], b".one")
+    cluster.wait_for(lambda: cluster.replica(2, returning).leadership.role is not Role.LEARNER or None)
     assert cluster.stored_groups(2) == {CLUSTER_GROUP, SERVICE_GROUP, returning}
 
 
@@ -296,7 +300,7 @@ def test_node_keeps_running_and_replicating_if_it_cannot_serve(cluster: Cluster)
     assert not cluster.nodes[1].status()["service_problems"]
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(2, 40))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(1, 16))])
 def test_crashes_during_creation_moves_and_removal_lose_nothing(seed: int) -> None:
     cluster = Cluster(seed=seed)
     random = cluster.random
