@@ -1,0 +1,35 @@
+"""Tests that a service which is enabled at run time is protected like one in the configuration."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from quorate.node.config.config import NodeConfig, make_config
+from quorate.node.main import build_service
+from quorate.node.security.context import SecurityContext
+from quorate.security.ca import CertificateAuthority
+
+
+def zookeeper_only(**settings: Any) -> NodeConfig:
+    base = {"cluster": "lab", "node": 0, "data": "data", "members": {"0": "127.0.0.1:3181"}, "services": ["zookeeper"]}
+    return make_config(base | settings)
+
+
+def test_tls_files_of_a_later_service_are_loaded_on_first_use(tmp_path: Path) -> None:
+    files = {"cert": str(tmp_path / "node-0.pem"), "key": str(tmp_path / "node-0.key")}
+    security = SecurityContext.from_config(zookeeper_only(tls={"etcd": files}))
+    with pytest.raises(OSError, match="cannot be read"):
+        security.credentials("etcd")
+    CertificateAuthority.create(tmp_path, "lab", 2).issue("node", "0", ["127.0.0.1"], 1)
+    assert security.credentials("etcd") is security.tls["etcd"].credentials
+    assert security.credentials("zookeeper") is None
+
+
+def test_later_service_is_not_exposed_in_plaintext() -> None:
+    listen = {"etcd": "0.0.0.0:2379"}
+    with pytest.raises(OSError, match="the traffic is not encrypted"):
+        build_service("etcd", zookeeper_only(listen=listen))
+    assert build_service("etcd", zookeeper_only(listen=listen, insecure=["etcd"])).host == "0.0.0.0"
