@@ -8,16 +8,17 @@ import socket
 import subprocess
 import sys
 import threading
-import tomllib
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
 import grpc
 import pytest
+from click.testing import CliRunner
 
 from quorate import Client
-from quorate.node.config.config import make_config, render_config
+from quorate.cli.main import main
+from quorate.node.config.config import load_config, render_config
 from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.e2e.cluster import Cluster, eventually, fail, quorate, running, succeed
 from tests.support.e2e.up_command import UpCommand
@@ -31,10 +32,32 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster.start()
 
 
+def printed_config(output: str) -> str:
+    match = re.search(r"^  cluster = .*?\n\n", output, re.MULTILINE | re.DOTALL)
+    assert match is not None, output
+    return match[0]
+
+
 def etcd_address(cluster: Cluster) -> str:
     return ",".join(str(node.config.listen["etcd"]) for node in cluster.nodes)
 
 
+def test_service_is_served_between_enabling_and_disabling(tmp_path: Path) -> None:
+    with closing(Cluster(tmp_path, 1, services=("zookeeper",), spare_services=("etcd",))) as cluster:
+        listen = cluster.start().node(0).config.listen
+
+        def service(*arguments: str) -> str:
+            result = CliRunner().invoke(main, ["service", *arguments, "--endpoint", str(listen.admin)])
+            assert result.exit_code == 0, result.output
+            return result.output
+
+        assert f"etcd is served at {listen['etcd']}" in service("enable", "etcd")
+        socket.create_connection(listen["etcd"]).close()
+        assert "zookeeper is disabled" in service("disable", "zookeeper", "--yes")
+        assert re.search(r"^zookeeper +disabled.*\netcd +enabled", service("list"), re.MULTILINE)
+
+
+@pytest.mark.thorough
 def test_enabling_and_disabling_a_service_fails_no_request_of_another(cluster: Cluster) -> None:
     # The clients do not retry, so a lost connection or a rejected write raises. Each uses another node.
     clients, written = [cluster.client([node]) for node in cluster.nodes], []
@@ -108,8 +131,13 @@ def test_impossible_and_repeated_changes_have_clear_results(cluster: Cluster) ->
         lambda: (status := last.status()) and "zookeeper" not in status.raw["endpoints"], "node 2 has dropped it"
     )
     eventually(lambda: cluster.command("status").returncode == 0, "the cluster is healthy")
-    template = succeed(cluster.command("member", "add", "3", "127.0.0.1:9"))
+    new = cluster.new_node(3)
+    template = succeed(cluster.command("member", "add", "3", new.peer))
     assert 'services = ["etcd"]' in template
+    new.config_path.write_text(printed_config(template).replace('"DIR"', f'"{new.data}"'))
+    new.config = load_config(new.config_path)
+    cluster.start_node(new)
+    eventually(lambda: "4 of 4" in service("list").stdout, "the new member serves etcd")
 
 
 @pytest.mark.thorough
@@ -131,9 +159,8 @@ def test_service_that_was_enabled_again_is_restored(cluster: Cluster, tmp_path: 
         output = succeed(quorate(*arguments, "--peer", node.peer, "--config", str(node.config_path)))
     else:
         output = succeed(quorate("recover", "--data", str(node.data), "--yes", "--config", str(node.config_path)))
-    printed = re.search(r"^  cluster = .*?\n\n", output, re.MULTILINE | re.DOTALL)
-    assert printed is not None and make_config(tomllib.loads(printed[0])).services == ("etcd",), output
-    node.config_path.write_text(printed[0])
+    node.config_path.write_text(printed_config(output))
+    assert load_config(node.config_path).services == ("etcd",)
     cluster.start_node(node)
     cluster.wait_ready()
     with Client(str(node.config.listen["etcd"])) as etcd:
