@@ -273,9 +273,7 @@ class EtcdFrontend:
             yield TURN_WORK
 
     def is_idle(self) -> bool:
-        return self._lessor.expiry.is_idle() and not (
-            self._write_queue.pending_count() or self._read_queue.pending_count()
-        )
+        return self._lessor.is_idle() and not (self._write_queue.pending_count() or self._read_queue.pending_count())
 
     def stats(self) -> dict[str, int]:
         return {

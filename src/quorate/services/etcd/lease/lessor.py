@@ -164,6 +164,10 @@ class Lessor:
         self._keepalives.tick(now_ms)
         self._ttl_handler.tick(now_ms)
 
+    def is_idle(self) -> bool:
+        """Return whether there are no leases, and no LeaseTimeToLive call needs the leader to be awake."""
+        return self.expiry.is_idle() and self._ttl_handler.is_idle()
+
     def on_message(self, sender: NodeId, message: bytes) -> None:
         """Handle a lease message from another node. Raises `ValueError` if it cannot be decoded."""
         if ttl_messages.is_ttl_message(message):

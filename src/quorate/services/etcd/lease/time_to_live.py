@@ -78,11 +78,25 @@ class TimeToLiveHandler:
             return
         self._last_request_id += 1
         self._pending[self._last_request_id] = query
-        self._send_to_leader(self._last_request_id, query)
+        if self._store.leases:
+            self._query_leader(self._last_request_id)
+        else:
+            # A group without leases may be asleep. A read index wakes it, and gives the leader the recent quorum
+            # contact that it needs to respond.
+            request_id = self._last_request_id
+            self._group.read_index(lambda _: self._query_leader(request_id))
 
-    def _send_to_leader(self, request_id: int, query: TtlQuery) -> None:
+    def _query_leader(self, request_id: int) -> None:
+        """Resolve a pending query locally if this node tracks the deadlines, or else send it to the leader."""
+        query = self._pending.get(request_id)
+        if query is None:
+            return
+        remaining_ms = self._local_remaining_ms(query.request.ID)
         leader: NodeId | None = self._group.leadership.leader
-        if leader is not None and leader != self._group.node_id:
+        if remaining_ms is not None:
+            del self._pending[request_id]
+            self._enqueue_read(query, remaining_ms)
+        elif leader is not None and leader != self._group.node_id:
             self._group.send_message(leader, encode_request(request_id, query.request.ID))
 
     def on_response(self, response: TtlResponse) -> None:
@@ -96,18 +110,18 @@ class TimeToLiveHandler:
             return
         self._retry_at_ms = now_ms + RETRY_INTERVAL_MS
         for request_id, query in list(self._pending.items()):
-            remaining_ms = self._local_remaining_ms(query.request.ID)
             if query.deadline_ms <= now_ms:
                 del self._pending[request_id]
                 no_leader = self._group.leadership.leader is None
                 query.call.fail(*(EtcdError.NO_LEADER if no_leader else EtcdError.TIMEOUT).value)
             elif query.call.is_done:
                 del self._pending[request_id]
-            elif remaining_ms is not None:
-                del self._pending[request_id]
-                self._enqueue_read(query, remaining_ms)
             else:
-                self._send_to_leader(request_id, query)
+                self._query_leader(request_id)
+
+    def is_idle(self) -> bool:
+        """Return whether no query is waiting for the leader."""
+        return not self._pending
 
     def _enqueue_read(self, query: TtlQuery, remaining_ms: int) -> None:
         self._read_queue.add_linearizable(query.call, (query, remaining_ms), self._start_read, query.request.ByteSize())
