@@ -22,7 +22,7 @@ from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import messages as zab
 from quorate.net.framing import HEADER_BYTES
 from quorate.net.http2 import frames
-from quorate.node.replication.messages import Forward, ReplicaEnvelope, frame_decoder
+from quorate.node.replication.messages import Forward, NodeHeartbeat, ReplicaEnvelope, frame_decoder
 from quorate.services.membership.directory import FIRST_CREATED_GROUP
 from quorate.wire.zookeeper.protocol import NOTIFICATION_XID, PING_XID, REPLY_HEADER, REQUEST_HEADER, Op
 
@@ -165,6 +165,8 @@ def message_label(message: Message) -> str:
             return _paxos_label(message)
         case zab.ZabMessage():
             return _zab_label(message)
+        case NodeHeartbeat():
+            return "heartbeat (node)"
         case Forward():
             return f"Forward {len(message.batch.commands)} commands"
         case _:
