@@ -35,7 +35,7 @@ expensive command is admitted alone.
 """
 BACKLOG_BYTES: Final = 16 * WINDOW
 """The window of the plain lane, which must fill the link to a distant leader. While more than this is queued, the flows
-with queued commands are backlogged.
+with queued commands are backlogged. A small memory budget lowers that threshold.
 """
 QUEUED_OVERHEAD_BYTES: Final = 1 << 10
 """Added to the size of a queued command, to cover its waiter and the client's call."""
@@ -89,6 +89,7 @@ class _Flow:
     def __init__(self, key: Hashable) -> None:
         self.key = key
         self.queue: deque[_Command] = deque()
+        self.queued_bytes = 0
         self.deficit = LARGE_COMMAND_BYTES
         """The cost that the flow may still have admitted before the next flow is served."""
 
@@ -214,15 +215,21 @@ class AdmissionController:
         return _Command(data, waiter, term, flows, Charge(lane, min(cost, WINDOW)), scanned)
 
     def _enqueue(self, key: Hashable, command: _Command) -> None:
-        size_bytes = len(command.data) + QUEUED_OVERHEAD_BYTES
-        if key in self._overflow or self.budget.used_bytes + size_bytes > self.budget.limit_bytes:
+        """Queue a command, unless its flow would leave less room than it already uses.
+
+        One flow can thus fill only half of the queue, and a flow that has nothing queued is the last to be rejected
+        (the dynamic threshold of Choudhury and Hahne, 1998).
+        """
+        size_bytes, flow = len(command.data) + QUEUED_OVERHEAD_BYTES, self._flows.get(key)
+        free_bytes = self.budget.limit_bytes - self.budget.used_bytes - size_bytes
+        if key in self._overflow or free_bytes < (0 if flow is None else flow.queued_bytes):
             self._overflow.setdefault(key, []).append(command.waiter)
             return
-        flow = self._flows.get(key)
         if flow is None:
             flow = self._flows[key] = _Flow(key)
             command.charge.lane.flows[flow] = None
         flow.queue.append(command)
+        flow.queued_bytes += size_bytes
         self._add_queued_bytes(size_bytes)
         self.queued_cost += command.charge.cost
 
@@ -233,7 +240,9 @@ class AdmissionController:
     def _dequeue(self, flow: _Flow) -> None:
         """Remove a flow's oldest command, and move the flow to the lane of its next one."""
         command = flow.queue.popleft()
-        self._add_queued_bytes(-len(command.data) - QUEUED_OVERHEAD_BYTES)
+        size_bytes = len(command.data) + QUEUED_OVERHEAD_BYTES
+        flow.queued_bytes -= size_bytes
+        self._add_queued_bytes(-size_bytes)
         self.queued_cost -= command.charge.cost
         lane = command.charge.lane
         if not flow.queue:
@@ -321,13 +330,17 @@ class AdmissionController:
 
     def defer_if_backlogged(self, flow: Hashable, resume: Callable[[], None]) -> bool:
         """See `Group.defer_if_backlogged`."""
-        if self.queued_bytes <= BACKLOG_BYTES or flow not in self._flows:
+        if self.queued_bytes <= self._backlog_bytes() or flow not in self._flows:
             return False
         self._deferred.setdefault(flow, {})[resume] = None
         return True
 
+    def _backlog_bytes(self) -> int:
+        """Return the threshold for backpressure, which must begin well before the queue rejects commands."""
+        return min(BACKLOG_BYTES, self.budget.limit_bytes // 8)
+
     def _resume_deferred(self) -> None:
-        has_drained = self.queued_bytes < BACKLOG_BYTES // 2
+        has_drained = self.queued_bytes < self._backlog_bytes() // 2
         for key in [key for key in self._deferred if has_drained or key not in self._flows]:
             for resume in self._deferred.pop(key):
                 resume()

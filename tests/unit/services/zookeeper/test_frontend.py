@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 import uvloop
 
-from quorate.node.replication.admission import BACKLOG_BYTES
+from quorate.node.replication.admission import BACKLOG_BYTES, MAX_APPLY_WAIT_MS
+from quorate.runtime.memory import WRITES, MemoryBudget
 from quorate.services.api import RejectReason
 from quorate.services.zookeeper.server import connection as connection_module
 from quorate.services.zookeeper.server.context import MAX_OUTSTANDING_WRITES
@@ -498,6 +499,46 @@ def test_backlogged_connection_is_paused_until_its_writes_are_admitted() -> None
             assert not any(connection.is_reading for connection in node.frontend.connections)
             cluster.release()
             assert [(await raw.reply())[:3:2] for _ in range(12)] == [(xid, 0) for xid in range(1, 13)]
+
+    on_simulated_loop(work)
+
+
+def test_pipelining_client_is_paused_before_it_fills_a_small_queue() -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            raw = await RawClient.open(cluster.endpoints[0])
+            cluster.nodes[1].group.admission.budget = MemoryBudget(64 << 20).for_use(WRITES)
+            cluster.hold()
+            for xid in range(1, 13):
+                raw.send(xid, Op.SET_DATA, SetData(b"/", bytes(1_000_000)).encode())
+            await asyncio.sleep(0.5)
+            cluster.release()
+            assert [(await raw.reply())[:3:2] for _ in range(12)] == [(xid, 0) for xid in range(1, 13)]
+
+    on_simulated_loop(work)
+
+
+def test_session_survives_while_its_connection_is_not_read_because_of_queued_writes() -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            node, xids = cluster.nodes[1], range(1, 25)
+            clients = [await RawClient.open(cluster.endpoints[0], 4_000) for _ in range(3)]
+            node.group.followers_lagging = True
+            for raw in clients:
+                for xid in xids:
+                    raw.send(xid, Op.SET_DATA, SetData(b"/", bytes(500_000)).encode())
+                await asyncio.sleep(0.1)
+            for _ in range(24):
+                await asyncio.sleep(MAX_APPLY_WAIT_MS / 1000)  # One follower is slow.
+                node.group.followers_lagging = False
+                node.group.admission.flush()
+                node.group.followers_lagging = True
+            assert len(node.store.sessions) == len(clients)
+            node.group.followers_lagging = False
+            for raw in clients:
+                assert [(await raw.reply())[:3:2] for _ in xids] == [(xid, 0) for xid in xids]
+            await asyncio.sleep(6)
+            assert not node.store.sessions, "idle sessions must expire again"
 
     on_simulated_loop(work)
 

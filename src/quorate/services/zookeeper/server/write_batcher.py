@@ -83,9 +83,18 @@ class WriteBatcher:
         if isinstance(waiter, PendingWrite) and not waiter.connection.is_active():
             self.discard_writes({waiter.connection: None})
         elif self._accept(command, waiter):
+            self._keep_alive_if_unread(_flow_of(waiter))
             return True
         self._context.counters.record_completed(1, self._context.group.now_ms())
         return False
+
+    def _keep_alive_if_unread(self, connection: Connection | None) -> None:
+        """Count a queued write as activity while the server does not read the connection, and so cannot see its pings.
+
+        A connection's queued writes may take longer to drain than its session timeout.
+        """
+        if connection is not None and connection.session and not connection.is_reading:
+            self._context.keepalives.active[connection.session] = None
 
 
 def _flow_of(waiter: Waiter) -> Connection | None:

@@ -100,6 +100,18 @@ def test_cancelled_command_does_not_use_in_flight_budget() -> None:
     assert submitted(harness) == [b"first", b"last"]
 
 
+def test_one_connection_cannot_fill_the_queue_with_cancelled_commands() -> None:
+    """A cancelled call no longer counts for the gRPC server's limits, but stays queued behind a live one."""
+    harness, large = PipelineHarness(max_command_bytes=1 << 20), bytes(1 << 20)
+    harness.followers_lagging = True
+    for cost in (HIGHEST_COST, Cost(100), None):
+        propose(harness, large, cost)
+        for _ in range(harness.admission.budget.limit_bytes >> 20):
+            propose(harness, large, cost).is_done = True
+        harness.admission.drop_withdrawn()
+    assert propose(harness, large, None, peer="other").responses == []
+
+
 def test_throttled_commands_fail_on_timeout_and_shutdown() -> None:
     harness = PipelineHarness()
     *_, last = [propose(harness, b"a") for _ in range(100)]
