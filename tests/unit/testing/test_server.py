@@ -9,7 +9,6 @@ import os
 import signal
 import socket
 import threading
-import time
 import unittest
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -134,7 +133,7 @@ class Note(quorate.Object):
 
 def test_data_directory_with_other_services_is_refused(tmp_path: Path) -> None:
     with quorate.Server(tmp_path / "data"):
-        time.sleep(0.5)  # The outcome is the same with and without a group directory.
+        pass
     with pytest.raises(quorate.CannotStart, match="belongs to a cluster that serves zookeeper and etcd"):
         quorate.Server(tmp_path / "data", objects=[Note]).start()
 
