@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
 from quorate.consensus.api.records import RecoveredState
 from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import (
     CLUSTER_GROUP,
+    CLUSTER_SERVICE,
     fixed_membership_reason,
     format_protocols,
     parse_protocols,
@@ -118,7 +119,7 @@ class DataDirectory:
 
 
 def open_data_dir(
-    disk: Disk, config: NodeConfig, services: Iterable[str], new_incarnation: Callable[[], str]
+    disk: Disk, config: NodeConfig, services: Collection[str], new_incarnation: Callable[[], str]
 ) -> DataDirectory:
     """Open the data directory, and initialize it if the node is not a member of a cluster yet.
 
@@ -193,14 +194,16 @@ def schedule_quarantine(disk: Disk, protocol: str, reason: str) -> bool:
 
 
 def _resolve_protocols(
-    identity: Identity | None, protocol_setting: str | None, services: Iterable[str]
+    identity: Identity | None, protocol_setting: str | None, services: Collection[str]
 ) -> dict[str, str]:
     """Return the protocol of each service, given the data directory and the `protocol` setting.
 
     A cluster keeps the protocols that it was bootstrapped with, so the setting must match them or be omitted. Otherwise
     this raises `IdentityMismatchError`. A mismatch in the set of services is left to `DataDirectory.check_services`.
     """
-    configured = parse_protocols(protocol_setting, services)
+    # After a quarantine, the setting comes from the old directory, and may name a service that has since been disabled.
+    named = parse_protocols(protocol_setting, {*services, *SERVICES})
+    configured = {service: name for service, name in named.items() if service in (*services, CLUSTER_SERVICE)}
     if identity is None or not identity.cluster_id:
         return configured
     with decoding(IDENTITY_FILE_NAME):
@@ -209,6 +212,6 @@ def _resolve_protocols(
         raise IdentityMismatchError(
             f"this data directory belongs to a cluster that uses the protocol {identity.protocol}, but the "
             f"configuration specifies {format_protocols(configured)}, and a cluster cannot change its protocol: set "
-            f'protocol = "{identity.protocol}"'
+            f'protocol = "{format_protocols(stored)}"'
         )
     return configured | stored

@@ -164,8 +164,9 @@ class RecoverySource:
         return tuple(name for name in SERVICES if name in names)
 
     def membership_version(self) -> int:
-        """Return the highest membership version found in the membership store or in any group."""
-        return max([self.members.version, *(group.configuration.version for group in self.groups.values())])
+        """Return the highest version that any group has reached, or that the membership store tells it to reach."""
+        targets = map(self.members.group_configuration_version, self.members.groups)
+        return max([self.members.version, *targets, *(group.configuration.version for group in self.groups.values())])
 
     def other_voters(self) -> list[NodeId]:
         """Return the other known voters of all groups. Writes that only they stored are lost."""

@@ -16,7 +16,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 import msgspec
 
@@ -47,9 +47,6 @@ from quorate.storage.snapshots import SnapshotInfo
 from quorate.storage.wal.format import DiscardGroup, SaveMetadata
 
 _log = logging.getLogger(__name__)
-
-YIELD_INTERVAL_MS: Final = 10_000
-"""How often a node tries to give up the leadership of a group whose service it cannot serve."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +136,6 @@ class GroupManager:
         self._follow_task: asyncio.Task[None] | None = None
         self._durable: asyncio.Future[None] | None = None
         self._is_following = False
-        self._next_yield_ms = 0
 
     # --- startup and shutdown ----------------------------------------------------------------
 
@@ -227,7 +223,7 @@ class GroupManager:
             group.stop()
             await group.frontend.stop()
 
-    # --- queries and periodic work -----------------------------------------------------------
+    # --- queries -----------------------------------------------------------------------------
 
     def problems(self) -> dict[str, str]:
         """Return the reason for each enabled service that this node cannot serve."""
@@ -250,15 +246,9 @@ class GroupManager:
         names = running - self.problems().keys() - {CLUSTER_SERVICE}
         return [hosted for name, hosted in self._services.items() if name in names]
 
-    def tick(self, now_ms: int) -> None:
-        """Give up leading the groups that this node cannot serve, because a leader's frontend runs their timers."""
-        if now_ms < self._next_yield_ms:
-            return
-        for group_id in self._problems:
-            group = self._groups.get(group_id)
-            if group is not None and group.is_ready_leader() and len(group.replica.configuration().voters) > 1:
-                self._next_yield_ms = now_ms + YIELD_INTERVAL_MS
-                group.transfer_leadership(f"this node cannot serve {group.service_name}")
+    def unserved_groups(self) -> list[ReplicatedGroup]:
+        """Return the running groups whose service this node cannot serve."""
+        return [self._groups[group_id] for group_id in self._problems if group_id in self._groups]
 
     # --- following the directory -------------------------------------------------------------
 

@@ -457,7 +457,7 @@ class Node:
                 self._admission.tick(now_ms)
             else:
                 self._reconciler.tick(now_ms)
-                self._group_manager.tick(now_ms)
+                self._service_operations.tick(now_ms)
                 self.peer_status.tick(now_ms)
                 self._check_stalls(now_ms, groups)
                 self._monitor.record_sample(now_ms, groups)

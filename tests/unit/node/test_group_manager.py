@@ -15,6 +15,7 @@ from quorate.consensus.api.replica import Message, Role
 from quorate.net.peer.handshake import LocalIdentity
 from quorate.node.admin.health import health, readyz
 from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.disaster_recovery import RecoveryOptions, inspect_data_dir, recover
 from quorate.node.group_manager import HostedService, NoFrontend
 from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.replication.group import ReplicatedGroup
@@ -25,6 +26,7 @@ from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnk
 from quorate.services.membership.store import ClusterStore, MembershipResult
 from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.simulation.harness.cluster import CLIENT_PORT, SERVICE_GROUP, node_host
+from quorate.storage.datadir.metadata import Identity
 from quorate.storage.snapshots import SnapshotStore
 from quorate.storage.wal.log import WriteAheadLog
 from quorate.storage.wal.recovery import read_wal_contents
@@ -128,6 +130,18 @@ class Cluster(ZooKeeperCluster):
             await asyncio.sleep(0)
 
         self.simulation.run(self.machine(node), request())
+
+    def recover_from(self, node: int) -> None:
+        """Kill all nodes, and start a new cluster from the data directory of one."""
+        for running in [*self.nodes]:
+            self.kill(running)
+        disk = self.disks[node]
+        machine = self.simulation.boot(node_host(node), "recover")
+        disk.attach(machine)
+        options = RecoveryOptions("c" * 32, "d" * 32)
+        self.simulation.run(machine, recover(disk, inspect_data_dir(disk), options, "test"))
+        self.kill(node)
+        self.start_and_wait(node)
 
     def stored_groups(self, node: int) -> set[int]:
         """Return the groups that have WAL records or snapshots on the node's disk."""
@@ -386,6 +400,73 @@ def test_group_is_dropped_during_its_snapshot(cluster: Cluster) -> None:
     cluster.execute(DropGroup(group))
     cluster.wait_for(lambda: not any(name.startswith(f"{group}-") for name in disk.list("snapshots")) or None)
     cluster.wait_for(lambda: SnapshotStore(disk).newest(CLUSTER_GROUP))
+
+
+def test_leadership_moves_only_to_a_node_that_can_serve(cluster: Cluster) -> None:
+    broken = {0, 1, 2}
+    cluster.find_service = lambda node, name: HostedService(0, JOURNAL, problem="broken" if node in broken else "")
+    group = cluster.create()
+    leader = cluster.wait_for(lambda: cluster.leader(group))
+    term = cluster.replica(leader, group).leadership.term
+    cluster.pass_time(3)
+    assert cluster.replica(leader, group).leadership.term == term
+    repaired = (leader + 2) % 3
+    broken.remove(repaired)
+    cluster.kill(repaired)
+    cluster.start(repaired)
+    cluster.wait_for(lambda: cluster.leader(group) == repaired or None, 5)
+
+
+def test_recovery_supersedes_a_pending_move(cluster: Cluster) -> None:
+    group = cluster.create((0, 1))
+    cluster.append(group, b"one")
+    cluster.wait_for_data(group, [0], b"one")
+    cluster.kill(1)
+    cluster.pass_time(2)
+    for nodes in [(0, 1, 2), (0, 2), (0,), (0, 2)]:
+        cluster.execute(SetReplicas(group, nodes))
+    cluster.pass_time(0.5)
+    cluster.take_snapshots(0)
+    cluster.pass_time(0.5)
+    old_target = cluster.nodes[0].members.group_configuration_version(group)
+    cluster.recover_from(0)
+    cluster.append(group, b"two")
+    cluster.wait_for(lambda: cluster.is_settled(2) or None, 5)
+    # Until the node has applied `Recover`, its reconciler still sees the old target.
+    assert cluster.nodes[0].members.version > old_target
+
+
+def test_recovery_and_resync_after_a_service_was_enabled_again(cluster: Cluster) -> None:
+    cluster.execute(DropGroup(SERVICE_GROUP))
+    group = cluster.execute(CreateGroup("zookeeper", "paxos")).group
+    assert group is not None
+    cluster.kill(2)
+    cluster.wipe(2)
+    cluster.start(2)
+    cluster.wait_for(lambda: (cluster.nodes[0].members.version == 3 and cluster.holders(group) == {0, 1, 2}) or None)
+    cluster.pass_time(1)
+    cluster.recover_from(2)
+    cluster.wait_for(lambda: cluster.replica(2, group).opened.is_set() or None)
+    cluster.pass_time(1)
+    cluster.lose_power(2)
+    cluster.start_and_wait(2)
+    assert cluster.replica(2, group).protocol.name == "paxos"
+    assert cluster.stored_groups(2) == {CLUSTER_GROUP, group}
+
+
+def test_corrupt_node_rejoins_although_it_no_longer_lists_a_founding_service(cluster: Cluster) -> None:
+    cluster.create()
+    cluster.execute(DropGroup(SERVICE_GROUP))
+    cluster.pass_time(0.5)
+    cluster.kill(2)
+    identity, disk = Identity.load(cluster.disks[2]), cluster.disks[2]
+    assert identity is not None
+    cluster.settings = dataclasses.replace(cluster.settings, protocol=None)
+    cluster._services = lambda node: [JOURNAL]
+    for name in disk.list("log"):
+        disk.remove(f"log/{name}")
+    assert cluster.start_and_wait(2).local_identity().incarnation != identity.incarnation
+    cluster.wait_for(lambda: cluster.nodes[0].members.version == 3 or None)
 
 
 @pytest.mark.thorough

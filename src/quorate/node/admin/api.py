@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Coroutine
 from typing import Any, Protocol
 
 from quorate.net.peer.handshake import Handshake, LocalIdentity
@@ -47,6 +49,10 @@ class AdministeredNode(Protocol):
 
     def reset_max_stall(self) -> dict[str, Any]:
         """Reset the longest recorded event loop stall, and return a JSON response with its previous value."""
+        ...
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        """Run a background task that ends when the node stops."""
         ...
 
     def wall_ms(self) -> int:

@@ -6,7 +6,7 @@
 
 Enabling a service creates a group in the group directory, and disabling it drops the group. The node that receives the
 request asks the other members over the peer links, because their admin listeners may be open only to their own
-machines.
+machines. A leader that cannot serve its service uses the same queries to find a successor that can.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from quorate.node.config.address import parse_address
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.config.security import is_loopback
 from quorate.node.group_manager import GroupManager
+from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import ServiceQuery, ServiceReport
 from quorate.runtime.format_version import DIRECTORY_FORMAT
 from quorate.services.membership.commands import CreateGroup, DropGroup
@@ -37,6 +38,8 @@ from quorate.services.registry import SERVICES
 
 REPORT_TIMEOUT_S: Final = 1.0
 """How long a listing waits for the members. A check before enabling waits longer, because it imports the service."""
+SUCCESSOR_SEARCH_INTERVAL_MS: Final = 2_000
+"""How often a leader that cannot serve its service looks for a voter that can."""
 
 
 class _EnableRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -75,6 +78,7 @@ class ServiceOperations:
         self._last_query_id = node.wall_ms() << 16
         """Starts from the clock, so that a late response to a query from before a restart matches no query."""
         self._waiting: dict[tuple[NodeId, int], asyncio.Future[ServiceReport]] = {}
+        self._next_search_ms = 0
 
     def routes(self) -> dict[Route, Handler]:
         return {
@@ -187,6 +191,26 @@ class ServiceOperations:
             return (await self._node.cluster_frontend.submit(command)).problem
         except ChangeRejectedError as error:
             return str(error)
+
+    # --- leadership --------------------------------------------------------------------------
+
+    def tick(self, now_ms: int) -> None:
+        """Give up leading the groups that this node cannot serve, because a leader's frontend runs their timers."""
+        if now_ms < self._next_search_ms:
+            return
+        if groups := [group for group in self._group_manager.unserved_groups() if group.is_ready_leader()]:
+            self._next_search_ms = now_ms + SUCCESSOR_SEARCH_INTERVAL_MS
+            self._node.spawn(self._transfer_to_serving_voters(groups), "leader-transfer")
+
+    async def _transfer_to_serving_voters(self, groups: list[ReplicatedGroup]) -> None:
+        """Transfer each group to a voter that serves it. If there is none, a new leader would not help."""
+        reports = await self._query_members("", REPORT_TIMEOUT_S)
+        for group in groups:
+            for voter in group.replica.configuration().voters:
+                if (report := reports.get(voter)) is not None and group.group_id in report.serving:
+                    reason = f"this node cannot serve {group.service_name}"
+                    if await self._node.leader_transfer.transfer(group, "code", reason, voter) is None:
+                        break
 
     # --- queries between members -------------------------------------------------------------
 
