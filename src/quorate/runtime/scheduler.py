@@ -3,8 +3,9 @@
 Work that is too long for one callback is a *job*: a `Steps` generator that the `Scheduler` advances between heartbeats
 and small requests. Each job has a `Priority` class and a *flow*, such as the input of one listener. In every
 iteration the classes run in order, each for at most its share of the budget, so no class can starve another. Within a
-class the flows take turns, and so do the jobs within a flow. An unused share is not passed on: the next iteration
-starts as soon as the sockets have been polled, and a short iteration keeps the latency of small requests low.
+class the flows get equal time, by deficit round-robin, and the jobs within a flow take turns. An unused share is not
+passed on: the next iteration starts as soon as the sockets have been polled, and a short iteration keeps the latency of
+small requests low.
 
 A step is charged the time that it took, and at least `WORK_UNIT_S` for each unit of work that it yields. The budget
 therefore also runs out in the simulator, whose clock may stand still during an iteration.
@@ -69,25 +70,37 @@ class Job:
         self.steps = None
 
 
+class _Flow:
+    """The jobs that share their turns, in round-robin order."""
+
+    __slots__ = ("credit_s", "jobs", "key")
+
+    def __init__(self, key: Hashable) -> None:
+        self.key = key
+        self.jobs: deque[Job] = deque()
+        self.credit_s = 0.0
+        """Time that the flow may still use. It is negative after a long step, and the flow then skips turns."""
+
+
 class JobQueue:
     """The jobs of one priority class, and its metrics."""
 
     __slots__ = ("busy_s", "flows", "job_count", "turns")
 
     def __init__(self) -> None:
-        self.flows: dict[Hashable, deque[Job]] = {}
-        self.turns: deque[Hashable] = deque()
-        """The keys of `flows` in round-robin order."""
+        self.flows: dict[Hashable, _Flow] = {}
+        self.turns: deque[_Flow] = deque()
+        """The values of `flows` in round-robin order."""
         self.job_count = 0
         self.busy_s = 0.0
         """Total time spent on this class's jobs."""
 
-    def add(self, job: Job, flow: Hashable) -> None:
-        jobs = self.flows.get(flow)
-        if jobs is None:
-            jobs = self.flows[flow] = deque()
+    def add(self, job: Job, key: Hashable) -> None:
+        flow = self.flows.get(key)
+        if flow is None:
+            flow = self.flows[key] = _Flow(key)
             self.turns.append(flow)
-        jobs.append(job)
+        flow.jobs.append(job)
         self.job_count += 1
 
 
@@ -200,20 +213,24 @@ class Scheduler:
 
     def _run_queue(self, queue: JobQueue, share_s: float) -> None:
         """Give turns to the flows of one class until none is left or `share_s` is spent."""
-        started_s = self.clock()
-        while queue.turns and share_s > 0:
+        started_s, left_s = self.clock(), share_s
+        while queue.turns and left_s > 0:
             flow = queue.turns.popleft()
-            jobs = queue.flows[flow]
-            job = jobs.popleft()
-            share_s -= self._run_turn(job)
-            if job.steps is None:
-                queue.job_count -= 1
-            else:
-                jobs.append(job)
-            if jobs:
+            flow.credit_s = min(flow.credit_s + TURN_S, TURN_S)
+            while flow.jobs and flow.credit_s > 0 and left_s > 0:
+                job = flow.jobs.popleft()
+                spent_s = self._run_turn(job)
+                left_s -= spent_s
+                # The debt is limited, because a step may have been slow only because the whole process stalled.
+                flow.credit_s -= min(spent_s, share_s)
+                if job.steps is None:
+                    queue.job_count -= 1
+                else:
+                    flow.jobs.append(job)
+            if flow.jobs:
                 queue.turns.append(flow)
             else:
-                del queue.flows[flow]
+                del queue.flows[flow.key]
         queue.busy_s += self.clock() - started_s
 
     def _run_turn(self, job: Job) -> float:

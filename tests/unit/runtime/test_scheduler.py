@@ -62,6 +62,26 @@ def test_flow_with_many_jobs_gets_no_more_turns() -> None:
     assert Counter(loop.log) == {"greedy": 40, "modest": 40}
 
 
+def test_flow_of_short_jobs_gets_as_much_time_as_one_with_long_steps() -> None:
+    loop = Loop()
+    loop.scheduler.spawn(loop.steps("long", step_s=1e-3), Priority.BULK)
+    for _ in range(1_000):
+        loop.scheduler.spawn(loop.steps("short", 1, step_s=5e-5), Priority.BULK, "short")
+    for _ in range(20):
+        loop.iterate()
+    counts = Counter(loop.log)
+    assert counts["short"] == pytest.approx(20 * counts["long"], rel=0.1)
+
+
+def test_one_stalled_step_does_not_suspend_its_flow_for_long() -> None:
+    loop = Loop()
+    loop.scheduler.spawn(loop.steps("stalled", 2, step_s=1), Priority.BULK)
+    loop.scheduler.spawn(loop.steps("other"), Priority.BULK)
+    for _ in range(3):
+        loop.iterate()
+    assert loop.log.count("stalled") == 2
+
+
 @pytest.mark.parametrize("work", [0, 1, TURN_WORK])
 def test_budget_runs_out_while_the_clock_stands_still(work: int) -> None:
     loop = Loop()

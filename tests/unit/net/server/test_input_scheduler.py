@@ -221,6 +221,20 @@ def test_connections_are_closed_in_batches() -> None:
     assert closed[-1] == len(transports)
 
 
+def test_closing_gets_its_part_of_the_time_beside_bulk_input() -> None:
+    """Clients that have left count against `max_connections` until their connections are closed."""
+    loop = FakeLoop()
+    hog = FakeConnection(loop, "hog")
+    hog.work_s = SHARES_S[Priority.BULK]
+    hog.receive(bytes(1 << 20))
+    transports = [FakeTransport() for _ in range(200)]
+    for transport in transports:
+        loop.scheduler.close_soon(transport)
+    for _ in range(10):
+        loop.run_once()
+    assert sum(transport.is_closed for transport in transports) == len(transports)
+
+
 def test_oldest_backlog_is_aborted_when_over_budget() -> None:
     loop = FakeLoop()
     loop.scheduler.backlog_budget.limit_bytes = 5 * SMALL_INPUT_BYTES
