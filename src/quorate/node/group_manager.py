@@ -38,7 +38,7 @@ from quorate.node.replication.messages import PeerFrameDecoder
 from quorate.node.replication.outbox import Outbox
 from quorate.node.replication.snapshot_header import SnapshotHeader
 from quorate.node.replication.snapshotter import Snapshotter
-from quorate.runtime.memory import WRITES
+from quorate.runtime.memory import WRITES, MemoryBudget
 from quorate.services.api import FrontendConfig, RejectReason, Service
 from quorate.services.membership.directory import FIRST_CREATED_GROUP, GroupDirectory, GroupRecord, replica_identity
 from quorate.services.membership.store import ClusterStore
@@ -71,6 +71,7 @@ class ManagedNode(Protocol):
 
     config: NodeConfig
     members: ClusterStore
+    memory: MemoryBudget
     snapshotter: Snapshotter
 
     def frontend_config(self, hosted: HostedService) -> FrontendConfig: ...
@@ -318,6 +319,9 @@ class GroupManager:
             if tasks:
                 await asyncio.wait(tasks)
             await group.frontend.stop()
+            if all(other.service_name != group.service_name for other in self._groups.values()):
+                # A stopped group never frees what still waits for it: late requests, or watches behind a partial entry.
+                self._node.memory.remove_child(group.service_name)
             self._outbox.replica_ids.pop(group_id, None)
         for by_group in (self._saved, self._problems, self._data_dir.recovered):
             by_group.pop(group_id, None)

@@ -147,7 +147,7 @@ class Node:
         seed_names = [hosted.service.name for hosted in seeds]
         self._monitor = NodeMonitor(config, seed_names, self._now_ms, environment.wall_ms)
         self._scheduler = Scheduler(environment.clock, self._loop.call_soon)
-        self._memory = MemoryBudget(config.limits.memory_bytes)
+        self.memory = MemoryBudget(config.limits.memory_bytes)
         self._tick_handle: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._save_members_task: asyncio.Task[None] | None = None
@@ -193,7 +193,7 @@ class Node:
         transfers = SnapshotTransferHandler(
             self._snapshots, self._service_of, self.snapshotter.on_snapshot_received, self._admission.is_member
         )
-        peer_input = InputScheduler(self._scheduler, self._memory.child("peer"))
+        peer_input = InputScheduler(self._scheduler, self.memory.child("peer"))
         self._listener = PeerListener(
             handshake, self, transfers, manager.frame_decoder.read, MAX_PEER_FRAME_BYTES, peer_input
         )
@@ -202,7 +202,7 @@ class Node:
         self.status_stream = StatusStream(config.node, self._console_status, event_log, self._links, driver.schedule)
         self._service_operations = ServiceOperations(self, self._links, driver.schedule, manager)
         self.admin_router = self._build_admin_router()
-        self._admin = AdminListener(self.admin_router, self._scheduler, self._memory.child("admin"))
+        self._admin = AdminListener(self.admin_router, self._scheduler, self.memory.child("admin"))
 
     def _build_admin_router(self) -> AdminRouter:
         authorizer, audit = self._security.authorizer, self._security.audit
@@ -213,7 +213,7 @@ class Node:
             self.status,
             self._monitor.metrics,
             self._scheduler,
-            self._memory,
+            self.memory,
             include_process_metrics=self._environment.process_id != 0,
         )
         node_info = {"node": self.config.node, "cluster": self.config.cluster, "version": __version__}
@@ -328,7 +328,7 @@ class Node:
             cluster=ClusterApi(self, hosted.service.name, self._security.authorizer),
             metrics=self._monitor.metrics,
             scheduler=self._scheduler,
-            memory=self._memory.child(hosted.service.name),
+            memory=self.memory.child(hosted.service.name),
             credentials=self._security.credentials(hosted.service.name),
             audit=self._security.audit,
         )

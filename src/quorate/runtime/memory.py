@@ -79,6 +79,13 @@ class MemoryBudget:
         """Return the budget of the listener `name`, which is created on first use."""
         return self.for_use(Use(name, 1.0))
 
+    def remove_child(self, name: str) -> None:
+        """Detach the budget of a listener that has closed. Its past and future charges no longer count for this one."""
+        budget = self.children.pop(name, None)
+        if budget is not None:
+            self.charge(-budget.used_bytes)
+            budget._parent = None
+
     def for_use(self, use: Use) -> MemoryBudget:
         """Return this listener's budget for `use`, which is created on first use."""
         budget = self.children.get(use.name)

@@ -171,6 +171,21 @@ def test_created_group_replicates_and_starts_without_a_cluster_leader(cluster: C
     cluster.wait_for_data(group, [0, 1], b".one")
 
 
+def test_dropped_group_frees_its_memory_budget(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A closing frontend can still submit commands, as ZooKeeper's does, but a stopped group never dequeues them."""
+    group = cluster.create()
+    replica = cluster.replica(0, group)
+
+    async def stop() -> None:
+        assert not replica.submit([bytes(1 << 20)] * 3, [None] * 3)
+
+    monkeypatch.setattr(replica.frontend, "stop", stop)
+    cluster.execute(DropGroup(group))
+    cluster.wait_for(lambda: not cluster.holders(group) or None)
+    cluster.pass_time(0.5)
+    assert cluster.nodes[0].memory.used_bytes == 0
+
+
 def test_dropped_group_frees_its_files_and_does_not_return_after_a_restart(cluster: Cluster) -> None:
     group = cluster.create()
     cluster.append(group, b"one")

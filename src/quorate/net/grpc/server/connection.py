@@ -81,6 +81,7 @@ FREE_ALLOWANCE_BYTES: Final = 64 << 10
 RESUME_BATCH_SIZE: Final = 256
 """Maximum number of calls resumed per event loop iteration. The first few may fill the connection again."""
 CANCEL_WORK: Final = 4
+"""The scheduler's units of work for cancelling one call after a disconnect."""
 KEEPALIVE_INTERVAL_S: Final = 60.0
 """The server sends a PING to a client that has been silent for this long. etcd's default is two hours."""
 MAX_SILENCE_S: Final = 80.0
