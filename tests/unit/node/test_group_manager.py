@@ -209,6 +209,7 @@ def test_dropped_group_frees_its_files_and_does_not_return_after_a_restart(clust
 
 
 def test_configured_service_can_be_dropped_and_enabled_again(cluster: Cluster) -> None:
+    cluster.create()  # The last service cannot be dropped.
     cluster.execute(DropGroup(SERVICE_GROUP))
     cluster.lose_power(0)
     cluster.start(0)

@@ -128,6 +128,7 @@ class ServiceOperations:
             return f"{name} is already disabled"
         if request.group not in (None, records[0].group):
             raise _RejectedError(f"{name} was enabled again and is now group {records[0].group}, not {request.group}")
+        # The store refuses only the last group, so a service with several groups would be partly deleted by then.
         if len(directory.groups) == len(records) + 1:
             raise _RejectedError(f"{name} is the cluster's last service: enable another one first")
         for record in records:

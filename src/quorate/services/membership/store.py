@@ -453,9 +453,11 @@ class ClusterStore:
         return group
 
     def _drop_group(self, command: DropGroup) -> None:
-        self._require_record(command.group)
+        record = self._require_record(command.group)
         if command.group == _CLUSTER_GROUP:
             raise InvalidChangeError("the cluster group cannot be dropped")
+        if self.directory.groups.keys() == {_CLUSTER_GROUP, command.group}:
+            raise InvalidChangeError(f"{record.service} is the cluster's last service: enable another one first")
         self.directory = self.directory.without(command.group)
         del self.group_versions[command.group]
         self._finish_change_if_complete()

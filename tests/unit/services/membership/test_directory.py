@@ -53,8 +53,17 @@ def test_directory_needs_format_5_and_the_original_groups() -> None:
     harness.store.cluster_format = 5
     assert "groups 0, 1, not 1" in harness.apply_rejected(SeedDirectory(SEED.records[:1]))
     harness.apply_ok(SEED)
+    create(harness)
     harness.apply_ok(DropGroup(1))
     assert not harness.apply(SEED).changed, "a late duplicate must not bring the group back"
+
+
+def test_concurrent_drops_leave_one_service() -> None:
+    """Both commands were proposed while the cluster had two services, so only the store can reject the second."""
+    harness = seeded()
+    other = create(harness)
+    harness.apply_ok(DropGroup(1))
+    assert "shard is the cluster's last service" in harness.apply_rejected(DropGroup(other))
 
 
 def test_group_ids_are_never_reused() -> None:
