@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from quorate.node.config.address import Address, wildcard_mismatch
-from quorate.node.config.config import NodeConfig, listener_exposure
+from quorate.node.config.config import NodeConfig, enable_problem
 from quorate.node.group_manager import HostedService, NoFrontend
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.fd_limit import fit_connections_to_fd_limit
@@ -168,13 +168,8 @@ def build_service(name: str, config: NodeConfig, authorizer: Authorizer | None =
     Without an `authorizer`, callers need no bearer token. Raises OSError, naming the setting, if the
     configuration does not allow this node to run the service.
     """
-    if name not in config.services:
-        # Loading the configuration has checked only the services that it lists.
-        problems = [
-            f"{name}.{key} is not set: {hint}" for key, hint in config.service_configs[name].missing_settings().items()
-        ]
-        if problem := "; ".join(problems) or listener_exposure(config, name):
-            raise OSError(problem)
+    if problem := enable_problem(config, name):
+        raise OSError(problem)
     tokens = authorizer.caller_tokens.get(name) if authorizer is not None else None
     context = ServiceContext(config.node, config.log, tokens.authenticate if tokens is not None else None)
     spec = SERVICES[name]
@@ -188,11 +183,12 @@ async def _find_service(config: NodeConfig, security: SecurityContext, name: str
     spec = SERVICES.get(name)
     if spec is None:
         return None
-    # The import can take longer than an election timeout, and all nodes would be blocked by it at the same time.
+    # Importing the service and loading its keys can take longer than an election timeout, and would block all nodes at
+    # the same time. Simulated nodes have their own finder, so these threads do not affect determinism.
     await asyncio.to_thread(importlib.import_module, spec.module)
     try:
-        hosted = build_service(name, config, security.authorizer)
-        security.credentials(name)
+        hosted = await asyncio.to_thread(build_service, name, config, security.authorizer)
+        await security.preload_credentials(name)
     except OSError as error:
         return HostedService(spec.group_id, Service(name, spec.create_store, NoFrontend), problem=str(error))
     return hosted

@@ -286,6 +286,15 @@ def listener_exposure(config: NodeConfig, listener: str) -> str | None:
     return problem and f'listen.{listener} = "{address}": {problem}'
 
 
+def enable_problem(config: NodeConfig, service: str) -> str | None:
+    """Return why the configuration does not allow the node to serve a service that is enabled later, or None."""
+    if service in config.services:
+        return None  # It is checked when the configuration is loaded.
+    missing = config.service_configs[service].missing_settings()
+    problems = "; ".join(f"{service}.{key} is not set: {hint}" for key, hint in missing.items())
+    return problems or listener_exposure(config, service)
+
+
 def listener_protections(config: NodeConfig) -> dict[str, list[str]]:
     """Return what restricts access to each listener, so that `quorate status` can compare the nodes.
 

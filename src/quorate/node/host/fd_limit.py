@@ -11,7 +11,8 @@ import logging
 import resource
 
 from quorate.net.tls.server import MAX_PENDING_HANDSHAKES
-from quorate.node.config.config import NodeConfig
+from quorate.node.config.config import NodeConfig, enable_problem
+from quorate.services.registry import SERVICES
 
 _log = logging.getLogger(__name__)
 
@@ -29,10 +30,12 @@ listeners.
 def fit_connections_to_fd_limit(config: NodeConfig) -> NodeConfig:
     """Raise the open file limit.
 
-    If `limits.max_connections` still does not fit, warn and return a config that lowers it.
+    If `limits.max_connections` still does not fit, warn and return a config that lowers it. Services that can be
+    enabled later get their share from the start, because a running service cannot give back its connections.
     """
-    requested, frontend_count = config.limits.max_connections, len(config.services)
-    tls_listener_count = sum(config.tls_for(listener) is not None for listener in ("peer", "admin", *config.services))
+    services = [name for name in SERVICES if enable_problem(config, name) is None]
+    requested, frontend_count = config.limits.max_connections, len(services)
+    tls_listener_count = sum(config.tls_for(listener) is not None for listener in ("peer", "admin", *services))
     reserved = RESERVED_FDS + tls_listener_count * MAX_PENDING_HANDSHAKES
     limit = _raise_fd_limit(frontend_count * requested + reserved)
     allowed = max(1, max_connections_for(limit, reserved) // frontend_count)

@@ -51,6 +51,14 @@ class SecurityContext:
             self._add(listener, load_tls_files(self.config, listener))
         return self.tls[listener].credentials if listener in self.tls else None
 
+    async def preload_credentials(self, service: str) -> None:
+        """Load a service's TLS files in a thread, so that `credentials` does not block. Raises OSError as it does."""
+        if self.config is not None and service not in self.tls:
+            files = await asyncio.to_thread(load_tls_files, self.config, service)
+            # A listener may have received other credentials meanwhile, and those must stay the ones that are reloaded.
+            if service not in self.tls:
+                self._add(service, files)
+
     def _add(self, listener: str, files: TlsFiles | None) -> None:
         if files is None:
             return

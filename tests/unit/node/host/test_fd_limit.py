@@ -19,9 +19,10 @@ CONFIG = NodeConfig(
     0,
     Path("unused"),
     {0: Address("127.0.0.1", 1)},
-    ListenConfig(Address("127.0.0.1", 1)),
+    ListenConfig(Address("127.0.0.1", 1), clients={"etcd": Address("0.0.0.0", 2379)}),
     services=("zookeeper",),
 )
+"""A node on which no other service can be enabled: etcd would be unprotected, and objects have no code."""
 
 
 @pytest.fixture
@@ -83,11 +84,19 @@ def test_descriptors_are_divided_among_services(limits: list[int], caplog: pytes
     assert fit_connections_to_fd_limit(config) is config
 
 
+def test_service_that_can_be_enabled_later_has_a_share(limits: list[int]) -> None:
+    config = dataclasses.replace(with_connections(10_000), insecure=("etcd",))
+    assert fit_connections_to_fd_limit(config).limits.max_connections == 1856
+
+
 def test_descriptors_are_reserved_for_tls_handshakes(limits: list[int]) -> None:
     """Unauthenticated clients can start 1,000 handshakes per listener, which could leave no descriptors for the WAL."""
     tls = TlsConfig(Path("cert"), Path("key"), ca=Path("ca"))
     limits[1] = 20_000
-    for settings, expected in (({"tls_overrides": {"peer": tls}}, 20_000 - 1_384), ({"tls": tls}, 20_000 - 3_384)):
+    for settings, expected in (
+        ({"tls_overrides": {"peer": tls}}, 20_000 - 1_384),
+        ({"tls": tls}, (20_000 - 4_384) // 2),
+    ):
         config = dataclasses.replace(with_connections(50_000), **settings)
         assert fit_connections_to_fd_limit(config).limits.max_connections == expected
 

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from quorate.node import main
 from quorate.node.config.config import NodeConfig, make_config
 from quorate.node.main import build_service
+from quorate.node.security import context
 from quorate.node.security.context import SecurityContext
 from quorate.security.ca import CertificateAuthority
 
@@ -33,3 +37,13 @@ def test_later_service_is_not_exposed_in_plaintext() -> None:
     with pytest.raises(OSError, match="the traffic is not encrypted"):
         build_service("etcd", zookeeper_only(listen=listen))
     assert build_service("etcd", zookeeper_only(listen=listen, insecure=["etcd"])).host == "0.0.0.0"
+
+
+def test_later_service_loads_its_keys_outside_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first certificate or JWT key imports `cryptography`, which stalled every node for about 100 ms."""
+    config, threads = zookeeper_only(), []
+    security = SecurityContext.from_config(config)
+    for module, name in ((main, "build_service"), (context, "load_tls_files")):
+        monkeypatch.setattr(module, name, lambda *_: threads.append(threading.current_thread()))
+    asyncio.run(main._find_service(config, security, "etcd"))
+    assert len(threads) == 2 and threading.current_thread() not in threads
