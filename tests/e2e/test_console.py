@@ -213,6 +213,32 @@ def test_observer_cannot_view_values_or_make_changes(up: UpCommand, browser: Bro
     page.context.close()
 
 
+@pytest.mark.thorough
+def test_data_view_forgets_a_disabled_service(up: UpCommand, operator: Page, client: quorate.Client) -> None:
+    from kazoo.client import KazooClient
+
+    def change(action: str) -> None:
+        token = (up.data / "operators").read_text().split()[-1]
+        url, headers = f"http://127.0.0.1:{up.ports['admin']}/services/{action}", {"authorization": f"Bearer {token}"}
+        assert operator.request.post(url, headers=headers, data={"service": "zookeeper"}).json()["changed"]
+
+    client.put("/twin", "in etcd")
+    kazoo = KazooClient(hosts=f"127.0.0.1:{up.ports['zookeeper']}")
+    kazoo.start()
+    kazoo.create("/twin", b"in zookeeper")
+    kazoo.stop()
+    kazoo.close()
+    open_view(operator, "data/zookeeper/%2Ftwin")
+    operator.locator("pre.value").get_by_text("in zookeeper").wait_for()
+    change("disable")
+    operator.get_by_text("Select a key").wait_for(timeout=10_000)
+    change("enable")
+    operator.get_by_role("link", name="zookeeper").click()
+    tree = operator.get_by_role("tree", name="zookeeper")
+    tree.get_by_role("treeitem").first.wait_for()
+    assert "twin" not in tree.inner_text()
+
+
 def test_page_reports_unreachable_node(up: UpCommand, operator: Page, errors: list[object]) -> None:
     open_view(operator, "cluster")
     process = re.search(r"^2 +.*? (\d+) +127", up.output(), re.MULTILINE)

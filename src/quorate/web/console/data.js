@@ -3,12 +3,12 @@
 import { make } from "./base.js";
 import { runAction, confirm } from "./dialogs.js";
 import { request } from "./node.js";
-import { scheduleRender, canModify, services, state } from "./state.js";
+import { scheduleRender, canModify, localReport, services, state } from "./state.js";
 import { bytes, number, t, time } from "./words.js";
 import { encode, formatsOf, readable } from "./values.js";
 
 const SEARCH_DEBOUNCE_MS = 250; // delay between the last keystroke and the search
-const directories = new Map(); // service and path -> { entries, next, isOpen }
+const directories = new Map(); // group and path -> { entries, next, isOpen }
 let search = "";
 let searchResults = null; // { entries, next }, or null when not searching
 let item = null; // the selected item: { path, ... }, with `isMissing` if it does not exist
@@ -16,8 +16,10 @@ let selectedFormat = "";
 let historyIndex = 0; // index into item.history; 0 is the current value
 let searchTimer = 0;
 let service = "";
+let group = null; // the ID of the service's group, which changes if the service is disabled and enabled again
 
-const keyOf = (path) => `${service}\n${path}`;
+const groupOf = (name) => localReport()?.groups.find((candidate) => candidate.service === name)?.group;
+const keyOf = (path) => `${group}\n${path}`;
 const query = (values) => `/-/data?${new URLSearchParams({ service, ...values })}`;
 
 async function load(path, after = "") {
@@ -183,6 +185,7 @@ function detail() {
 
 async function selectService(requestedService, path) {
   service = requestedService;
+  group = groupOf(service);
   item = searchResults = null;
   search = "";
   if (path) open(decodeURIComponent(path));
@@ -193,7 +196,8 @@ async function selectService(requestedService, path) {
 export function showData() {
   const [, requestedService, path] = /^(\w*)\/?(.*)$/.exec(state.subpath);
   const chosen = [requestedService, service].find((name) => services().includes(name)) ?? services()[0];
-  if (chosen !== service) selectService(chosen, path);
+  // A path from a disabled service must not select the item with the same path in another service.
+  if (chosen !== service || groupOf(chosen) !== group) selectService(chosen, chosen === requestedService ? path : "");
   else if (path && requestedService === service && decodeURIComponent(path) !== item?.path && !item?.isMissing) {
     item = { path: decodeURIComponent(path), isMissing: true };
     open(item.path);
