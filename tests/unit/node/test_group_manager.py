@@ -453,8 +453,10 @@ def test_recovery_supersedes_a_pending_move(cluster: Cluster) -> None:
 
 
 def test_recovery_and_resync_after_a_service_was_enabled_again(cluster: Cluster) -> None:
+    other = cluster.create()  # The last service cannot be dropped.
     cluster.execute(DropGroup(SERVICE_GROUP))
     group = cluster.execute(CreateGroup("zookeeper", "paxos")).group
+    cluster.execute(DropGroup(other))
     assert group is not None
     cluster.kill(2)
     cluster.wipe(2)
