@@ -29,7 +29,6 @@ from quorate.net.grpc.status import GrpcError
 from quorate.simulation.harness.cluster import node_host
 from quorate.wire.etcd.etcd_pb2 import RangeResponse
 
-LEADER: NodeId = 0
 SETTLE_TIME_S = 15.0
 REQUEST_TIMEOUT_S = 10.0
 """Longer than the etcd frontend's own request timeout, so that the server fails a request before the client gives

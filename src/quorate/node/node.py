@@ -87,7 +87,6 @@ from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
 from quorate.services.registry import SERVICES
 from quorate.storage.datadir.quarantine import has_quarantined_member
-from quorate.storage.snapshots import SnapshotInfo
 
 _log = logging.getLogger(__name__)
 
@@ -693,10 +692,6 @@ class Node:
     def start_snapshots(self) -> dict[str, Any]:
         """Start a snapshot of each group that has changed since its last one, and return the JSON response."""
         return {"started": self.snapshotter.request_all()}
-
-    def newest_snapshot(self, group: ReplicatedGroup) -> SnapshotInfo | None:
-        """Return the group's newest snapshot, or None if there is none or it is corrupt. Tests use this method."""
-        return self.snapshotter.newest(group.group_id)
 
     def remember_addresses(self, addresses: Mapping[int, str]) -> None:
         """Store the peer addresses from a quarantined data directory, unless the new directory already has some."""

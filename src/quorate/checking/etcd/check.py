@@ -33,9 +33,9 @@ def find_violations(history: History) -> list[EtcdViolation]:
         *order.violations,
         *check_real_time(history, bounds),
         *check_connections(history),
-        *check_responses(history, bounds, order),
+        *check_responses(history, order),
         *check_errors(history, bounds, order),
-        *check_watches(history, bounds, order),
+        *check_watches(history, order),
         *check_leases(history, bounds, order),
         *check_locks(history, order),
     ]

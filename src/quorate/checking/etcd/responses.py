@@ -72,7 +72,7 @@ def check_connections(history: History) -> Iterator[EtcdViolation]:
             yield call_violation("monotonic reads", call, text)
 
 
-def check_responses(history: History, bounds: RevisionBounds, order: RevisionOrder) -> Iterator[EtcdViolation]:
+def check_responses(history: History, order: RevisionOrder) -> Iterator[EtcdViolation]:
     """Compare responses with the model, except those of changes, which `order.rebuild_order` has already checked."""
     for call in history.calls:
         request, response = call.request, call.response

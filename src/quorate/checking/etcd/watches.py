@@ -14,16 +14,15 @@ from quorate.checking.etcd.model import VersionedKeyspace, is_in_range
 from quorate.checking.etcd.order import RevisionOrder
 from quorate.checking.etcd.records import Call, EtcdViolation, History, Watch, WatchDelivery
 from quorate.checking.etcd.responses import possible_compact_revision
-from quorate.checking.etcd.revision_bounds import RevisionBounds
 from quorate.client.etcd.watch import NO_WATCH_ID
 from quorate.wire.etcd.etcd_pb2 import CompactionRequest, Event, WatchCreateRequest
 
 
-def check_watches(history: History, bounds: RevisionBounds, order: RevisionOrder) -> Iterator[EtcdViolation]:
+def check_watches(history: History, order: RevisionOrder) -> Iterator[EtcdViolation]:
     """Yield the first violation, if any, of each watch in the history."""
     compactions = [call for call in history.calls if isinstance(call.request, CompactionRequest)]
     for watch in history.watches:
-        yield from _WatchChecker(watch, order.keyspace, bounds, compactions).violations()
+        yield from _WatchChecker(watch, order.keyspace, compactions).violations()
 
 
 def expected_events(request: WatchCreateRequest, keyspace: VersionedKeyspace, first: int, last: int) -> Iterator[Event]:
@@ -45,12 +44,9 @@ class _WatchChecker:
     Each private check method returns a description of the problem, or an empty string if there is none.
     """
 
-    def __init__(
-        self, watch: Watch, keyspace: VersionedKeyspace, bounds: RevisionBounds, compactions: Sequence[Call]
-    ) -> None:
+    def __init__(self, watch: Watch, keyspace: VersionedKeyspace, compactions: Sequence[Call]) -> None:
         self._watch = watch
         self._keyspace = keyspace
-        self._bounds = bounds
         self._compactions = compactions
         self._next_revision = watch.request.start_revision
         """The first revision not yet delivered, or 0 while the start revision is unknown."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 import click
 
 from quorate.cli.common.admin_client import AccessDeniedError, AdminRequestError, Endpoints, NodeStatus
-from quorate.cli.common.cluster_status import query_first_endpoint
+from quorate.cli.common.cluster_status import ClusterView, query_cluster, query_first_endpoint
 from quorate.cli.common.credentials import Credentials, certificate_options, token_option
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_endpoints
 from quorate.cli.common.errors import CommandError
@@ -66,6 +67,19 @@ def endpoint_option(command: Command) -> Command:
     return with_endpoints
 
 
+def timeout_option(default_s: float, help_text: str) -> Callable[[Command], Command]:
+    """Return the `--timeout` option of a command that waits for a change, which receives it as `timeout_s`."""
+    return click.option(
+        "--timeout",
+        "timeout_s",
+        type=click.FloatRange(min=0),
+        default=default_s,
+        show_default=True,
+        metavar="SECONDS",
+        help=help_text,
+    )
+
+
 def format_command(command: str, endpoints: Endpoints) -> str:
     """Return a `quorate` command line to suggest to the user, including any non-default connection options."""
     addresses = tuple(str(address) for address in endpoints.addresses)
@@ -87,5 +101,13 @@ async def find_node(endpoints: Endpoints) -> tuple[Address, NodeStatus]:
     """Return the admin address and status of the first endpoint that responds, or raise `CommandError`."""
     try:
         return await query_first_endpoint(endpoints)
+    except AdminRequestError as error:
+        raise to_command_error(error) from error
+
+
+def fetch_cluster_view(endpoints: Endpoints) -> ClusterView:
+    """Query every node of the cluster, or raise `CommandError` if no endpoint responds."""
+    try:
+        return asyncio.run(query_cluster(endpoints))
     except AdminRequestError as error:
         raise to_command_error(error) from error

@@ -180,7 +180,7 @@ def _print_result(result: CheckResult, model_name: str, elapsed_s: float) -> Non
         f"{result.verdict.value}: {result.operations:,} operations{keys} of a {model_name}, "
         f"{result.steps:,} steps, {elapsed_s:.1f} s"
     )
-    key_suffix = "" if result.key is None else f" on key {_format_value(result.key)}"
+    key_suffix = "" if result.key is None else f" on key {format_value(result.key)}"
     if result.verdict.value == "undecided":
         click.echo(
             f"The search reached the step limit{key_suffix}. The history may or may not be valid; try a higher "
@@ -199,7 +199,7 @@ def _print_counterexample(result: CheckResult, key_suffix: str) -> None:
         click.echo(f"({count - len(shown)} earlier operations omitted)")
     lines = _render_timelines(shown)
     rows = [
-        [str(op.line), _format_value(op.process), _format_operation(op), line]
+        [str(op.line), format_value(op.process), _format_operation(op), line]
         for op, line in zip(shown, lines, strict=True)
     ]
     click.echo(
@@ -240,12 +240,8 @@ def _render_timelines(operations: Sequence[Operation]) -> list[str]:
 
 def _format_operation(operation: Operation) -> str:
     """Format an operation, such as `get -> 3`, `put 3`, `cas [1,2] -> false` or `put 4 (outcome unknown)`."""
-    text = operation.f if operation.argument is None else f"{operation.f} {_format_value(operation.argument)}"
+    text = operation.f if operation.argument is None else f"{operation.f} {format_value(operation.argument)}"
     if operation.returned_at is None:
         return f"{text} (outcome unknown)"
     has_result = operation.f in ("read", "get", "dequeue") or isinstance(operation.result, bool)
-    return f"{text} -> {_format_value(operation.result)}" if has_result else text
-
-
-def _format_value(value: object) -> str:
-    return format_value(value)
+    return f"{text} -> {format_value(operation.result)}" if has_result else text

@@ -8,18 +8,22 @@ import time
 
 import click
 
-from quorate.cli.common.admin_client import AdminRequestError, ChangeResponse, Endpoints, resolve_wildcard
+from quorate.cli.common.admin_client import ChangeResponse, Endpoints, resolve_wildcard
 from quorate.cli.common.cluster_status import (
     ClusterView,
     Leadership,
     admin_addresses,
     group_quorum,
-    query_cluster,
     query_members,
     term_heading,
 )
 from quorate.cli.common.credentials import Credentials
-from quorate.cli.common.endpoints import endpoint_option, format_command, to_command_error
+from quorate.cli.common.endpoints import (
+    endpoint_option,
+    fetch_cluster_view,
+    format_command,
+    timeout_option,
+)
 from quorate.cli.common.errors import EXIT_FAILURE, CommandError
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.member_change import check_change_response, submit_change
@@ -89,10 +93,7 @@ def _format_followers(view: ClusterView, group: int, leadership: Leadership) -> 
 
 
 def _query_formed_cluster(endpoints: Endpoints) -> ClusterView:
-    try:
-        view = asyncio.run(query_cluster(endpoints))
-    except AdminRequestError as error:
-        raise to_command_error(error) from error
+    view = fetch_cluster_view(endpoints)
     if not view.statuses():
         raise CommandError("the nodes stopped responding; try again")
     if not view.group_ids():
@@ -124,14 +125,8 @@ A node that is stopped with SIGTERM transfers its leadership automatically.
 )
 @click.option("--service", metavar="NAME", help="Transfer only this service's group.  [default: every group]")
 @click.option("--dry-run", is_flag=True, help="Show what would be done, without doing it.")
-@click.option(
-    "--timeout",
-    "timeout_s",
-    type=click.FloatRange(min=0),
-    default=DEFAULT_TIMEOUT_S,
-    show_default=True,
-    metavar="SECONDS",
-    help="Time to wait in each group for a current leader, and then again for the new leader.",
+@timeout_option(
+    DEFAULT_TIMEOUT_S, "Time to wait in each group for a current leader, and then again for the new leader."
 )
 @endpoint_option
 def transfer(to: int | None, service: str | None, dry_run: bool, timeout_s: float, endpoints: Endpoints) -> None:

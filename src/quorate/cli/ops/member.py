@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
 
 import click
 
-from quorate.cli.common.admin_client import AdminRequestError, Endpoints, MemberList, MemberStatus, NodeStatus
-from quorate.cli.common.cluster_status import ClusterView, admin_address, query_cluster
-from quorate.cli.common.endpoints import endpoint_option, format_command, to_command_error
+from quorate.cli.common.admin_client import Endpoints, MemberList, MemberStatus, NodeStatus
+from quorate.cli.common.cluster_status import ClusterView, admin_address
+from quorate.cli.common.endpoints import Command, endpoint_option, fetch_cluster_view, format_command, timeout_option
 from quorate.cli.common.errors import CommandError, CommandInterruptedError
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.config_template import NodeSpec, listening_addresses, render_node_config, start_command
@@ -39,11 +41,20 @@ Exit codes:
 See docs/operations/members.md for how to grow a cluster, and docs/internals/membership.md for how changes work.
 """
 
-Command = Callable[..., None]
+
+@dataclass(frozen=True, slots=True)
+class ChangeOptions:
+    """The values of the options that all membership changes share."""
+
+    endpoints: Endpoints
+    dry_run: bool
+    force: bool
+    no_wait: bool
+    timeout_s: float
 
 
 def change_options(command: Command) -> Command:
-    """Add the options that all membership changes share to a command."""
+    """Add the options of a membership change to a command, which receives the fields of `ChangeOptions`."""
     options = (
         click.option("--dry-run", is_flag=True, help="Show the effect on the quorum without changing anything."),
         click.option("--force", is_flag=True, help="Make the change even if it puts the quorum at risk."),
@@ -52,15 +63,7 @@ def change_options(command: Command) -> Command:
             is_flag=True,
             help="Return once the change is committed, without waiting for every group to apply it.",
         ),
-        click.option(
-            "--timeout",
-            "timeout_s",
-            type=click.FloatRange(min=0),
-            default=DEFAULT_TIMEOUT_S,
-            show_default=True,
-            metavar="SECONDS",
-            help="Time to wait for every group to apply the change.",
-        ),
+        timeout_option(DEFAULT_TIMEOUT_S, "Time to wait for every group to apply the change."),
         endpoint_option,
     )
     for option in reversed(options):
@@ -110,10 +113,7 @@ Roles:
 @click.option("--json", "as_json", is_flag=True, help="Print the members as JSON.")
 def list_members(endpoints: Endpoints, as_json: bool) -> None:
     """List the members with their roles and replication lag."""
-    try:
-        view = asyncio.run(query_cluster(endpoints))
-    except AdminRequestError as error:
-        raise to_command_error(error) from error
+    view = fetch_cluster_view(endpoints)
     if not view.statuses():
         raise CommandError("the nodes stopped responding; try again")
     click.echo(json.dumps(members_to_dict(view), indent=2) if as_json else format_members(view))
@@ -232,15 +232,7 @@ without voting until you run `quorate member promote`.
 @click.argument("node", metavar="ID", type=NODE_ID_TYPE)
 @click.argument("address", metavar="HOST:PORT", callback=parse_peer_address)
 @change_options
-def add(
-    node: int,
-    address: Address,
-    endpoints: Endpoints,
-    dry_run: bool,
-    force: bool,
-    no_wait: bool,
-    timeout_s: float,
-) -> None:
+def add(node: int, address: Address, **options: Any) -> None:
     """Add a new node as a learner.
 
     HOST:PORT is the address at which the other nodes reach it (its listen.peer).
@@ -249,7 +241,7 @@ def add(
 
     def success_message(members: MemberList, status: NodeStatus) -> str:
         new_member = members.member(node)
-        promote_command = format_command(f"member promote {node}", endpoints)
+        promote_command = format_command(f"member promote {node}", options["endpoints"])
         if new_member is not None and new_member.incarnation:
             message = f"node {node} is a learner. When it has caught up, promote it:  {promote_command}"
         else:
@@ -260,15 +252,7 @@ def add(
         return f"{message}{single_voter_warning(members)}"
 
     _run_change(
-        change,
-        endpoints,
-        dry_run,
-        force,
-        no_wait,
-        timeout_s,
-        until_present(node),
-        success_message,
-        undo_command=f"member remove {node}",
+        change, ChangeOptions(**options), until_present(node), success_message, undo_command=f"member remove {node}"
     )
 
 
@@ -283,7 +267,7 @@ Each group makes the node a voter once it has caught up. Until then, the quorum 
 )
 @click.argument("node", metavar="ID", type=NODE_ID_TYPE)
 @change_options
-def promote(node: int, endpoints: Endpoints, dry_run: bool, force: bool, no_wait: bool, timeout_s: float) -> None:
+def promote(node: int, **options: Any) -> None:
     """Promote a learner to a voter once it has caught up."""
 
     def success_message(members: MemberList, status: NodeStatus) -> str:
@@ -291,15 +275,7 @@ def promote(node: int, endpoints: Endpoints, dry_run: bool, force: bool, no_wait
 
     change = {"change": "promote", "node": node}
     _run_change(
-        change,
-        endpoints,
-        dry_run,
-        force,
-        no_wait,
-        timeout_s,
-        until_present(node),
-        success_message,
-        undo_command=f"member remove {node}",
+        change, ChangeOptions(**options), until_present(node), success_message, undo_command=f"member remove {node}"
     )
 
 
@@ -317,14 +293,14 @@ This command also undoes an `add` or `promote` that is still in progress.
 )
 @click.argument("node", metavar="ID", type=NODE_ID_TYPE)
 @change_options
-def remove(node: int, endpoints: Endpoints, dry_run: bool, force: bool, no_wait: bool, timeout_s: float) -> None:
+def remove(node: int, **options: Any) -> None:
     """Remove a voter or learner from the cluster."""
 
     def success_message(members: MemberList, status: NodeStatus) -> str:
         return f"node {node} was removed; its process exits automatically"
 
     change = {"change": "remove", "node": node}
-    _run_change(change, endpoints, dry_run, force, no_wait, timeout_s, until_absent(node), success_message)
+    _run_change(change, ChangeOptions(**options), until_absent(node), success_message)
 
 
 @member.command(
@@ -341,16 +317,7 @@ drops. Start the new node with join = true, before or while this command runs.
 @click.argument("new", metavar="NEW", type=NODE_ID_TYPE)
 @click.argument("address", metavar="HOST:PORT", callback=parse_peer_address)
 @change_options
-def replace(
-    old: int,
-    new: int,
-    address: Address,
-    endpoints: Endpoints,
-    dry_run: bool,
-    force: bool,
-    no_wait: bool,
-    timeout_s: float,
-) -> None:
+def replace(old: int, new: int, address: Address, **options: Any) -> None:
     """Replace node OLD with node NEW at HOST:PORT."""
     change = {"change": "replace", "node": old, "new_node": new, "address": str(address)}
 
@@ -371,11 +338,7 @@ def replace(
 
     _run_change(
         change,
-        endpoints,
-        dry_run,
-        force,
-        no_wait,
-        timeout_s,
+        ChangeOptions(**options),
         is_replaced,
         success_message,
         start_instructions,
@@ -399,11 +362,7 @@ MessageBuilder = Callable[[MemberList, NodeStatus], str | None]
 
 def _run_change(
     change: Mapping[str, object],
-    endpoints: Endpoints,
-    dry_run: bool,
-    force: bool,
-    no_wait: bool,
-    timeout_s: float,
+    options: ChangeOptions,
     is_complete: Callable[[MemberList], bool],
     success_message: MessageBuilder,
     pending_message: MessageBuilder = lambda members, status: None,
@@ -419,15 +378,18 @@ def _run_change(
         OutcomeUnknownError: It is unknown whether the change was committed.
         CommandInterruptedError: The user pressed Ctrl-C.
     """
+    endpoints, timeout_s = options.endpoints, options.timeout_s
     status_command = format_command("member list", endpoints)
     undo_hint = f", or undo it with `{format_command(undo_command, endpoints)}`" if undo_command is not None else ""
     continuation_hint = f"The change continues in the background: follow it with `{status_command}`{undo_hint}."
 
     async def run() -> None:
-        address, status, response = await change_members(endpoints, change, dry_run=dry_run, force=force)
-        if dry_run:
+        address, status, response = await change_members(
+            endpoints, change, dry_run=options.dry_run, force=options.force
+        )
+        if options.dry_run:
             return
-        if no_wait:
+        if options.no_wait:
             click.echo(
                 f"committed as version {response.version}. The groups apply it in the background; follow it with "
                 f"`{status_command}`"

@@ -18,7 +18,7 @@ from quorate.cli.common.admin_client import (
     UnknownRouteError,
     fetch_services,
 )
-from quorate.cli.common.endpoints import endpoint_option, find_node, format_command
+from quorate.cli.common.endpoints import endpoint_option, find_node, format_command, timeout_option
 from quorate.cli.common.errors import CommandError, CommandInterruptedError
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import render_table
@@ -48,15 +48,7 @@ See docs/operations/services.md.
 """
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
-timeout_option = click.option(
-    "--timeout",
-    "timeout_s",
-    type=click.FloatRange(min=0),
-    default=DEFAULT_TIMEOUT_S,
-    show_default=True,
-    metavar="SECONDS",
-    help="Time to wait for the members to apply the change.",
-)
+wait_option = timeout_option(DEFAULT_TIMEOUT_S, "Time to wait for the members to apply the change.")
 
 
 @click.group(epilog=EPILOG)
@@ -95,7 +87,7 @@ def list_services(endpoints: Endpoints, as_json: bool) -> None:
     help=f"Consensus protocol: {', '.join(PROTOCOL_NAMES)}.  [default: "
     f"{', '.join(f'{spec.protocol} for {name}' for name, spec in SERVICES.items())}]",
 )
-@timeout_option
+@wait_option
 @endpoint_option
 @json_option
 def enable(name: str, protocol: str | None, timeout_s: float, endpoints: Endpoints, as_json: bool) -> None:
@@ -113,7 +105,7 @@ def enable(name: str, protocol: str | None, timeout_s: float, endpoints: Endpoin
 @service.command(epilog="\b\nExamples:\n  quorate service disable zookeeper\n  quorate service disable etcd --yes")
 @click.argument("name", metavar="NAME")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-@timeout_option
+@wait_option
 @endpoint_option
 @json_option
 def disable(name: str, yes: bool, timeout_s: float, endpoints: Endpoints, as_json: bool) -> None:

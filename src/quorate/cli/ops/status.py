@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import math
 import sys
@@ -12,9 +11,9 @@ from datetime import UTC, datetime
 
 import click
 
-from quorate.cli.common.admin_client import AdminRequestError, Endpoints
-from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult, query_cluster, term_heading
-from quorate.cli.common.endpoints import endpoint_option, to_command_error
+from quorate.cli.common.admin_client import Endpoints
+from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult, term_heading
+from quorate.cli.common.endpoints import endpoint_option, fetch_cluster_view
 from quorate.cli.common.errors import EXIT_FAILURE
 from quorate.cli.common.exposure_check import extra_ca_warnings, weaker_listener_warnings
 from quorate.cli.common.tables import format_bytes, render_table
@@ -50,10 +49,7 @@ def status(endpoints: Endpoints, as_json: bool) -> None:
     rejects writes, has diverged, or is less protected than its peers. Otherwise exits with code 0, even if a minority
     of the nodes is stopped.
     """
-    try:
-        view = asyncio.run(query_cluster(endpoints))
-    except AdminRequestError as error:
-        raise to_command_error(error) from error
+    view = fetch_cluster_view(endpoints)
     click.echo(json.dumps(status_to_dict(view), indent=2) if as_json else format_status(view))
     if (
         not view.all_services_have_leader()

@@ -80,8 +80,6 @@ class _OutgoingConnection(FramedConnection):
                 self.transport.write(FrameEncoder().encode(response))
             return
         ack = self.link.handshake.verify_reply(self.link.peer, body)
-        self.link.peer_admin = ack.admin
-        self.link.peer_release = ack.release
         self.link.peer_formats = ack.formats
         self.peer_incarnation = ack.incarnation
         self.is_peer_joining = not ack.cluster_id
@@ -110,8 +108,6 @@ class PeerLink:
         self.address = address
         """The address for the next dial."""
         self.handshake = handshake
-        self.peer_admin = ""
-        self.peer_release = ""
         self.peer_formats = (0, 0)
         """The oldest and newest formats that the peer can read, as of its last handshake (see
         `quorate.runtime.format_version`).

@@ -63,8 +63,6 @@ class TlsAcceptor:
         self.client_certificates: dict[_TlsProtocol, bytes] = {}
         """The certificate (DER) of each connection that authenticated with one."""
         self.log_throttle = RejectionLogThrottle()
-        self.failed_handshakes = 0
-        """Number of handshakes that failed, timed out or were dropped because of the limit."""
 
     def create_protocol(self) -> asyncio.Protocol:
         """Return the protocol for a new connection. Pass this method to `loop.create_server`."""
@@ -254,7 +252,6 @@ class _TlsProtocol(asyncio.Protocol):
 
     def reject(self, reason: str) -> None:
         """Report a TLS failure and close the connection."""
-        self._acceptor.failed_handshakes += 1
         if self._acceptor.log_throttle.should_log(self.peer_address(), reason):
             _log.info("closing %s: %s", self.peer_address(), reason)
         self._acceptor.credentials.on_rejected(self.peer_address(), reason)

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import enum
 import ipaddress
-import logging
 from collections.abc import Mapping
 from http import HTTPStatus
 from pathlib import Path
@@ -27,8 +26,6 @@ from quorate.node.security.bearer_tokens import TokenFile
 from quorate.node.security.browser_sessions import BrowserSessionSigner
 from quorate.security.certificate_identity import IdentityKind
 from quorate.security.principal import AuthMethod, Principal
-
-_log = logging.getLogger(__name__)
 
 
 class Permission(enum.IntEnum):

@@ -228,8 +228,18 @@ class ZooKeeperFrontend:
             self.expiry.retry(waiter.session)
 
     def on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
+        self._fail(waiters, REJECTION_CODES[reason], f"{len(waiters)} requests cannot be served: {reason.value}")
+
+    def on_outcome_unknown(self, waiters: Sequence[Waiter]) -> None:
+        self._fail(waiters, None, f"the outcome of {len(waiters)} requests is unknown")
+
+    def _fail(self, waiters: Sequence[Waiter], code: int | None, reason: str) -> None:
+        """Reject the waiters' writes with `code`, if there is one.
+
+        Otherwise abort connections that lost a write, and discard their later writes, even if the client has
+        disconnected.
+        """
         self.counters.record_completed(len(waiters), self.group.now_ms())
-        code = REJECTION_CODES[reason]
         to_close: dict[Connection, None] = {}
         for waiter in waiters:
             if isinstance(waiter, PendingExpiry):
@@ -238,22 +248,8 @@ class ZooKeeperFrontend:
                 waiter.connection.reject_write(waiter, code)
             elif waiter is not None:
                 to_close[waiter.connection] = None
-        self._abort_after_lost_writes(to_close, f"{len(waiters)} requests cannot be served: {reason.value}")
-
-    def on_outcome_unknown(self, waiters: Sequence[Waiter]) -> None:
-        self.counters.record_completed(len(waiters), self.group.now_ms())
-        to_close: dict[Connection, None] = {}
-        for waiter in waiters:
-            if isinstance(waiter, PendingExpiry):
-                self.expiry.retry(waiter.session)
-            elif waiter is not None:
-                to_close[waiter.connection] = None
-        self._abort_after_lost_writes(to_close, f"the outcome of {len(waiters)} requests is unknown")
-
-    def _abort_after_lost_writes(self, connections: dict[Connection, None], reason: str) -> None:
-        """Abort connections that lost a write, and discard their later writes, even if the client has disconnected."""
-        self._writes.discard_writes(connections)
-        self.connections.abort(connections, reason)
+        self._writes.discard_writes(to_close)
+        self.connections.abort(to_close, reason)
 
     def on_restored(self) -> None:
         self.connections.abort(

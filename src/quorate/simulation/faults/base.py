@@ -6,10 +6,11 @@ the run, `Fault.inject` starts an injection and returns a function that undoes i
 
 from __future__ import annotations
 
+import math
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
-from typing import Protocol
 
 from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.world import World
@@ -78,29 +79,26 @@ class FaultSequence:
         return self.protocol is None or self.protocol in context.protocols
 
 
-class Fault(Protocol):
-    """The interface of a simulator fault type, which plans random injections before a run and then applies them."""
+class Fault(ABC):
+    """The base of a simulator fault type, which plans random injections before a run and then applies them."""
 
-    @property
-    def name(self) -> str: ...
+    name: str
+    description: str
+    """A one-line description for users."""
+    background_range: tuple[float, float] | None = None
+    """The range of amounts at which the fault can last for a whole run, or None if it is too disruptive."""
 
-    @property
-    def description(self) -> str:
-        """A one-line description for users."""
-        ...
-
-    @property
-    def background_range(self) -> tuple[float, float] | None:
-        """The range of amounts at which the fault can last for a whole run, or None if it is too disruptive."""
-        ...
-
+    @abstractmethod
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         """Return random injections of this fault within the time window of `context`."""
-        ...
 
+    @abstractmethod
     def inject(self, world: World, injection: Injection) -> Undo | None:
         """Start the injection, and return a function that ends it, or None if there is nothing to undo."""
-        ...
+
+
+def log_uniform(random: Random, low: float, high: float) -> float:
+    return math.exp(random.uniform(math.log(low), math.log(high)))
 
 
 def combine_undos(undos: list[Undo]) -> Undo | None:

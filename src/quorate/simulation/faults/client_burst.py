@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from random import Random
 
-from quorate.simulation.faults.base import FaultContext
+from quorate.simulation.faults.base import Fault, FaultContext
 from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.workload import WRITE_BURST
 from quorate.simulation.harness.world import World
 from quorate.simulation.runtime.plan import Injection
 
 
-class WriteBurst:
+class WriteBurst(Fault):
     """A simulator fault that makes half of the clients write without waiting for responses.
 
     The clients read the times from the plan, so injecting this fault only records it.
@@ -19,7 +19,6 @@ class WriteBurst:
 
     name = WRITE_BURST
     description = "half of the clients write without waiting for responses"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return [context.random_injection(random, self.name, (0.2, 1.0), "all")]

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from random import Random
 
-from quorate.simulation.faults.base import FaultContext, combine_undos
+from quorate.simulation.faults.base import Fault, FaultContext, combine_undos
 from quorate.simulation.harness.cluster import node_host
 from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.world import World
 from quorate.simulation.runtime.plan import Injection
 
 
-class ClockDrift:
+class ClockDrift(Fault):
     """A simulator fault that makes each target's clocks run fast or slow, by a fraction of up to `amount`."""
 
     name = "clock-skew"
@@ -32,12 +32,11 @@ class ClockDrift:
         return combine_undos([world.fault_state.skew_clock(host, rate) for host, rate in rates.items()])
 
 
-class ClockJump:
+class ClockJump(Fault):
     """A simulator fault that moves the target nodes' wall clocks forward or backward by `amount` milliseconds."""
 
     name = "clock-jump"
     description = "wall clocks jump forward or backward, by milliseconds to hours"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         offset_ms = random.choice([-1, 1]) * float(int(10 ** random.uniform(1, 7)))

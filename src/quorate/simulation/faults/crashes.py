@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from random import Random
 
-from quorate.simulation.faults.base import FaultContext, combine_undos
+from quorate.simulation.faults.base import Fault, FaultContext, combine_undos
 from quorate.simulation.harness.cluster import node_host
 from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.world import World
@@ -39,12 +39,11 @@ def _crash_clients(world: World, injection: Injection, *, power_loss: bool) -> l
     return [*undos.values()]
 
 
-class Crash:
+class Crash(Fault):
     """A simulator fault that kills processes as SIGKILL does, and restarts them when it ends."""
 
     name = "crash"
     description = "processes are killed between event loop iterations, and restarted"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return _generate_crash(random, context, self.name)
@@ -57,12 +56,11 @@ class Crash:
         return combine_undos(undos + _crash_clients(world, injection, power_loss=False))
 
 
-class CrashDuringRead:
+class CrashDuringRead(Fault):
     """A simulator fault that kills and quickly restarts a follower each time it requests a read index."""
 
     name = "crash-during-read"
     description = "a node is killed and restarted whenever it has just requested a read index from its leader"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return [context.random_injection(random, self.name, (1.0, 4.0), context.random_node(random), 0.02)]
@@ -88,12 +86,11 @@ class CrashDuringRead:
         return lambda: listeners.remove(on_read_index_request)
 
 
-class PowerLoss:
+class PowerLoss(Fault):
     """A simulator fault that powers machines off, which can lose unsynced writes, and restarts them when it ends."""
 
     name = "power-loss"
     description = "machines lose power, which can discard unsynced writes"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return _generate_crash(random, context, self.name)
@@ -106,12 +103,11 @@ class PowerLoss:
         return combine_undos(undos + _crash_clients(world, injection, power_loss=True))
 
 
-class PowerLossDuringIo:
+class PowerLossDuringIo(Fault):
     """A simulator fault that cuts the power of nodes in the middle of a sequence of disk operations."""
 
     name = "power-loss-during-io"
     description = "machines lose power during a disk operation"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         operations = float(int(random.uniform(0, 5) ** 3))
@@ -130,12 +126,11 @@ class PowerLossDuringIo:
         return combine_undos(undos)
 
 
-class GracefulStop:
+class GracefulStop(Fault):
     """A simulator fault that stops nodes as SIGTERM does, and restarts them when it ends."""
 
     name = "graceful-stop"
     description = "nodes are stopped gracefully (SIGTERM) and restarted"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return [context.random_injection(random, self.name, (0.3, 4.0), context.random_victims(random))]
@@ -147,12 +142,11 @@ class GracefulStop:
         return combine_undos([world.stop(node) for node in nodes])
 
 
-class Pause:
+class Pause(Fault):
     """A simulator fault that suspends nodes or clients as SIGSTOP does, and resumes them when it ends."""
 
     name = "pause"
     description = "nodes or clients are paused for a while (SIGSTOP)"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         duration_range_s = random.choice([(0.05, 0.5), (0.3, 2.0), (1.0, 6.0)])

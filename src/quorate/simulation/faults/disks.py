@@ -6,7 +6,7 @@ import math
 from functools import partial
 from random import Random
 
-from quorate.simulation.faults.base import FaultContext, combine_undos
+from quorate.simulation.faults.base import Fault, FaultContext, combine_undos
 from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.world import World
 from quorate.simulation.runtime.disk import SimulatedDisk
@@ -18,7 +18,7 @@ from quorate.storage.wal.segments import iter_blocks, read_file, read_segment_he
 WAL_DIR, SNAPSHOT_DIR = "log", "snapshots"
 
 
-class SlowDisk:
+class SlowDisk(Fault):
     """A simulator fault that makes disk syncs on the target nodes take up to `amount` seconds."""
 
     name = "slow-disk"
@@ -35,7 +35,7 @@ class SlowDisk:
         return combine_undos([world.fault_state.slow_syncs(node, injection.amount) for node in nodes])
 
 
-class PersistentSlowDisk:
+class PersistentSlowDisk(Fault):
     """A simulator fault that makes disk syncs slow for the rest of the run, including the healing phase.
 
     A cluster whose only problem is slow disks must still elect a leader and make progress.
@@ -43,7 +43,6 @@ class PersistentSlowDisk:
 
     name = "persistent-slow-disk"
     description = "syncs take from a tenth of a second up to a second, even after all other faults have ended"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         max_sync_s = math.exp(random.uniform(math.log(0.1), math.log(1.0)))
@@ -58,12 +57,11 @@ class PersistentSlowDisk:
         return None
 
 
-class FullDisk:
+class FullDisk(Fault):
     """A simulator fault that leaves only `amount` bytes free on the disks of the target nodes."""
 
     name = "full-disk"
     description = "little or no disk space is left"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         free_bytes = float(random.choice([0, 0, random.randrange(1 << 12), random.randrange(1 << 17)]))
@@ -75,12 +73,11 @@ class FullDisk:
         return combine_undos([world.fault_state.fill_disk(node, injection.amount) for node in nodes])
 
 
-class FailingDisk:
+class FailingDisk(Fault):
     """A simulator fault that makes disk syncs on the target nodes fail with an I/O error."""
 
     name = "failing-disk"
     description = "syncs fail with I/O errors"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return [context.random_injection(random, self.name, (0.05, 2.5), context.random_victims(random))]
@@ -91,7 +88,7 @@ class FailingDisk:
         return combine_undos([world.fault_state.fail_syncs(node) for node in nodes])
 
 
-class PowerLossAfterDirChange:
+class PowerLossAfterDirChange(Fault):
     """A simulator fault that cuts the power of nodes shortly after a file is created, renamed or removed.
 
     These are the hard cases for recovery, but they are too rare among other disk operations to be hit at random.
@@ -99,7 +96,6 @@ class PowerLossAfterDirChange:
 
     name = "power-loss-after-dir-change"
     description = "machines lose power soon after a file is created, renamed or removed"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         changes = float(random.randint(1, 6))
@@ -118,7 +114,7 @@ class PowerLossAfterDirChange:
         return combine_undos(undos)
 
 
-class Corruption:
+class Corruption(Fault):
     """A simulator fault that flips bits in a stopped node's files, where this must be detected or tolerated.
 
     A node that detects the corruption quarantines its data directory and must be resynced. Until it votes again, the
@@ -129,7 +125,6 @@ class Corruption:
     description = (
         "bits flip in the files of a stopped node, but never on a majority at once or in the last write of a WAL"
     )
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         flips = float(random.choice([1, 1, 1, 2, 8]))

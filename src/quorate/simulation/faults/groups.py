@@ -6,7 +6,7 @@ from random import Random
 
 from quorate.consensus.registry import PROTOCOLS
 from quorate.services.membership.commands import CreateGroup, DropGroup, SetReplicas
-from quorate.simulation.faults.base import FaultContext, combine_undos, repeat
+from quorate.simulation.faults.base import Fault, FaultContext, combine_undos, repeat
 from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.scratch_service import SCRATCH_SERVICE
 from quorate.simulation.harness.world import World
@@ -20,12 +20,11 @@ WRITE_INTERVALS_S = (0.05, 0.1, 0.3, 2.0)
 """Each injection picks one. With the longest, the groups fall asleep between writes."""
 
 
-class GroupChurn:
+class GroupChurn(Fault):
     """A simulator fault that keeps changing the group directory. The groups that exist when it ends remain."""
 
     name = "group-churn"
     description = "groups are created, written to and dropped, and their replicas leave nodes and return"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         interval_s = random.choice([0.1, 0.4, 0.4, 1.5])

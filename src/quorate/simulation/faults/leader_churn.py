@@ -11,7 +11,7 @@ from collections import deque
 from random import Random
 
 from quorate.consensus.api.replica import Role
-from quorate.simulation.faults.base import FaultContext, repeat
+from quorate.simulation.faults.base import Fault, FaultContext, repeat
 from quorate.simulation.harness.cluster import node_host
 from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.world import World
@@ -20,12 +20,11 @@ from quorate.simulation.runtime.plan import Injection
 POLL_INTERVAL_S = 0.01
 
 
-class LeaderChurn:
+class LeaderChurn(Fault):
     """A simulator fault that isolates, pauses or kills each new leader shortly after it is elected."""
 
     name = "leader-churn"
     description = "each new leader is soon isolated, paused or killed, and returns when a successor is deposed"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         max_tenure_s = math.exp(random.uniform(math.log(0.005), math.log(0.5)))

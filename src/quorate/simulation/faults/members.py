@@ -11,7 +11,7 @@ from random import Random
 from quorate.consensus.api.membership import Configuration
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.services.membership.commands import Add, Promote, Remove
-from quorate.simulation.faults.base import FaultContext, combine_undos, repeat
+from quorate.simulation.faults.base import Fault, FaultContext, combine_undos, repeat
 from quorate.simulation.harness.cluster import node_host
 from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.world import World
@@ -23,12 +23,11 @@ PROMOTED, FORCED, WITH_POWER_LOSS = 1.0, 1.0, 1.0
 """Values of `Injection.amount` that select a variant of a fault."""
 
 
-class LeaderTransfer:
+class LeaderTransfer(Fault):
     """A simulator fault that repeatedly transfers the leadership of the services' groups, the cluster group or all."""
 
     name = "leader-transfer"
     description = "leaders transfer leadership to any voter, or to the one that is furthest behind"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         interval_s = random.choice([0.05, 0.3, 1.0, 3.0])
@@ -51,12 +50,11 @@ class LeaderTransfer:
         return repeat(world, random, injection.amount, attempt)
 
 
-class AddMember:
+class AddMember(Fault):
     """A simulator fault that starts a spare node, adds it as a learner and usually promotes it."""
 
     name = "add-member"
     description = "a spare node is started, added as a learner and usually promoted"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         promoted = PROMOTED if random.random() < 0.8 else 0.0
@@ -84,12 +82,11 @@ class AddMember:
         return repeat(world, world.random_for(injection), RETRY_INTERVAL_S, attempt)
 
 
-class RemoveMember:
+class RemoveMember(Fault):
     """A simulator fault that removes a member from the cluster, sometimes overriding the safety check."""
 
     name = "remove-member"
     description = "a member is removed, sometimes even if the cluster can then tolerate no failure"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         forced = FORCED if random.random() < 0.3 else 0.0
@@ -114,12 +111,11 @@ class RemoveMember:
         return repeat(world, world.random_for(injection), RETRY_INTERVAL_S, attempt)
 
 
-class ReplaceMember:
+class ReplaceMember(Fault):
     """A simulator fault that adds a spare node, which replaces an existing member once it has caught up."""
 
     name = "replace-member"
     description = "a spare node is added, and replaces a member as a voter once it has caught up"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return [context.random_injection(random, self.name, CHANGE_DURATION_S, context.random_victim(random))]
@@ -145,12 +141,11 @@ class ReplaceMember:
         return repeat(world, world.random_for(injection), RETRY_INTERVAL_S, attempt)
 
 
-class Wipe:
+class Wipe(Fault):
     """A simulator fault that crashes a node and erases its data directory, provided an intact quorum remains."""
 
     name = "wipe"
     description = "a stopped node loses its data directory, but an intact quorum always remains"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         amount = WITH_POWER_LOSS if random.random() < 0.5 else 0.0
@@ -167,7 +162,7 @@ class Wipe:
         return combine_undos(undos)
 
 
-class CrashDuringReconfig:
+class CrashDuringReconfig(Fault):
     """A simulator fault that crashes the leader or a learner as soon as a membership change starts.
 
     Joint consensus is too brief to be hit by faults whose times are fixed before the run.
@@ -175,7 +170,6 @@ class CrashDuringReconfig:
 
     name = "crash-during-reconfig"
     description = "the leader, or a learner that is catching up, crashes as soon as the membership changes"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         max_delay_s = random.choice([0.0, 0.002, 0.02, 0.3])

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from random import Random
 
-from quorate.simulation.faults.base import FaultContext, combine_undos, repeat
+from quorate.simulation.faults.base import Fault, FaultContext, combine_undos, log_uniform, repeat
 from quorate.simulation.harness.cluster import node_host
 from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.world import World
 from quorate.simulation.runtime.plan import Injection
-
-
-def _log_uniform(random: Random, low: float, high: float) -> float:
-    return math.exp(random.uniform(math.log(low), math.log(high)))
 
 
 def _target_links(world: World, injection: Injection) -> Iterator[tuple[str, str]]:
@@ -35,7 +30,7 @@ def _random_target(random: Random, context: FaultContext) -> str:
     return random.choice(["all", "all", context.random_victim(random), context.random_client(random)])
 
 
-class LinkDelay:
+class LinkDelay(Fault):
     """A simulator fault that multiplies the latency of the target's network links by `amount`."""
 
     name = "delay"
@@ -43,7 +38,7 @@ class LinkDelay:
     background_range = (2.0, 10.0)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
-        factor = _log_uniform(random, 5, 300)
+        factor = log_uniform(random, 5, 300)
         return [context.random_injection(random, self.name, (0.2, 6.0), _random_target(random, context), factor)]
 
     def inject(self, world: World, injection: Injection) -> Undo | None:
@@ -52,7 +47,7 @@ class LinkDelay:
         return combine_undos([world.fault_state.delay_packets(*link, injection.amount) for link in links])
 
 
-class PacketLoss:
+class PacketLoss(Fault):
     """A simulator fault that loses the target's TCP packets with probability `amount`, delaying their data."""
 
     name = "packet-loss"
@@ -60,7 +55,7 @@ class PacketLoss:
     background_range = (0.001, 0.01)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
-        rate = _log_uniform(random, 0.005, 0.2)
+        rate = log_uniform(random, 0.005, 0.2)
         return [context.random_injection(random, self.name, (0.2, 6.0), _random_target(random, context), rate)]
 
     def inject(self, world: World, injection: Injection) -> Undo | None:
@@ -69,15 +64,14 @@ class PacketLoss:
         return combine_undos([world.fault_state.lose_packets(*link, injection.amount) for link in links])
 
 
-class ConnectionReset:
+class ConnectionReset(Fault):
     """A simulator fault that resets the connections on one of the target's links about every `amount` seconds."""
 
     name = "connection-reset"
     description = "connections are reset, and their data in flight is lost"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
-        interval_s = _log_uniform(random, 0.02, 1.0)
+        interval_s = log_uniform(random, 0.02, 1.0)
         return [context.random_injection(random, self.name, (0.0, 4.0), _random_target(random, context), interval_s)]
 
     def inject(self, world: World, injection: Injection) -> Undo | None:
@@ -96,7 +90,7 @@ class ConnectionReset:
         return repeat(world, random, injection.amount, reset)
 
 
-class SplitReads:
+class SplitReads(Fault):
     """A simulator fault that makes socket reads return only part of the available data, with probability `amount`."""
 
     name = "split-reads"
@@ -111,7 +105,7 @@ class SplitReads:
         return world.fault_state.split_reads(injection.amount)
 
 
-class MessageLoss:
+class MessageLoss(Fault):
     """A simulator fault that drops individual consensus messages with probability `amount`."""
 
     name = "message-loss"
@@ -119,7 +113,7 @@ class MessageLoss:
     background_range = (0.001, 0.02)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
-        return [context.random_injection(random, self.name, (0.5, 6.0), "all", _log_uniform(random, 0.01, 0.3))]
+        return [context.random_injection(random, self.name, (0.5, 6.0), "all", log_uniform(random, 0.01, 0.3))]
 
     def inject(self, world: World, injection: Injection) -> Undo | None:
         undo = world.fault_state.drop_messages(injection.amount)
@@ -128,7 +122,7 @@ class MessageLoss:
         return undo
 
 
-class MessageDuplication:
+class MessageDuplication(Fault):
     """A simulator fault that delivers consensus messages again after a delay, with probability `amount`."""
 
     name = "duplication"
@@ -136,17 +130,17 @@ class MessageDuplication:
     background_range = (0.005, 0.05)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
-        return [context.random_injection(random, self.name, (0.5, 6.0), "all", _log_uniform(random, 0.02, 0.3))]
+        return [context.random_injection(random, self.name, (0.5, 6.0), "all", log_uniform(random, 0.02, 0.3))]
 
     def inject(self, world: World, injection: Injection) -> Undo | None:
-        max_delay_s = _log_uniform(world.random_for(injection), 0.002, 2.0)
+        max_delay_s = log_uniform(world.random_for(injection), 0.002, 2.0)
         undo = world.fault_state.duplicate_messages(injection.amount, max_delay_s)
         if undo is not None:
             world.record_fault(injection, f"{injection.amount:.1%} of messages, within {max_delay_s:.3f} s")
         return undo
 
 
-class MessageReordering:
+class MessageReordering(Fault):
     """A simulator fault that delays consensus messages with probability `amount`, so later ones overtake them."""
 
     name = "reordering"
@@ -154,10 +148,10 @@ class MessageReordering:
     background_range = (0.005, 0.05)
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
-        return [context.random_injection(random, self.name, (0.5, 6.0), "all", _log_uniform(random, 0.02, 0.4))]
+        return [context.random_injection(random, self.name, (0.5, 6.0), "all", log_uniform(random, 0.02, 0.4))]
 
     def inject(self, world: World, injection: Injection) -> Undo | None:
-        max_delay_s = _log_uniform(world.random_for(injection), 0.002, 0.5)
+        max_delay_s = log_uniform(world.random_for(injection), 0.002, 0.5)
         undo = world.fault_state.delay_messages(injection.amount, max_delay_s)
         if undo is not None:
             world.record_fault(injection, f"{injection.amount:.1%} of messages, by up to {max_delay_s:.3f} s")

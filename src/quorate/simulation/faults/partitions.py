@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from random import Random
 
-from quorate.simulation.faults.base import FaultContext, repeat
+from quorate.simulation.faults.base import Fault, FaultContext, repeat
 from quorate.simulation.harness.cluster import node_host
 from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.world import World
@@ -37,12 +37,11 @@ def _maybe_with_clients(random: Random) -> float:
     return WITH_CLIENTS if random.random() < 0.3 else 0.0
 
 
-class TwoWayPartition:
+class TwoWayPartition(Fault):
     """A simulator fault that splits the nodes into two groups that cannot communicate."""
 
     name = "partition-halves"
     description = "the nodes split into two groups that cannot communicate"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         size = random.randint(1, max(1, context.nodes // 2))
@@ -61,12 +60,11 @@ class TwoWayPartition:
         )
 
 
-class IsolationPartition:
+class IsolationPartition(Fault):
     """A simulator fault that cuts one node off from all other nodes, and sometimes from the clients."""
 
     name = "partition-isolation"
     description = "one node is cut off from all other nodes"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         amount = _maybe_with_clients(random)
@@ -82,12 +80,11 @@ class IsolationPartition:
         )
 
 
-class OneWayPartition:
+class OneWayPartition(Fault):
     """A simulator fault that blocks either the inbound or the outbound traffic between one node and its peers."""
 
     name = "partition-one-way"
     description = "one node can receive from its peers but not send to them, or the reverse"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         blocks_inbound = float(random.random() < 0.5)
@@ -102,12 +99,11 @@ class OneWayPartition:
         return _start_partition(world, injection, pairs, f"{', '.join(nodes)} cannot {blocked_action}")
 
 
-class BridgePartition:
+class BridgePartition(Fault):
     """A simulator fault that splits the nodes into two groups, except for one bridge node that can reach both."""
 
     name = "partition-bridge"
     description = "two groups of nodes are cut off from each other, but one node can reach both"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return [context.random_injection(random, self.name, DURATION_S, context.random_victim(random))]
@@ -125,12 +121,11 @@ class BridgePartition:
         )
 
 
-class FlappingPartition:
+class FlappingPartition(Fault):
     """A simulator fault that repeatedly isolates and reconnects one node."""
 
     name = "partition-flapping"
     description = "one node is repeatedly cut off and reconnected"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         interval_s = random.uniform(0.05, 1.0)
@@ -160,12 +155,11 @@ class FlappingPartition:
         return undo
 
 
-class ClientPartition:
+class ClientPartition(Fault):
     """A simulator fault that blocks traffic between one client and some nodes, in one or both directions."""
 
     name = "partition-client"
     description = "a client is cut off from some nodes, in one or both directions"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         nodes = random.choice(["all", "all", "leader", "follower", context.random_node(random)])

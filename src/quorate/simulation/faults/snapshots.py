@@ -5,18 +5,17 @@ from __future__ import annotations
 from random import Random
 
 from quorate.node.node import Node
-from quorate.simulation.faults.base import FaultContext
+from quorate.simulation.faults.base import Fault, FaultContext
 from quorate.simulation.harness.fault_state import Undo
 from quorate.simulation.harness.world import World
 from quorate.simulation.runtime.plan import Injection
 
 
-class ForcedSnapshot:
+class ForcedSnapshot(Fault):
     """A simulator fault that makes the target nodes take a snapshot of all their groups."""
 
     name = "snapshot"
     description = "nodes take a snapshot, as if requested with POST /snapshot"
-    background_range = None
 
     def generate(self, random: Random, context: FaultContext) -> list[Injection]:
         return [

@@ -15,6 +15,7 @@ from quorate.consensus.api.replica import NodeId
 from quorate.node.group_manager import NoFrontend
 from quorate.runtime.format_version import UNVERSIONED
 from quorate.services.api import Group
+from quorate.services.common.snapshot_loaders import BlobLoader
 from quorate.simulation.invariants.state_hash import StateHashChecker
 
 SCRATCH_SERVICE: Final = "scratch"
@@ -27,7 +28,7 @@ Waiter: TypeAlias = Callable[[int], None]
 
 
 class ScratchStore:
-    """A `Store` that reports its state to its group's checker after each command. It is its own snapshot loader."""
+    """A `Store` that reports its state to its group's checker after each command."""
 
     format: Final = 1
 
@@ -39,7 +40,6 @@ class ScratchStore:
         self._checksum = 0
         self._node = node
         self._checker_for = checker_for
-        self._loaded = b""
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[int]:
         first = self.applied_count + 1
@@ -61,14 +61,8 @@ class ScratchStore:
     def snapshot(self) -> Generator[bytes]:
         return (chunk for chunk in [_STATE.pack(self._group_id, self.applied_count, self._checksum)])
 
-    def restore(self) -> ScratchStore:
-        return self
-
-    def feed(self, chunk: bytes) -> None:
-        self._loaded = chunk
-
-    def finish(self) -> None:
-        self._set_state(*_STATE.unpack(self._loaded))
+    def restore(self) -> BlobLoader:
+        return BlobLoader(lambda data: self._set_state(*_STATE.unpack(data)))
 
     def checksum_parts(self) -> Iterator[bytes]:
         """Return no parts, because the simulator already compares the replicas after every command."""

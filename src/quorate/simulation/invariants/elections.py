@@ -12,8 +12,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from quorate.consensus.api.quorums import Quorum, ThresholdQuorum
+from quorate.consensus.api.records import Entry
 from quorate.consensus.api.replica import Effects, NodeId, Role, Status
 from quorate.simulation.invariants.common import GroupInvariants, NodeIncarnation, NodeView
+from quorate.simulation.invariants.durable_log import LogModel
 from quorate.simulation.runtime.violation import Violation
 
 
@@ -101,3 +103,26 @@ class PreVoteChecker:
                 "pre-vote",
                 f"node {view.node} campaigned with pre-votes from only nodes {voters}, which are not a quorum",
             )
+
+
+def find_stale_electable(
+    group: GroupInvariants, last: Entry, rank_of: Callable[[LogModel], tuple[int, ...]]
+) -> tuple[NodeId, list[NodeId]] | None:
+    """Return a node that lacks the committed entry `last` but could win an election, and its voters, if there is one.
+
+    A voter accepts a candidate whose log ranks at least as high as its own durable log.
+    """
+    for candidate in group.views.values():
+        configuration = candidate.configuration
+        if candidate.written.contains(last):
+            continue
+        rank = rank_of(candidate.written)
+        voters = [
+            node
+            for node, view in group.views.items()
+            if configuration.voter_incarnation(node) == view.incarnation
+            and (view is candidate or rank >= rank_of(view.durable))
+        ]
+        if configuration.quorum().is_quorum(voters):
+            return candidate.node, voters
+    return None

@@ -25,6 +25,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 
 from quorate.consensus.api.membership import Configuration, is_configuration
 from quorate.consensus.api.records import CompactedThrough, Entry, Record, SaveEntry, SaveState
@@ -88,7 +89,7 @@ class PaxosInvariants:
         self._group = group
         self._checked_index = 0
         """The committed log has been checked through this index."""
-        self._hard_state_cache: dict[bytes | None, HardState] = {}
+        self._decode_state = cache(decode_hard_state)
         self._acceptors: dict[NodeId, _AcceptorView] = {}
         self._promises: dict[int, set[NodeIncarnation]] = {}
         """Maps each ballot to the acceptors that promised it durably."""
@@ -142,12 +143,6 @@ class PaxosInvariants:
             self.check_durable_before_send(node, send, view.durable)
         if len(self._group.committed) != self._checked_index:
             self._check_chosen(view)
-
-    def _decode_state(self, data: bytes | None) -> HardState:
-        state = self._hard_state_cache.get(data)
-        if state is None:
-            state = self._hard_state_cache[data] = decode_hard_state(data)
-        return state
 
     # --- acceptors ---------------------------------------------------------------------------
 

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 
 from quorate.consensus.api.records import Entry, Record, SaveEntry
 from quorate.consensus.api.replica import Effects, Event, NodeId, Receive, Role, Send, Status
@@ -39,7 +40,7 @@ from quorate.consensus.raft.messages import (
 )
 from quorate.simulation.invariants.common import GroupInvariants, NodeIncarnation, NodeView, describe_entry
 from quorate.simulation.invariants.durable_log import LogModel
-from quorate.simulation.invariants.elections import PreVoteChecker, check_leadership_transfer
+from quorate.simulation.invariants.elections import PreVoteChecker, check_leadership_transfer, find_stale_electable
 from quorate.simulation.invariants.follower_reads import FollowerReadChecker
 from quorate.simulation.invariants.leader_reads import LeaderReadChecker
 from quorate.simulation.runtime.violation import Violation
@@ -64,7 +65,7 @@ class RaftInvariants:
         self._group = group
         self._checked_index = 0
         """The committed log has been checked through this index."""
-        self._hard_state_cache: dict[bytes | None, tuple[int, NodeId | None]] = {}
+        self._decode_state = cache(decode_hard_state)
         """Maps each encoded hard state to its (term, vote)."""
         self._saved_states: dict[NodeId, tuple[NodeView, bytes | None]] = {}
         """The hard state that each node saved last, with the view of the process that saved it."""
@@ -119,12 +120,6 @@ class RaftInvariants:
             if view.leadership.role is Role.LEADER and last.term < view.leadership.term:
                 self._check_earlier_term_commit(view, last)
             self._check_no_stale_node_electable(last)
-
-    def _decode_state(self, data: bytes | None) -> tuple[int, NodeId | None]:
-        state = self._hard_state_cache.get(data)
-        if state is None:
-            state = self._hard_state_cache[data] = decode_hard_state(data)
-        return state
 
     def _check_vote(self, view: NodeView) -> None:
         state = view.written.state
@@ -287,24 +282,13 @@ class RaftInvariants:
 
     def _check_no_stale_node_electable(self, last: Entry) -> None:
         """Check that no node that lacks the last committed entry could get votes from a quorum."""
-        views = self._group.views
-        for candidate in views.values():
-            configuration = candidate.configuration
-            if candidate.written.contains(last):
-                continue
-            last_log = _last_term_and_index(candidate.written)
-            voters = [
-                node
-                for node, view in views.items()
-                if configuration.voter_incarnation(node) == view.incarnation
-                and (view is candidate or last_log >= _last_term_and_index(view.durable))
-            ]
-            if configuration.quorum().is_quorum(voters):
-                raise Violation(
-                    "election restriction",
-                    f"{describe_entry(last)} was committed, but nodes {voters} could elect node {candidate.node}, "
-                    "which does not have it",
-                )
+        if stale := find_stale_electable(self._group, last, _last_term_and_index):
+            candidate, voters = stale
+            raise Violation(
+                "election restriction",
+                f"{describe_entry(last)} was committed, but nodes {voters} could elect node {candidate}, "
+                "which does not have it",
+            )
 
 
 def _last_term_and_index(records: LogModel) -> tuple[int, int]:

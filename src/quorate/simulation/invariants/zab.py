@@ -32,6 +32,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import TypeAlias
 
 from quorate.consensus.api.membership import is_configuration
@@ -58,7 +59,7 @@ from quorate.consensus.zab.messages import (
 )
 from quorate.simulation.invariants.common import GroupInvariants, NodeIncarnation, NodeView, describe_entry
 from quorate.simulation.invariants.durable_log import LogModel
-from quorate.simulation.invariants.elections import check_leadership_transfer
+from quorate.simulation.invariants.elections import check_leadership_transfer, find_stale_electable
 from quorate.simulation.invariants.follower_reads import FollowerReadChecker
 from quorate.simulation.invariants.leader_reads import LeaderReadChecker
 from quorate.simulation.runtime.violation import Violation
@@ -91,7 +92,7 @@ class ZabInvariants:
         self._group = group
         self._checked_index = 0
         """The committed log has been checked through this index."""
-        self._hard_state_cache: dict[bytes | None, HardState] = {}
+        self.decode_state = cache(decode_hard_state)
         self._saved_states: dict[NodeId, tuple[NodeView, HardState]] = {}
         """The hard state that each server saved last, with the view of the process that saved it."""
         self._promised_leaders: dict[tuple[int, NodeIncarnation], NodeId | None] = {}
@@ -138,12 +139,6 @@ class ZabInvariants:
             self._check_outgoing(view, send)
         if len(self._group.committed) != self._checked_index:
             self._check_delivered()
-
-    def decode_state(self, data: bytes | None) -> HardState:
-        state = self._hard_state_cache.get(data)
-        if state is None:
-            state = self._hard_state_cache[data] = decode_hard_state(data)
-        return state
 
     def _history_of(self, records: LogModel) -> HistoryRank:
         term = records.term_at(records.end_index)
@@ -350,24 +345,13 @@ class ZabInvariants:
 
     def _check_no_stale_node_electable(self, last: Entry) -> None:
         """Check that no server that lacks the last committed entry has a history that a quorum would accept."""
-        views = self._group.views
-        for candidate in views.values():
-            configuration = candidate.configuration
-            if candidate.written.contains(last):
-                continue
-            history = self._history_of(candidate.written)
-            voters = [
-                node
-                for node, view in views.items()
-                if configuration.voter_incarnation(node) == view.incarnation
-                and (view is candidate or history >= self._history_of(view.durable))
-            ]
-            if configuration.quorum().is_quorum(voters):
-                raise Violation(
-                    "commit after sync",
-                    f"{describe_entry(last)} was committed, but servers {voters} could elect server {candidate.node}, "
-                    "which does not have it",
-                )
+        if stale := find_stale_electable(self._group, last, self._history_of):
+            candidate, voters = stale
+            raise Violation(
+                "commit after sync",
+                f"{describe_entry(last)} was committed, but servers {voters} could elect server {candidate}, "
+                "which does not have it",
+            )
 
 
 def _check_notification_reply(

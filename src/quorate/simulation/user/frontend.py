@@ -13,8 +13,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, cast
 
-from quorate.consensus.api.replica import Leadership, NodeId
+from quorate.consensus.api.replica import NodeId
 from quorate.net.framing import FrameDecoder, FrameError
+from quorate.node.group_manager import NoFrontend
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.simulation.harness.framed_wire import REQUEST_HEADER, ReplyStatus, encode_reply
 
@@ -35,7 +36,7 @@ class PendingRequest:
     request_id: int
 
 
-class StateMachineFrontend:
+class StateMachineFrontend(NoFrontend):
     """The simulator's `Frontend` for a user's state machine, which submits byte commands and returns results.
 
     Commands and replies are batched, and flushed once per event loop iteration.
@@ -97,32 +98,17 @@ class StateMachineFrontend:
         for waiter in waiters:
             waiter.connection.reply(waiter.request_id, ReplyStatus.UNKNOWN, b"")
 
-    def on_restored(self) -> None:
-        """Do nothing: this frontend caches nothing from the state."""
-
     def _resume_reading(self) -> None:
         self.is_overloaded = False
         for connection in list(self._connections):
             connection.process_input()
 
-    def on_leadership_change(self, leadership: Leadership) -> None:
-        """Do nothing: this frontend behaves the same on leaders and followers."""
-
     def on_message(self, sender: NodeId, message: bytes) -> None:
         raise ValueError("unexpected peer message: the state machine frontend does not send any")
-
-    def tick(self, now_ms: int) -> None:
-        """Do nothing: this frontend has no timers."""
-
-    def is_idle(self) -> bool:
-        return True
 
     def stats(self) -> dict[str, int]:
         outstanding = sum(connection.in_flight for connection in self._connections)
         return {"connections": len(self._connections), "requests": self._request_count, "in_flight": outstanding}
-
-    def data_browser(self) -> None:
-        """Return None: this service has no data browser."""
 
     # --- called by connections ---------------------------------------------------------------------------
 

@@ -43,6 +43,6 @@ def test_snapshot_records_the_committed_configuration() -> None:
     cluster.run(take_snapshots())
     cluster.pass_time(3)
     node = cluster.nodes[old_leader]
-    info = node.newest_snapshot(node.groups()[0])
+    info = node.snapshotter.newest(node.groups()[0].group_id)
     assert info is not None
     assert decode_configuration(read_header(node.snapshotter._snapshots, info).configuration) == before

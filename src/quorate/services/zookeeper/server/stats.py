@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 
+
+@dataclass(slots=True, eq=False)
 class ServerStats:
     """Counts a ZooKeeper frontend's requests and watch events, and samples its write latency in milliseconds.
 
@@ -11,30 +14,16 @@ class ServerStats:
     sample is in progress at a time.
     """
 
-    __slots__ = (
-        "_completed",
-        "_sample_sequence",
-        "_sample_start_ms",
-        "_submitted",
-        "events",
-        "latency_max_ms",
-        "latency_min_ms",
-        "latency_samples",
-        "latency_sum_ms",
-        "requests",
-    )
-
-    def __init__(self) -> None:
-        self.requests = 0
-        self.events = 0
-        self.latency_min_ms = 0
-        self.latency_max_ms = 0
-        self.latency_sum_ms = 0
-        self.latency_samples = 0
-        self._submitted = 0
-        self._completed = 0
-        self._sample_sequence = 0
-        self._sample_start_ms = 0
+    requests: int = 0
+    events: int = 0
+    latency_min_ms: int = 0
+    latency_max_ms: int = 0
+    latency_sum_ms: int = 0
+    latency_samples: int = 0
+    _submitted: int = 0
+    _completed: int = 0
+    _sample_sequence: int = 0
+    _sample_start_ms: int = 0
 
     def record_submitted(self, count: int, now_ms: int) -> None:
         self._submitted += count

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import math
 from random import Random
 
-from quorate.simulation.faults.base import FaultContext, FaultSequence
+from quorate.simulation.faults.base import FaultContext, FaultSequence, log_uniform
 from quorate.simulation.runtime.plan import Injection
 
 
 def _fixed_target(random: Random, window: FaultContext) -> str:
     """Return a node number or "all", so that several faults affect the same nodes."""
     return random.choice([window.random_node(random), window.random_node(random), "all"])
-
-
-def _log_uniform(random: Random, low: float, high: float) -> float:
-    return math.exp(random.uniform(math.log(low), math.log(high)))
 
 
 def _power_loss_while_syncs_are_slow(random: Random, window: FaultContext) -> list[Injection]:
@@ -29,7 +24,7 @@ def _power_loss_while_syncs_are_slow(random: Random, window: FaultContext) -> li
             window.begin_s,
             power_loss_at_s - window.begin_s + 0.1,
             target,
-            _log_uniform(random, 0.012, 0.12),
+            log_uniform(random, 0.012, 0.12),
         ),
         Injection("power-loss", power_loss_at_s, down_s, target),
     ]
@@ -41,7 +36,7 @@ def _leaders_lost_while_syncs_are_slow(random: Random, window: FaultContext) -> 
     Earlier requests are in flight to the leader at that time.
     """
     duration_s = window.end_s - window.begin_s
-    injections = [Injection("slow-disk", window.begin_s, duration_s, "all", _log_uniform(random, 0.02, 0.15))]
+    injections = [Injection("slow-disk", window.begin_s, duration_s, "all", log_uniform(random, 0.02, 0.15))]
     at_s = window.begin_s + random.uniform(0.6, 1.2)
     while at_s < window.end_s - 0.5:
         fault = random.choice(["crash", "partition-isolation"])
@@ -53,7 +48,7 @@ def _leaders_lost_while_syncs_are_slow(random: Random, window: FaultContext) -> 
 def _snapshot_on_a_slow_disk(random: Random, window: FaultContext) -> list[Injection]:
     """Take a slow snapshot with many concurrent writes, and crash the node before or after it is complete."""
     target = _fixed_target(random, window)
-    max_sync_s = _log_uniform(random, 0.02, 0.3)
+    max_sync_s = log_uniform(random, 0.02, 0.3)
     snapshot_at_s = window.begin_s + random.uniform(0.1, 0.5)
     crash_at_s = snapshot_at_s + random.uniform(0.0, 5 * max_sync_s)
     fault = random.choice(["crash", "power-loss"])
@@ -91,8 +86,8 @@ def _one_slow_node(random: Random, window: FaultContext) -> list[Injection]:
     target = window.random_node(random)
     for_s = window.end_s - window.begin_s
     return [
-        Injection("delay", window.begin_s, for_s, target, _log_uniform(random, 30.0, 200.0)),
-        Injection("slow-disk", window.begin_s, for_s, target, _log_uniform(random, 0.03, 0.3)),
+        Injection("delay", window.begin_s, for_s, target, log_uniform(random, 30.0, 200.0)),
+        Injection("slow-disk", window.begin_s, for_s, target, log_uniform(random, 0.03, 0.3)),
     ]
 
 
