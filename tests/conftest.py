@@ -6,12 +6,12 @@ import os
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from quorate.compilation.finder import BuildState, use_compiled
 
 # Tests that do not set `max_examples` use half of the Hypothesis default. Each run tries different examples.
-settings.register_profile("quorate", max_examples=50)
+settings.register_profile("quorate", max_examples=50, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("quorate")
 
 if "QUORATE_COMPILED" in os.environ and (build_state := use_compiled()) is not BuildState.CURRENT:

@@ -23,12 +23,14 @@ from quorate.consensus.api.replica import NodeId
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import Code, GrpcError
 from quorate.simulation.runtime.machine import Machine
+from quorate.wire.etcd.etcd_pb2 import LeaseGrantRequest
 
 LEADER: NodeId = 0
 IDLE_SAMPLE_S = 8.0
 KEY = b"key"
 WRITERS = 64
 MAX_ATTEMPTS = 10
+GRANT_LEASE = "/etcdserverpb.Lease/LeaseGrant", LeaseGrantRequest(TTL=86_400).SerializeToString()
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +56,7 @@ class CommitBenchmarkResult:
     message_bytes: float
     """Bytes between nodes per such write of a 100-byte value, including framing but not heartbeats or keep-alives."""
     idle_messages_per_s: float
-    """Heartbeats and their responses in an idle service."""
+    """Heartbeats and their responses in a service that has a lease but no requests."""
     idle_bytes_per_s: float
     """All traffic between idle nodes, including that of the cluster's own group."""
     write_at_leader: Latencies
@@ -129,6 +131,8 @@ class _CommitBenchmark:
         self._testbed = testbed
         self._workload = workload
         self._random = Random(f"{testbed.config.seed}/commits")
+        # A lease keeps the group awake. A sleeping group sends no heartbeats, so their rate could not be subtracted.
+        self._measure_latencies(self._connect(LEADER), [GRANT_LEASE])
         self._idle_messages_per_s, self._idle_bytes_per_s = self._measure_idle_traffic()
 
     def _measure_idle_traffic(self) -> tuple[float, float]:

@@ -191,10 +191,10 @@ def test_invalid_peer_handshake_is_rejected_with_reason_and_logged(cluster: Clus
         (hello(node, cluster_id="f" * 32), "does not accept nodes of the old one"),
         (hello(node, address="127.0.0.1:9"), "is registered at"),
         (hello(node), "has a different data directory"),
-        (struct.pack(">I", 1 << 30), "frame length of 1073741824 bytes exceeds the limit"),
+        (struct.pack(">I", 1 << 30), "frame length of 1073741824 bytes is not from 0 to 4096"),
         (frame(b"not msgpack at all"), "not a Quorate handshake"),
         (frame(msgspec.msgpack.encode({"type": "hello"})), "not a Quorate handshake"),
-        (b"GET / HTTP/1.1\r\n\r\n", "bytes exceeds the limit"),
+        (b"GET / HTTP/1.1\r\n\r\n", "bytes is not from 0 to 4096"),
     ]
     for data, expected_message in cases:
         since = len(node.log_text())

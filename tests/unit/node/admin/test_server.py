@@ -431,7 +431,8 @@ def test_bad_requests_get_error_responses_and_idle_connections_are_reset() -> No
 @given(raw=st.binary(min_size=1, max_size=200))
 def test_random_bytes_get_an_http_response_or_none(raw: bytes) -> None:
     response = send_raw(raw)
-    assert response == b"" or response.startswith(b"HTTP/1.1 ")
+    may_be_http2 = b"PRI * HTTP/2.0".startswith(raw)  # The server waits for more, and then resets the connection.
+    assert response == b"" or response.startswith(b"HTTP/1.1 ") or may_be_http2
 
 
 @given(body=st.binary(max_size=200))

@@ -16,7 +16,7 @@ LARGE = bytes(LARGE_COMMAND_BYTES)
 class FakeHost:
     """A minimal stand-in for both `GroupHost` and a replica with three voters."""
 
-    voters: tuple[int, ...] = (NODE, PEER, SLOW)
+    voters: dict[int, str] = field(default_factory=lambda: dict.fromkeys((NODE, PEER, SLOW), ""))
     now: int = 1_000
     applied: dict[int, int] = field(default_factory=dict)
     notified: list[int] = field(default_factory=list)
