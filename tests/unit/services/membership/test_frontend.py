@@ -14,7 +14,6 @@ from quorate.runtime.random_source import RandomSource
 from quorate.services.api import Frontend, FrontendConfig, Group, RejectReason
 from quorate.services.membership.commands import Add, FormCluster, Member, Remove
 from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError, Waiter
-from quorate.services.membership.service import CLUSTER
 from quorate.services.membership.store import ClusterStore, MembershipResult
 from tests.support.event_loops import LoopFactory, on_every_loop, run
 from tests.support.fake_groups import FakeGroupBase
@@ -30,10 +29,8 @@ class SingleNodeGroup(FakeGroupBase):
         self.node_id = 1
         self.leadership = Leadership(Role.LEADER, 1, 1, ready=True)
         self.random: RandomSource = Random(1)
-        self.store: ClusterStore = CLUSTER.create_store()
-        frontend = CLUSTER.create_frontend(self.store, self, FrontendConfig("", 0))
-        assert isinstance(frontend, ClusterFrontend)
-        self.frontend = frontend
+        self.store = ClusterStore()
+        self.frontend = ClusterFrontend(self.store, self, FrontendConfig("", 0))
         self.outcome: RejectReason | str | None = None
         """The outcome of submitted commands: a rejection reason, "lost", or None to apply them."""
 
@@ -163,4 +160,4 @@ def test_cluster_frontend_implements_the_frontend_protocol() -> None:
     leadership = Leadership(Role.FOLLOWER, 2, 3)
     frontend.on_leadership_change(leadership)
     assert isinstance(frontend, ClusterFrontend) and frontend.leadership == leadership
-    assert CLUSTER.name == "cluster" and Member(1, "a:1", "", "", False).replaces == -1
+    assert Member(1, "a:1", "", "", False).replaces == -1
