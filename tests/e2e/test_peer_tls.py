@@ -52,9 +52,10 @@ def accepts_plaintext_probe(node: Node) -> bool:
         return b"portrait" in connection.recv(1 << 12)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "steps",
-    [(BOTH, TLS), pytest.param((BOTH, TLS, BOTH, PLAINTEXT), marks=pytest.mark.thorough)],
+    [(BOTH, TLS), (BOTH, TLS, BOTH, PLAINTEXT)],
     ids=["enable", "enable-then-disable"],
 )
 def test_cluster_migrates_to_tls_with_rolling_restarts(

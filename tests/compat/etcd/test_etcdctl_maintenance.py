@@ -72,6 +72,7 @@ def run_session(server: EtcdApiCluster, program: str, commands: str) -> Session:
     return session
 
 
+@pytest.mark.thorough
 def test_maintenance_commands_match_etcd_on_one_node(tmp_path: Path) -> None:
     program, etcdctl_path = str(etcd_35()), str(etcd_35().with_name("etcdctl"))
     commands = SINGLE_NODE_COMMANDS.replace("{file}", str(tmp_path / "saved.db"))

@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 
+import pytest
+
 from quorate.compilation.modules import MODULE_GROUPS, SOURCE_PATHS
 from tests.project.test_architecture import MODULES, Module, imports_of
 
@@ -33,6 +35,7 @@ def subclasses_of_compiled_classes(module: Module) -> Iterator[str]:
                 yield f"{module.name}.{node.name}({name})"
 
 
+@pytest.mark.thorough
 def test_no_interpreted_class_inherits_from_a_compiled_class() -> None:
     assert [
         subclass

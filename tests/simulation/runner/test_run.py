@@ -50,7 +50,7 @@ def test_campaign_passes_and_reaches_required_coverage(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("service", [*thorough("zookeeper"), "etcd"])
+@pytest.mark.parametrize("service", ["zookeeper", *thorough("etcd")])
 def test_runs_are_deterministic(service: str) -> None:
     report = run_cli_campaign("--service", service, "--seeds", "1", "--duration", "4", "--check-determinism")
     assert report["coverage"]["operations"] > 200

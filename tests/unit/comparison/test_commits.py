@@ -84,6 +84,7 @@ def test_smaller_quorum_commits_with_nearby_nodes() -> None:
     assert result["flexible"].write_at_leader.p50_ms < 2
 
 
+@pytest.mark.thorough
 def test_slow_node_does_not_delay_commits() -> None:
     slow, rack = run_commit_benchmark("zab", profile=SLOW_NODE), run_commit_benchmark("zab", profile=PROFILES["rack"])
     assert slow.write_at_leader.p50_ms < 1.5 * rack.write_at_leader.p50_ms

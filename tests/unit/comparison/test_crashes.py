@@ -62,6 +62,7 @@ def test_zab_has_no_failed_elections_with_narrow_timeouts() -> None:
     assert sum(run_crash_benchmark("zab", CrashType.POWER_LOSS_NARROW_TIMEOUTS, 4, "continents").failed_elections) == 0
 
 
+@pytest.mark.thorough
 def test_results_are_determined_by_the_seed() -> None:
     first, repeated, other = (
         run_crash_benchmark("raft", CrashType.POWER_LOSS, 2, seed=seed) for seed in ("0", "0", "1")

@@ -32,6 +32,7 @@ def test_plan_covers_every_profile_crash_and_partition_for_each_variant() -> Non
     assert Counter(task.variant for task in tasks) == dict.fromkeys(VARIANTS, expected)
 
 
+@pytest.mark.thorough
 def test_results_are_grouped_by_benchmark_profile_and_variant() -> None:
     tasks = [
         BenchmarkTask(TINY_OPTIONS, "raft", "rack", crash=CrashType.PROCESS),

@@ -65,6 +65,7 @@ def test_majority_stays_available_and_the_cut_off_leader_does_not(variant: str, 
     assert serves_only_local_reads(leader, stale=True)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("variant", "name"),
     [

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import signal
 
+import pytest
+
 from quorate import Server
 from tests.support.cli.runner import run_cli, spawn_cli
 
@@ -26,6 +28,7 @@ def test_standby_becomes_leader_after_leader_exits(url: str) -> None:
             assert int(token) > term
 
 
+@pytest.mark.thorough
 def test_repeat_campaigns_again_until_terminated(server: Server) -> None:
     with spawn_cli(server.address, "elect", "again", "--repeat", "--", "echo", "term") as process:
         assert process.stdout is not None

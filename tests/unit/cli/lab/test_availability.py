@@ -235,6 +235,7 @@ def test_svg_plot_is_reproducible(tmp_path: Path) -> None:
     assert len(lines) > 2 * 4 * 3  # 2 panels, 4 decisions, 3 models
 
 
+@pytest.mark.thorough
 def test_plot_can_be_written_as_png(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     assert availability("--nodes", "3", "--plot", tmp_path / "a.PNG").exit_code == 0

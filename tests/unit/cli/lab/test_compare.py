@@ -145,6 +145,7 @@ def test_describe_side_summarizes_writes_and_reads() -> None:
     assert describe_side(SideResult("a", 2, 0, 0, 0, 0)) == ("no", "no", "no")
 
 
+@pytest.mark.thorough
 def test_report_is_complete_and_self_contained(results: ComparisonResults, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     directory = tmp_path / "new" / "report"
