@@ -14,6 +14,8 @@ from quorate.consensus.raft import messages as raft
 from quorate.consensus.zab import messages as zab
 from tests.support.marks import thorough
 
+pytestmark = pytest.mark.thorough
+
 ELECTION_TIMEOUT_S, HEARTBEAT_S = 0.300, 0.080
 
 
@@ -36,7 +38,6 @@ def test_process_crash_is_detected_immediately_and_power_loss_after_a_timeout(va
     assert all(messages >= 2 for messages in (*killed.election_messages, *power_loss.election_messages))
 
 
-@pytest.mark.thorough
 def test_narrow_timeouts_cause_more_failed_elections_across_continents() -> None:
     """In Paxos the highest ballot wins, and the lower ones count as failed elections."""
     normal_timeouts, narrow_timeouts = (
@@ -47,7 +48,6 @@ def test_narrow_timeouts_cause_more_failed_elections_across_continents() -> None
     assert narrow_timeouts.worst_s < MAX_FAILOVER_S
 
 
-@pytest.mark.thorough
 def test_endless_split_votes_are_reported_as_the_maximum_failover_time() -> None:
     """Two servers always campaign together, and each votes for itself.
 
@@ -62,7 +62,6 @@ def test_zab_has_no_failed_elections_with_narrow_timeouts() -> None:
     assert sum(run_crash_benchmark("zab", CrashType.POWER_LOSS_NARROW_TIMEOUTS, 4, "continents").failed_elections) == 0
 
 
-@pytest.mark.thorough
 def test_results_are_determined_by_the_seed() -> None:
     first, repeated, other = (
         run_crash_benchmark("raft", CrashType.POWER_LOSS, 2, seed=seed) for seed in ("0", "0", "1")

@@ -32,6 +32,8 @@ from quorate.consensus.api.replica import (
 from quorate.runtime.random_source import RandomSource
 from tests.support.marks import thorough
 
+pytestmark = pytest.mark.thorough
+
 BY_NAME = {partition.name: partition for partition in PARTITIONS}
 
 
@@ -65,7 +67,6 @@ def test_majority_stays_available_and_the_cut_off_leader_does_not(variant: str, 
     assert serves_only_local_reads(leader, stale=True)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("variant", "name"),
     [
@@ -98,7 +99,6 @@ def test_node_that_reaches_only_a_follower_is_unavailable_in_a_cluster_of_three(
     assert (others.writes, others.linearizable_reads, others.stale_reads) == (1, 1, 1)
 
 
-@pytest.mark.thorough
 def test_flexible_quorums_keep_a_leader_in_a_minority_available() -> None:
     """The majority on the other side cannot elect a leader: an election quorum must intersect every write quorum."""
     leader, others = run_partition(VARIANTS["flexible"], "leader in a minority").sides

@@ -31,6 +31,8 @@ from quorate.textbook.availability import (
 )
 from tests.support.consensus.trace_script import ScriptRunner
 
+pytestmark = pytest.mark.thorough
+
 MODELS: dict[str, type[DirectLinkModel] | type[RelayModel]] = {"direct": DirectLinkModel, "relayed": RelayModel}
 
 
@@ -150,7 +152,6 @@ def raft_decides(size: int, up: frozenset[int], working: frozenset[Link]) -> boo
     return bool(script.cluster.leaders())
 
 
-@pytest.mark.thorough
 def test_raft_matches_the_any_coordinator_model_with_direct_links() -> None:
     """Run Raft in all 64 states of three nodes. Its weighted failures must add up to the computed probability."""
     graph = Graph((0.1, 0.2, 0.3), {(0, 1): 0.15, (0, 2): 0.25, (1, 2): 0.35})

@@ -12,6 +12,8 @@ from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
 
+pytestmark = pytest.mark.thorough
+
 SVG = "{http://www.w3.org/2000/svg}"
 
 
@@ -223,7 +225,6 @@ def test_binary_graph_file_is_rejected(tmp_path: Path) -> None:
 # --- the plot ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.thorough
 def test_svg_plot_is_reproducible(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     for name in ("a.svg", "b.svg"):
@@ -235,7 +236,6 @@ def test_svg_plot_is_reproducible(tmp_path: Path) -> None:
     assert len(lines) > 2 * 4 * 3  # 2 panels, 4 decisions, 3 models
 
 
-@pytest.mark.thorough
 def test_plot_can_be_written_as_png(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     assert availability("--nodes", "3", "--plot", tmp_path / "a.PNG").exit_code == 0

@@ -8,6 +8,8 @@ from tests.support.single_decree_paxos.environment import Roles, Violation
 from tests.support.single_decree_paxos.mutants import MUTANTS
 from tests.support.single_decree_paxos.random_walk import walk
 
+pytestmark = pytest.mark.thorough
+
 SEEDS = 600
 MAX_MUTANT_SEEDS = 1500
 """Each mutant must be detected within this many seeds. Almost all are detected within 100."""

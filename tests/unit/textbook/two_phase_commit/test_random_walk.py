@@ -13,6 +13,8 @@ from tests.mutation.mutant import Mutant
 from tests.support.paths import ROOT
 from tests.support.two_phase_commit.shop import FAULT_PROFILES, FaultProfile, run
 
+pytestmark = pytest.mark.thorough
+
 SEEDS = 200
 
 ALWAYS_EXPECTED = ("in doubt for long", "committed", "aborted after prepare", "begun", "outcomes", "audits", "rejected")
