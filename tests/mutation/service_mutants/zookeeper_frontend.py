@@ -82,8 +82,8 @@ MUTANTS: Final = (
         (
             Change(
                 _CONNECTION,
-                "if op == 4 and not in_flight and path_bytes == length - 13:",
-                "if op == 4 and path_bytes == length - 13:",
+                "if op == inline_read_op and not in_flight and path_bytes == length - 13:",
+                "if op == inline_read_op and path_bytes == length - 13:",
             ),
         ),
     ),

@@ -47,7 +47,6 @@ def test_random_bytes_give_bodies_or_a_frame_error(chunks: list[bytes]) -> None:
 
 @pytest.mark.parametrize("invalid", [b"", bytes(9)])
 def test_frames_before_an_invalid_one_are_yielded(invalid: bytes) -> None:
-    """Otherwise a ZooKeeper client could hide a write from the audit log by appending an invalid length to it."""
     frames = FrameDecoder(8, min_frame_bytes=1).frames(with_length(b"valid") + with_length(invalid))
     assert next(frames) == b"valid"
     with pytest.raises(FrameError):

@@ -21,13 +21,12 @@ from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.rpc.auth_interceptor import OPERATOR_REQUIRED_MESSAGE
 from quorate.services.objects.audit import with_audit_log
 from quorate.services.objects.http import HttpListener
-from quorate.services.zookeeper.audit import AuditProtocol
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
+from quorate.wire.zookeeper.protocol import Delete, Op
 from tests.support.etcd.frontend_cluster import running_frontends
-from tests.support.gc_checks import count_instances, gc_disabled
-from tests.support.net.raw_grpc_clients import until
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.raw_client import RawClient
 
 AuditRecord = tuple[str, object, str]
 """An audit record as (operation, details, outcome)."""
@@ -266,24 +265,34 @@ def test_zookeeper_reads_and_writes_are_logged_as_configured(reads: bool, writes
     assert_recorded(sink, [get, children], expected)
 
 
-def test_audited_connection_is_freed_without_garbage_collection() -> None:
+def test_zookeeper_writes_are_logged_once_when_rejected_or_followed_by_an_invalid_frame() -> None:
+    sink = RecordingAuditSink(reads=False, writes=True)
+
     async def scenario() -> None:
-        async with Cluster(audit=RecordingAuditSink(True, True)) as cluster:
-            with gc_disabled():
-                async with ZooKeeperClient(cluster.endpoints, Random(1)) as client:
-                    await client.create("/a", b"")
-                    assert count_instances(AuditProtocol)
-                await until(lambda: not count_instances(AuditProtocol), 20)
+        async with Cluster(audit=sink, quota_bytes=10_000) as cluster:
+            moved = await RawClient.open(cluster.endpoints[0])
+            raw = await RawClient.open(cluster.endpoints[0], session=moved.session, password=moved.password)
+            moved.send_create(1, b"/moved")
+            await moved.reply()
+            raw.send_create(1, b"/large", bytes(10_000))
+            await raw.reply()
+            cluster.hold()
+            raw.send(2, Op.DELETE, Delete(b"/large").encode())
+            raw.send_create(3, b"/held")  # Its reply waits for that of the delete.
+            await asyncio.sleep(0.1)
+            raw.cork()
+            raw.send(4, Op.DELETE, Delete(b"/hidden").encode())
+            raw.send_frame(b"")
+            raw.uncork()
+            assert await raw.is_closed()
+            cluster.release()
+            await asyncio.sleep(0.1)
 
-    asyncio.run(scenario())
-
-
-def test_connection_is_not_wrapped_when_auditing_is_disabled() -> None:
-    async def scenario() -> None:
-        async with Cluster() as cluster:
-            with gc_disabled():
-                async with ZooKeeperClient(cluster.endpoints, Random(1)) as client:
-                    await client.create("/a", b"")
-                    assert not count_instances(AuditProtocol)
-
-    asyncio.run(scenario())
+    on_simulated_loop(scenario)
+    assert sink.records == [
+        ("create", "/moved", "session moved"),
+        ("create", "/large", "ok"),
+        ("create", "/held", "quota exceeded"),
+        ("delete", "/large", "unknown: the connection ended"),
+        ("delete", "/hidden", "unknown: the connection ended"),
+    ]

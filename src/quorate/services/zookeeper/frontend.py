@@ -30,7 +30,6 @@ from quorate.net.tls.server import TlsAcceptor
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.zookeeper.admin import four_letter
 from quorate.services.zookeeper.admin.browse import ZnodeBrowser
-from quorate.services.zookeeper.audit import AuditProtocol
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.server import quota
 from quorate.services.zookeeper.server.connection import (
@@ -98,9 +97,7 @@ class ZooKeeperFrontend:
     # --- lifecycle, called by the node ---------------------------------------------------------------
 
     async def start(self) -> None:
-        protocol_factory: Callable[[], asyncio.Protocol] = self._create_connection
-        if (audit := self.config.audit) is not None and (audit.logs_reads or audit.logs_writes):
-            protocol_factory = lambda: AuditProtocol(self._create_connection(), audit)  # noqa: E731
+        protocol_factory: Callable[[], asyncio.Protocol] = self._create_client_connection
         if self.config.credentials is not None:
             self._tls_acceptor = TlsAcceptor(
                 self.config.credentials, self.context.input_scheduler, protocol_factory, HANDSHAKE_TIMEOUT_MS / 1000
@@ -208,6 +205,8 @@ class ZooKeeperFrontend:
                 )
                 continue
             in_flight.popleft()
+            if waiter.audited is not None:
+                connection.audit_write(waiter, error, body)
             connection.output.append(pack(REPLY_HEADER_BYTES + len(body), waiter.xid, zxid, error))
             if body:
                 connection.output.append(body)
@@ -282,6 +281,12 @@ class ZooKeeperFrontend:
 
     def _create_connection(self) -> Connection:
         return Connection(self.context, self.scheduler, self)
+
+    def _create_client_connection(self) -> Connection:
+        """Return an audited connection. The console's own connections are not, because the admin API logs them."""
+        connection = self._create_connection()
+        connection.audit = self.config.audit
+        return connection
 
     def connection_made(self, connection: Connection) -> None:
         self.connections.add(connection)

@@ -27,6 +27,8 @@ from typing import Final, Protocol, cast
 from quorate.net.server.error_reporting import report_contained_error
 from quorate.runtime.steps import Steps
 from quorate.security.principal import ANONYMOUS, OBSERVER_DENIED_MESSAGE, principal_of
+from quorate.services.api import AuditSink
+from quorate.services.zookeeper.server.audit import AuditedRequest, describe_outcome, describe_request
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, WRITE_OPS, ReplyParts, RequestError
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
@@ -91,13 +93,15 @@ class PauseReason:
 class PendingWrite:
     """A ZooKeeper client's write that was submitted to the consensus group and is waiting for its result."""
 
-    __slots__ = ("connection", "reply", "xid")
+    __slots__ = ("audited", "connection", "reply", "xid")
 
     def __init__(self, connection: Connection, xid: int) -> None:
         self.connection = connection
         self.xid = xid
         self.reply: bytes | None = None
         """The encoded reply, if the write was rejected while an earlier write of the connection was still in flight."""
+        self.audited: AuditedRequest | None = None
+        """Set while the audit log waits for the write's outcome."""
 
 
 class ConnectionHost(Protocol):
@@ -126,6 +130,7 @@ class Connection(asyncio.Protocol):
     """
 
     __slots__ = (
+        "audit",
         "backlog",
         "command_prefix",
         "context",
@@ -159,6 +164,8 @@ class Connection(asyncio.Protocol):
     def __init__(
         self, context: ServerContext[Connection], scheduler: ConnectionScheduler, host: ConnectionHost
     ) -> None:
+        self.audit: AuditSink | None = None
+        """Set by the frontend if this connection's requests are logged."""
         self.context = context
         self.scheduler = scheduler
         self.host = host
@@ -208,6 +215,8 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         if self.state is not ConnectionState.CLOSED:
             self.state = ConnectionState.CLOSED
+            for write in self.in_flight:
+                self.audit_write(write, None)
             self.in_flight.clear()
             self.backlog.clear()
             self.output.clear()
@@ -328,9 +337,9 @@ class Connection(asyncio.Protocol):
         read_znode = context.store.tree.read
         zxid = context.store.zxid
         in_flight = self.in_flight
+        inline_read_op = 4 if self.audit is None or not self.audit.logs_reads else None  # See `_handle_local`.
         append_output = self.output.append
         max_frame_bytes = context.config.limits.max_request_bytes
-        unpack_header = FRAME_HEADER.unpack_from
         unpack_header_and_length = FRAME_HEADER_AND_PATH_LENGTH.unpack_from
         size = len(data)
         offset = produced_bytes = count = 0
@@ -339,7 +348,7 @@ class Connection(asyncio.Protocol):
             if size - offset >= 16:
                 length, xid, op, path_bytes = unpack_header_and_length(data, offset)
             elif size - offset >= 12:
-                length, xid, op = unpack_header(data, offset)
+                length, xid, op = FRAME_HEADER.unpack_from(data, offset)
                 path_bytes = -1
             else:
                 self._handle_incomplete_frame(data, offset)
@@ -348,7 +357,7 @@ class Connection(asyncio.Protocol):
             if end > size or length < 8 or length > max_frame_bytes:
                 self._handle_incomplete_frame(data, offset)
                 break
-            if op == 4 and not in_flight and path_bytes == length - 13:
+            if op == inline_read_op and not in_flight and path_bytes == length - 13:
                 try:
                     znode = read_znode(data[offset + 16 : end - 1])
                 except StoreBusy:
@@ -372,6 +381,8 @@ class Connection(asyncio.Protocol):
                     self.pause_reasons |= PauseReason.PENDING_WRITES
                     break
                 write = PendingWrite(self, xid)
+                if self.audit is not None:
+                    write.audited = describe_request(self.audit, op, data[offset + 12 : end])
                 in_flight.append(write)
                 context.commands.append(self.command_prefix + data[offset + 8 : end])
                 context.waiters.append(write)
@@ -430,14 +441,14 @@ class Connection(asyncio.Protocol):
 
         Return the size of the reply, or 0 if deferred.
         """
-        handler = LOCAL_HANDLERS.get(op)
-        if handler is None:
-            self.context.log_throttled("operation", "%s requested unsupported operation %d", self.peer, op)
-            return self.reply(xid, ErrorCode.UNIMPLEMENTED)
+        code = ErrorCode.OK
         try:
+            if (handler := LOCAL_HANDLERS.get(op)) is None:
+                self.context.log_throttled("operation", "%s requested unsupported operation %d", self.peer, op)
+                raise RequestError(ErrorCode.UNIMPLEMENTED)
             body = handler(self, xid, JuteReader(record))
         except RequestError as failure:
-            return self.reply(xid, failure.code)
+            code, body = failure.code, b""
         except StoreBusy:
             self._wait_for_store()
             return 0
@@ -445,9 +456,11 @@ class Connection(asyncio.Protocol):
             self.context.log_throttled(
                 "record", "%s sent a malformed record for operation %d: %s", self.peer, op, error
             )
-            return self.reply(xid, ErrorCode.MARSHALLING_ERROR)
+            code, body = ErrorCode.MARSHALLING_ERROR, b""
+        if self.audit is not None:
+            self._audit(describe_request(self.audit, op, record), code)
         if isinstance(body, bytes):
-            return self.reply(xid, ErrorCode.OK, body)
+            return self.reply(xid, code, body)
         if body is not None:
             self.pause_reasons |= PauseReason.BUILDING_REPLY
             output_index = len(self.output)
@@ -484,7 +497,10 @@ class Connection(asyncio.Protocol):
         if len(data) < 12:
             self.needed_bytes = 12
             return 0
-        self._close_with_session_moved(FRAME_HEADER.unpack_from(data)[1])
+        length, xid, op = FRAME_HEADER.unpack_from(data)
+        if self.audit is not None:
+            self._audit(describe_request(self.audit, op, data[12 : 4 + length]), ErrorCode.SESSION_MOVED)
+        self._close_with_session_moved(xid)
         return len(data)
 
     def _close_with_session_moved(self, xid: int) -> None:
@@ -534,6 +550,7 @@ class Connection(asyncio.Protocol):
         is_deferred = bool(self.in_flight) and self.in_flight[0] is not write
         zxid = 0 if is_deferred or self.state is ConnectionState.MOVED else self.context.store.zxid
         write.reply = REPLY_FRAME_HEADER.pack(REPLY_HEADER_BYTES, write.xid, zxid, code)
+        self.audit_write(write, code)
         self.release_ready_replies()
 
     def release_ready_replies(self) -> None:
@@ -545,6 +562,16 @@ class Connection(asyncio.Protocol):
         if not in_flight:
             self.unpause(PauseReason.PENDING_WRITES)
         self.scheduler.schedule(self)
+
+    def audit_write(self, write: PendingWrite, code: int | None, body: bytes = b"") -> None:
+        """Record a write's outcome in the audit log, at most once. `code` is `None` if the outcome is unknown."""
+        self._audit(write.audited, code, body)
+        write.audited = None
+
+    def _audit(self, request: AuditedRequest | None, code: int | None, body: bytes = b"") -> None:
+        if self.audit is not None and request is not None:
+            outcome = describe_outcome(request, code, body)
+            self.audit.record("zookeeper", self.principal, self.peer, request.operation, request.target, outcome)
 
     # --- session -------------------------------------------------------------------------------------
 
