@@ -359,7 +359,7 @@ class Node:
         if listen.peer != NO_ADDRESS:
             await self._listener.start(listen.peer.host, listen.peer.port)
         if listen.admin != NO_ADDRESS:
-            await self._admin.start(listen.admin.host, listen.admin.port, self._security.credentials("admin"))
+            await self._admin.listener.bind(listen.admin.host, listen.admin.port, self._security.credentials("admin"))
         if is_member:
             await self._group_manager.open_frontends()
         else:

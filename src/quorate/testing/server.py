@@ -218,7 +218,7 @@ class Server:
             if isinstance(group.frontend, EtcdFrontend):
                 self._etcd_address = Address(HOST, group.frontend.port)
             elif isinstance(group.frontend, ZooKeeperFrontend):
-                self._zookeeper_address = Address(HOST, group.frontend.port)
+                self._zookeeper_address = Address(HOST, group.frontend.listener.port)
             elif isinstance(group.frontend, ObjectsFrontend) and isinstance(group.frontend.listener, HttpListener):
                 self._objects_address = Address(HOST, group.frontend.listener.port)
 

@@ -235,7 +235,7 @@ class ServerThread:
     async def _start(self) -> None:
         self.server = GrpcServer(self.service.methods(), self._options)
         await self.server.start(HOST, 0, self._tls)
-        self.port = self.server.port
+        self.port = self.server.listener.port
 
     def _run(self) -> None:
         asyncio.set_event_loop(self.loop)

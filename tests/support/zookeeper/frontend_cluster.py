@@ -91,9 +91,7 @@ class Node:
 
     @property
     def port(self) -> int:
-        assert self.frontend._server is not None
-        port: int = self.frontend._server.sockets[0].getsockname()[1]
-        return port
+        return self.frontend.listener.port
 
     @property
     def endpoint(self) -> str:

@@ -59,7 +59,7 @@ def send_and_read(*parts: bytes) -> tuple[str, float]:
 
     async def exchange() -> tuple[str, float]:
         server = HttpServer(echo_handler, OPTIONS)
-        await server.start("127.0.0.1", 80)
+        await server.listener.bind("127.0.0.1", 80)
         loop = asyncio.get_running_loop()
         start_s = loop.time()
         reader, writer = await asyncio.open_connection("127.0.0.1", 80)
@@ -100,7 +100,7 @@ def test_request_timeout_on_a_closing_connection_aborts_it() -> None:
 
     async def exchange() -> None:
         server = HttpServer(echo_handler, OPTIONS)
-        await server.start("127.0.0.1", 80)
+        await server.listener.bind("127.0.0.1", 80)
         _, writer = await asyncio.open_connection("127.0.0.1", 80)
         writer.write(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n")
         await asyncio.sleep(1)
@@ -185,7 +185,7 @@ def with_server(
 ) -> T:
     async def exchange() -> T:
         server = HttpServer(handle, options)
-        await server.start("127.0.0.1", 80)
+        await server.listener.bind("127.0.0.1", 80)
         try:
             return await client(server)
         finally:
@@ -353,7 +353,7 @@ def test_half_closed_client_gets_all_responses_before_close(path: str) -> None:
     async def client(plain_server: HttpServer) -> tuple[str, float]:
         loop = asyncio.get_running_loop()
         server = HttpServer(echo_handler, OPTIONS, Scheduler(count().__next__, loop.call_soon))
-        await server.start("127.0.0.1", 81)
+        await server.listener.bind("127.0.0.1", 81)
         reader, writer = await asyncio.open_connection("127.0.0.1", 81)
         writer.write(f"GET /{path} HTTP/1.1\r\nHost: x\r\n\r\n".encode() * 3)
         writer.write_eof()
@@ -414,7 +414,7 @@ def test_cached_headers_still_check_content_length() -> None:
 def test_client_does_not_reuse_connection_closed_by_server() -> None:
     async def exchange() -> list[int]:
         server = HttpServer(echo_handler, OPTIONS)
-        await server.start("127.0.0.1", 80)
+        await server.listener.bind("127.0.0.1", 80)
         client = HttpClient("127.0.0.1", 80)
         statuses = []
         for pause_s in (0, OPTIONS.keep_alive_s + 1, 0):

@@ -32,12 +32,10 @@ from quorate.net.http1.messages import (
     json_response,
     text_response,
 )
-from quorate.net.server.acceptor import listen, start_accepting
+from quorate.net.listener import Listener
 from quorate.net.server.error_reporting import report_contained_error
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.server.protocol_sniffer import ProtocolSniffer
-from quorate.net.tls.credentials import TlsCredentials
-from quorate.net.tls.server import TlsAcceptor
 from quorate.runtime.memory import BUFFERS, MemoryBudget
 from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.security.principal import ANONYMOUS, Principal, principal_of
@@ -78,7 +76,7 @@ class HttpServer:
         ```python
         options = HttpOptions(max_connections=100, max_body_bytes=1 << 20)
         server = HttpServer(lambda request: text_response(request.path), options)
-        await server.start("127.0.0.1", 8080)
+        await server.listener.bind("127.0.0.1", 8080)
         ```
     """
 
@@ -107,47 +105,16 @@ class HttpServer:
         """Open connections, starting with the one whose last request is oldest."""
         self.is_stopping = False
         self._handler = handler
-        self._server: asyncio.Server | None = None
-        self._tls_acceptor: TlsAcceptor | None = None
-        self._sniffer: ProtocolSniffer | None = None
-        self._all_closed = asyncio.Event()
-
-    async def start(
-        self, host: str, port: int, credentials: TlsCredentials | None = None, *, start_serving: bool = True
-    ) -> None:
-        """Listen on `host` and `port`.
-
-        Args:
-            host: The address to bind to.
-            port: The port to bind to, or 0 for any free port.
-            credentials: The TLS configuration, or None for plaintext.
-            start_serving: If False, the address is bound but connections are refused until `start_serving()` is called.
-
-        Raises:
-            OSError: The address cannot be bound.
-        """
-        input_scheduler = self.input_scheduler
         self._sniffer = ProtocolSniffer(
-            self.adopt, self._is_over_capacity, self.options.request_timeout_s, input_scheduler
+            self.adopt, self._is_over_capacity, options.request_timeout_s, self.input_scheduler
         )
-        protocol_factory = self._sniffer.create_protocol
-        if credentials is not None:
-            self._tls_acceptor = TlsAcceptor(credentials, input_scheduler, protocol_factory, TLS_HANDSHAKE_TIMEOUT_S)
-            protocol_factory = self._tls_acceptor.create_protocol
-        self._server = await listen(
-            protocol_factory, host, port, receive_buffer_bytes=RECEIVE_BUFFER_BYTES, start_serving=start_serving
+        self.listener = Listener(
+            self._sniffer.create_protocol,
+            self.input_scheduler,
+            TLS_HANDSHAKE_TIMEOUT_S,
+            receive_buffer_bytes=RECEIVE_BUFFER_BYTES,
         )
-
-    @property
-    def port(self) -> int:
-        """The port on which the server listens."""
-        assert self._server is not None
-        port: int = self._server.sockets[0].getsockname()[1]
-        return port
-
-    async def start_serving(self) -> None:
-        assert self._server is not None
-        await start_accepting(self._server)
+        self._all_closed = asyncio.Event()
 
     def adopt(self, transport: asyncio.Transport, data: bytes) -> None:
         """Take over a connection from which `data` has already been read."""
@@ -162,12 +129,8 @@ class HttpServer:
         Aborting lets a client distinguish a truncated streaming response from a complete one.
         """
         self.is_stopping = True
-        if self._server is not None:
-            self._server.close()
-        if self._tls_acceptor is not None:
-            self._tls_acceptor.close()
-        if self._sniffer is not None:
-            self._sniffer.close()
+        self.listener.close()
+        self._sniffer.close()
         for connection in list(self.connections):
             connection.close_if_idle()
         if self.connections and drain_timeout_s:
@@ -184,7 +147,6 @@ class HttpServer:
 
         A single such connection is never evicted, so that it can receive a 503 response.
         """
-        assert self._sniffer is not None
         pending_count = len(self._sniffer.pending)
         return pending_count > 1 and len(self.connections) + pending_count > self.options.max_connections
 

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from quorate.net.framing import KEEP_ALIVE, FrameEncoder
+from quorate.net.listener import Listener
 from quorate.net.peer.connection import (
     HANDSHAKE_TIMEOUT_S,
     IDLE_TIMEOUT_S,
@@ -18,9 +19,7 @@ from quorate.net.peer.connection import (
 from quorate.net.peer.handshake import Handshake
 from quorate.net.peer.handshake_messages import ConnectionPurpose, HandshakeError, Hello, HelloReject, NodeInfo
 from quorate.net.peer.shared_secret_auth import AuthChallenge, ServerAuthenticator
-from quorate.net.server.acceptor import ProtocolFactory, listen
 from quorate.net.server.input_scheduler import InputScheduler
-from quorate.net.tls.server import TlsAcceptor
 from quorate.runtime.log_throttle import RejectionLogThrottle
 from quorate.security.principal import ANONYMOUS, principal_of
 
@@ -194,12 +193,11 @@ class PeerListener:
         transfers: SnapshotFrameHandler,
         decode_items: Callable[[bytes], list[Any]],
         max_frame_bytes: int,
-        input_scheduler: InputScheduler | None = None,
+        input_scheduler: InputScheduler,
     ) -> None:
-        """Create the listener. `input_scheduler` schedules TLS handshakes, and is required if nodes use TLS."""
+        """Create the listener. `input_scheduler` schedules accepts and TLS handshakes."""
         self.handshake = handshake
-        self._input_scheduler = input_scheduler
-        self._tls_acceptor: TlsAcceptor | None = None
+        self._listener = Listener(self._accept, input_scheduler, HANDSHAKE_TIMEOUT_S, backlog=BACKLOG)
         self.on_rejected: Callable[[object, str], None] = lambda address, reason: None
         """Called with the address and reason of a rejected connection, whenever the rejection is logged."""
         self.events = events
@@ -214,18 +212,10 @@ class PeerListener:
         self.pending_handshakes: dict[_IncomingConnection, None] = {}
         """Connections that have not completed the handshake, oldest first."""
         self.log_throttle = RejectionLogThrottle()
-        self._server: asyncio.Server | None = None
 
     async def start(self, host: str, port: int) -> None:
         """Listen on `host` and `port`. Raise OSError if the address cannot be bound."""
-        protocol_factory: ProtocolFactory = self._accept
-        if self.handshake.tls is not None:
-            assert self._input_scheduler is not None
-            self._tls_acceptor = TlsAcceptor(
-                self.handshake.tls.credentials, self._input_scheduler, self._accept, HANDSHAKE_TIMEOUT_S
-            )
-            protocol_factory = self._tls_acceptor.create_protocol
-        self._server = await listen(protocol_factory, host, port, backlog=BACKLOG)
+        await self._listener.bind(host, port, None if self.handshake.tls is None else self.handshake.tls.credentials)
 
     def _accept(self) -> _IncomingConnection:
         connection = _IncomingConnection(self)
@@ -286,9 +276,6 @@ class PeerListener:
             self.events.on_disconnected(hello.node, Direction.INCOMING)
 
     async def stop(self) -> None:
-        if self._server is not None:
-            self._server.close()
-        if self._tls_acceptor is not None:
-            self._tls_acceptor.close()
+        self._listener.close()
         for connection in list(self._connections):
             connection.abort()

@@ -104,7 +104,7 @@ class InputScheduler:
     """Decides when the input of one listener's connections is processed."""
 
     def __init__(self, scheduler: Scheduler, memory: MemoryBudget) -> None:
-        self._scheduler = scheduler
+        self.scheduler = scheduler
         self._backlogs: dict[ScheduledConnection, _InputBacklog] = {}
         self.backlog_budget = memory.for_use(INPUT)
         """Limits the total size of the backlogs larger than `SMALL_INPUT_BYTES`."""
@@ -122,7 +122,7 @@ class InputScheduler:
             True if the caller should process the data. Otherwise it is queued and passed to `connection.process_input`
             later, usually within the same iteration.
         """
-        if len(data) <= SMALL_INPUT_BYTES and not connection.has_queued_input and self._scheduler.has_time():
+        if len(data) <= SMALL_INPUT_BYTES and not connection.has_queued_input and self.scheduler.has_time():
             return True
         backlog = self.remove(connection)
         if backlog is None:
@@ -133,7 +133,7 @@ class InputScheduler:
         connection.has_queued_input = True
         is_large = len(backlog) > SMALL_INPUT_BYTES
         priority = Priority.BULK if is_new or is_large else Priority.FOREGROUND
-        backlog.job = self._scheduler.spawn(self._process(connection, backlog), priority, (self, is_new))
+        backlog.job = self.scheduler.spawn(self._process(connection, backlog), priority, (self, is_new))
         # Keep reading after small input. It is served soon, and pausing and resuming would cost more than the little
         # data that may follow.
         if is_new or is_large:
@@ -153,12 +153,12 @@ class InputScheduler:
 
     def close_soon(self, transport: Closeable) -> bool:
         """Let a job close `transport`. Return True, which `eof_received` returns to keep it open until then."""
-        self._scheduler.spawn(_close(transport), Priority.BULK, self)
+        self.scheduler.spawn(_close(transport), Priority.BULK, self)
         return True
 
     def _process(self, connection: ScheduledConnection, backlog: _InputBacklog) -> Steps[None]:
         """Process one quantum per step, until `remove` cancels this job."""
-        clock = self._scheduler.clock
+        clock = self.scheduler.clock
         while True:
             started_s = clock()
             quantum = backlog.take_quantum()

@@ -1,11 +1,8 @@
 """Server-side TLS for any asyncio protocol, which limits and schedules handshakes and can also admit plaintext.
 
 The event loop's built-in TLS exposes a connection only after its handshake. Until then the connection cannot be
-counted, and a thousand simultaneous handshakes all run in one event loop iteration. Listeners therefore create their
-connections through a `TlsAcceptor`:
-
-    acceptor = TlsAcceptor(credentials, input_scheduler, protocol_factory, handshake_timeout_s)
-    server = await loop.create_server(acceptor.create_protocol, host, port)
+counted, and a thousand simultaneous handshakes all run in one event loop iteration. `quorate.net.listener.Listener`
+therefore creates its connections through a `TlsAcceptor`.
 
 Handshake input goes through the `InputScheduler`. After the handshake, the application protocol schedules its own
 input. If the credentials allow plaintext, a client that does not start with a TLS handshake is served without TLS.

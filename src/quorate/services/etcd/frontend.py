@@ -241,7 +241,7 @@ class EtcdFrontend:
         await self._server.start(self._config.host, self._config.port, self._config.credentials, start_serving=False)
 
     async def open(self) -> None:
-        await self._server.start_serving()
+        await self._server.listener.start_serving()
 
     async def stop(self) -> None:
         self._compactor.cancel()
@@ -254,7 +254,7 @@ class EtcdFrontend:
     @property
     def port(self) -> int:
         """The port that the server listens on, which the operating system chooses if the configured port is 0."""
-        return self._server.port
+        return self._server.listener.port
 
     def tick(self, now_ms: int) -> None:
         self._authenticator.tick(now_ms)

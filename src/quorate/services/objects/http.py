@@ -184,17 +184,17 @@ class HttpListener:
     async def start(self) -> None:
         """Bind the address without accepting connections yet. Raises `OSError` if that fails."""
         config = self._config
-        await self._server.start(config.host, config.port, config.credentials, start_serving=False)
+        await self._server.listener.bind(config.host, config.port, config.credentials, start_serving=False)
 
     async def open(self) -> None:
-        await self._server.start_serving()
+        await self._server.listener.start_serving()
 
     async def stop(self) -> None:
         await self._server.stop(DRAIN_TIMEOUT_S)
 
     @property
     def port(self) -> int:
-        return self._server.port
+        return self._server.listener.port
 
     def _node_urls(self) -> list[str]:
         """Return the client URLs of the members that have published an address, or this node's URL if none has."""

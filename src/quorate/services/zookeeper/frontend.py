@@ -19,14 +19,12 @@ as with ZooKeeper.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final
 
 from quorate.consensus.api.replica import Leadership, NodeId
-from quorate.net.server.acceptor import listen, start_accepting
-from quorate.net.tls.server import TlsAcceptor
+from quorate.net.listener import Listener
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.zookeeper.admin import four_letter
 from quorate.services.zookeeper.admin.browse import ZnodeBrowser
@@ -90,31 +88,21 @@ class ZooKeeperFrontend:
         self.container_reaper = ContainerReaper()
         self.opened_ms = 0
         """When the frontend began to accept connections."""
-        self._server: asyncio.Server | None = None
-        self._tls_acceptor: TlsAcceptor | None = None
-        """Set only if the listener uses TLS."""
+        self.listener = Listener(
+            self._create_client_connection, self.context.input_scheduler, HANDSHAKE_TIMEOUT_MS / 1000
+        )
 
     # --- lifecycle, called by the node ---------------------------------------------------------------
 
     async def start(self) -> None:
-        protocol_factory: Callable[[], asyncio.Protocol] = self._create_client_connection
-        if self.config.credentials is not None:
-            self._tls_acceptor = TlsAcceptor(
-                self.config.credentials, self.context.input_scheduler, protocol_factory, HANDSHAKE_TIMEOUT_MS / 1000
-            )
-            protocol_factory = self._tls_acceptor.create_protocol
-        self._server = await listen(protocol_factory, self.config.host, self.config.port, start_serving=False)
+        await self.listener.bind(self.config.host, self.config.port, self.config.credentials, start_serving=False)
 
     async def open(self) -> None:
-        assert self._server is not None
         self.opened_ms = self.group.now_ms()
-        await start_accepting(self._server)
+        await self.listener.start_serving()
 
     async def stop(self) -> None:
-        if self._server is not None:
-            self._server.close()
-        if self._tls_acceptor is not None:
-            self._tls_acceptor.close()
+        self.listener.close()
         for connection in list(self.connections):
             connection.close()
         self.scheduler.run()
@@ -148,13 +136,6 @@ class ZooKeeperFrontend:
 
     def data_browser(self) -> ZnodeBrowser:
         return ZnodeBrowser(self.store, self.watches, self._create_connection, self.config.scheduler)
-
-    @property
-    def port(self) -> int:
-        """The port that the frontend listens on, which the operating system chooses if the configured port is 0."""
-        assert self._server is not None
-        port: int = self._server.sockets[0].getsockname()[1]
-        return port
 
     def on_leadership_change(self, leadership: Leadership) -> None:
         self.expiry.on_leadership_change(leadership)

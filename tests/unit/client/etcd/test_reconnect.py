@@ -148,7 +148,7 @@ def test_draining_server_finishes_calls_while_new_calls_fail_over() -> None:
         ]
         for server in servers:
             await server.start("127.0.0.1", 0)
-        async with EtcdClient([f"127.0.0.1:{server.port}" for server in servers], Random(4)) as client:
+        async with EtcdClient([f"127.0.0.1:{server.listener.port}" for server in servers], Random(4)) as client:
             first = asyncio.ensure_future(client.put(PutRequest(key=b"k")))
             call = await pending_calls.get()
             connected_server = next(server for server in servers if server.connection_count())

@@ -42,7 +42,7 @@ class Pair:
 
     async def start(self) -> None:
         await self.server.start(LOCALHOST, 0)
-        self.client = Channel(LOCALHOST, self.server.port)
+        self.client = Channel(LOCALHOST, self.server.listener.port)
         await self.client.connect()
 
     async def wait_for_event(self, event_name: str) -> None:
@@ -329,7 +329,7 @@ def test_responses_of_one_loop_iteration_are_sent_in_one_write(build: LoopFactor
             {"/a.B/C": UnaryMethod(lambda call, _: waiting.append(call))}, ServerOptions(drain_timeout_s=1)
         )
         await server.start(LOCALHOST, 0)
-        client = Channel(LOCALHOST, server.port)
+        client = Channel(LOCALHOST, server.listener.port)
         await client.connect()
         calls = [asyncio.ensure_future(client.unary("/a.B/C", b"")) for _ in range(50)]
         await until(lambda: len(waiting) == 50)
@@ -378,7 +378,7 @@ def test_handler_exception_does_not_affect_other_clients() -> None:
         }
         server = GrpcServer(methods, ServerOptions(drain_timeout_s=1))
         await server.start(LOCALHOST, 0)
-        clients = [Channel(LOCALHOST, server.port) for _ in range(2)]
+        clients = [Channel(LOCALHOST, server.listener.port) for _ in range(2)]
         for client in clients:
             await client.connect()
         clients[0].stream("/a.B/Trap")

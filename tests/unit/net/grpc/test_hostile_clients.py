@@ -590,7 +590,7 @@ def test_small_input_is_not_starved_by_large_input(run: Callable[[Coroutine[Any,
     async def work() -> None:
         server = GrpcServer({"/test.Echo/Echo": UnaryMethod(handle)}, ServerOptions(drain_timeout_s=0.1))
         await server.start(HOST, 0)
-        busy_client, light_client = (socket.create_connection((HOST, server.port)) for _ in range(2))
+        busy_client, light_client = (socket.create_connection((HOST, server.listener.port)) for _ in range(2))
         with busy_client, light_client:
             for client in (busy_client, light_client):
                 client.sendall(PREFACE + EMPTY_SETTINGS)

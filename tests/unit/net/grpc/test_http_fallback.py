@@ -238,7 +238,7 @@ def test_first_read_of_new_connection_is_bounded_and_loses_no_data(
         await server.start("127.0.0.1", 0)
         body = bytes(90_000)
         request = b"POST /a HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
-        clients = [await asyncio.open_connection("127.0.0.1", server.port) for _ in range(3)]
+        clients = [await asyncio.open_connection("127.0.0.1", server.listener.port) for _ in range(3)]
         for _, writer in clients:
             writer.write(request)
         for reader, writer in clients:

@@ -43,7 +43,7 @@ def test_lost_connection_is_freed_without_gc() -> None:
         page = [(":method", "GET"), (":scheme", "http"), (":path", "/"), (":authority", "a")]
         client.open_stream(encode_headers(page), True)
         with gc_disabled():
-            with socket.create_connection((HOST, server.port)) as connection:
+            with socket.create_connection((HOST, server.listener.port)) as connection:
                 connection.sendall(client.take_output())
                 await until(lambda: server.counters.calls == 4)
                 assert count_instances(ServerConnection, ServerCall)

@@ -22,6 +22,9 @@ from quorate.net.peer.snapshot_transfer import (
     SnapshotTransferHandler,
     send_snapshot,
 )
+from quorate.net.server.input_scheduler import InputScheduler
+from quorate.runtime.memory import MemoryBudget
+from quorate.runtime.scheduler import Scheduler
 from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
@@ -47,7 +50,8 @@ class Receiver:
         self.snapshots = SnapshotStore(self.disk)
         self.arrived: list[tuple[int, SnapshotOffer]] = []
         transfers = SnapshotTransferHandler(self.snapshots, {1: service}.get, self._on_snapshot, is_member)
-        self.listener = PeerListener(handshake(1), self, transfers, msgspec.msgpack.decode, 1 << 20)
+        scheduler = InputScheduler(Scheduler(), MemoryBudget())
+        self.listener = PeerListener(handshake(1), self, transfers, msgspec.msgpack.decode, 1 << 20, scheduler)
 
     async def _on_snapshot(self, peer: int, offer: SnapshotOffer) -> None:
         self.arrived.append((peer, offer))

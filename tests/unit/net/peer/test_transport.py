@@ -14,7 +14,10 @@ from quorate.net.peer.connection import Direction
 from quorate.net.peer.handshake_messages import RejectionCode
 from quorate.net.peer.listener import MAX_PENDING_HANDSHAKES, PeerListener
 from quorate.net.peer.transport import PeerTransport
+from quorate.net.server.input_scheduler import InputScheduler
 from quorate.runtime.log_throttle import MAX_CATEGORIES, RejectionLogThrottle
+from quorate.runtime.memory import MemoryBudget
+from quorate.runtime.scheduler import Scheduler
 from quorate.simulation.runtime.scheduler import Simulation, UnhandledError
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity, incarnation
 
@@ -33,7 +36,8 @@ class PeerEndpoint:
         for peer, host in HOSTS.items():
             if peer != node:
                 self.transport.set_peer(peer, (host, PORT))
-        self.listener = PeerListener(self.admission.handshake, self, self, msgspec.msgpack.decode, 1 << 20)
+        scheduler = InputScheduler(Scheduler(), MemoryBudget())
+        self.listener = PeerListener(self.admission.handshake, self, self, msgspec.msgpack.decode, 1 << 20, scheduler)
 
     def on_messages(self, peer: int, items: list[Any]) -> None:
         self.received.append((peer, items))

@@ -251,7 +251,7 @@ def run_with_listener(router: AdminRouter, client: Callable[[AdminListener], Awa
 
     async def exchange() -> T:
         listener = AdminListener(router)
-        await listener.start("127.0.0.1", PORT)
+        await listener.listener.bind("127.0.0.1", PORT)
         try:
             return await client(listener)
         finally:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import ssl
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, cast
+from collections.abc import Mapping
+from typing import Final
 
 from quorate.net.grpc.api import Method, ServerOptions
 from quorate.net.grpc.deadlines import DeadlineQueue
@@ -16,12 +15,11 @@ from quorate.net.grpc.server.connection import ServerConnection
 from quorate.net.grpc.status import Code
 from quorate.net.http1.server import HttpServer
 from quorate.net.http2.limits import Http2Limits
-from quorate.net.server.acceptor import listen, start_accepting
+from quorate.net.listener import Listener
 from quorate.net.server.error_reporting import report_contained_error
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.server.protocol_sniffer import HTTP2_PREFIX, ProtocolSniffer
 from quorate.net.tls.credentials import TlsCredentials
-from quorate.net.tls.server import TlsAcceptor
 from quorate.runtime.memory import BUFFERS, REQUESTS, MemoryBudget
 from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.runtime.steps import Steps
@@ -115,11 +113,10 @@ class GrpcServer:
         self.scheduler = scheduler or Scheduler()
         self.input_scheduler = InputScheduler(self.scheduler, memory)
         self._loop: asyncio.AbstractEventLoop
-        self._server: asyncio.Server | None = None
-        self._tls_acceptor: TlsAcceptor | None = None
-        """Set if the server uses TLS."""
-        self._sniffer: ProtocolSniffer | None = None
-        """Set if the server also serves HTTP/1.1."""
+        self._sniffer = ProtocolSniffer(
+            self._route_connection, self._check_over_capacity, options.handshake_timeout_s, self.input_scheduler
+        )
+        self.listener = Listener(self._create_protocol, self.input_scheduler, options.handshake_timeout_s)
         self._connections: dict[ServerConnection, None] = {}
         """A dict rather than a set, because set order depends on memory addresses and simulations must be
         deterministic.
@@ -152,7 +149,7 @@ class GrpcServer:
             host: The address to bind to.
             port: The port to bind to, or 0 for any free port.
             credentials: The TLS configuration. If None, the server uses plaintext HTTP/2 with prior knowledge.
-            start_serving: If False, connections are refused until the `start_serving` method is called.
+            start_serving: If False, connections are refused until `listener.start_serving` is called.
 
         Raises:
             OSError: The address cannot be bound.
@@ -160,49 +157,22 @@ class GrpcServer:
         self._loop = asyncio.get_running_loop()
         self.deadlines = DeadlineQueue(_expire_call)
         self._all_closed = asyncio.Event()
-        protocol_factory: Callable[[], asyncio.Protocol] = lambda: ServerConnection(self)  # noqa: E731
-        if self.http is not None:
-            self._sniffer = ProtocolSniffer(
-                self._route_connection,
-                self._check_over_capacity,
-                self.options.handshake_timeout_s,
-                self.input_scheduler,
-            )
-            protocol_factory = self._sniffer.create_protocol
-        if credentials is not None:
-            self._tls_acceptor = TlsAcceptor(
-                credentials, self.input_scheduler, protocol_factory, self.options.handshake_timeout_s
-            )
-            protocol_factory = self._tls_acceptor.create_protocol
-        self._server = await listen(protocol_factory, host, port, start_serving=start_serving)
+        await self.listener.bind(host, port, credentials, start_serving=start_serving)
         self._keepalive_timer = self._loop.call_later(KEEPALIVE_CHECK_INTERVAL_S, self._check_keepalives)
 
-    async def start_serving(self) -> None:
-        assert self._server is not None
-        await start_accepting(self._server)
-
-    @property
-    def port(self) -> int:
-        """The port on which the server listens."""
-        assert self._server is not None
-        sockets: Sequence[socket.socket] = cast(Any, self._server).sockets  # uvloop returns a list, not a tuple
-        port: int = sockets[0].getsockname()[1]
-        return port
+    def _create_protocol(self) -> asyncio.Protocol:
+        return ServerConnection(self) if self.http is None else self._sniffer.create_protocol()
 
     def connection_count(self) -> int:
         return len(self._connections) + (0 if self.http is None else len(self.http.connections))
 
     async def stop(self) -> None:
         """Send GOAWAY, wait up to `drain_timeout_s` for in-flight unary calls, and fail the rest with UNAVAILABLE."""
-        if self._server is None:
+        if self._keepalive_timer is None:
             return
         self._is_stopping = True
-        self._server.close()
-        if self._tls_acceptor is not None:
-            self._tls_acceptor.close()
-        if self._sniffer is not None:
-            self._sniffer.close()
-        assert self._keepalive_timer is not None
+        self.listener.close()
+        self._sniffer.close()
         self._keepalive_timer.cancel()
         for connection in list(self._connections):
             connection.go_away()
@@ -244,7 +214,6 @@ class GrpcServer:
         connection.data_received(initial_data)
 
     def _check_over_capacity(self) -> bool:
-        assert self._sniffer is not None
         if self.connection_count() + len(self._sniffer.pending) <= self.options.max_connections:
             return False
         self.counters.connections_rejected += 1

@@ -13,7 +13,10 @@ from typing import Any
 import pytest
 import uvloop
 
-from quorate.net.server.acceptor import listen
+from quorate.net.listener import Listener
+from quorate.net.server.input_scheduler import InputScheduler
+from quorate.runtime.memory import MemoryBudget
+from quorate.runtime.scheduler import Scheduler
 from tests.support.net.raw_grpc_clients import until
 
 HOST = "127.0.0.1"
@@ -37,14 +40,20 @@ class RecordingProtocol(asyncio.Protocol):
         self.received += data
 
 
+async def listen(protocol_factory: Callable[[], asyncio.Protocol]) -> Listener:
+    listener = Listener(protocol_factory, InputScheduler(Scheduler(), MemoryBudget()), 1.0)
+    await listener.bind(HOST, 0)
+    return listener
+
+
 @every_real_loop
 def test_many_connections_are_accepted_in_few_loop_iterations(run: Run) -> None:
     """By default, uvloop accepts only one connection per iteration."""
 
     async def work() -> None:
         connections: list[RecordingProtocol] = []
-        server = await listen(lambda: RecordingProtocol(connections), HOST, 0)
-        address = server.sockets[0].getsockname()
+        server = await listen(lambda: RecordingProtocol(connections))
+        address = (HOST, server.port)
         with ExitStack() as stack:
             for number in range(CONNECTION_COUNT):
                 stack.enter_context(socket.create_connection(address, 0.5)).sendall(bytes([number]))
@@ -71,10 +80,10 @@ def test_descriptor_exhaustion_is_logged_once(
 
     async def work() -> None:
         connections: list[RecordingProtocol] = []
-        server = await listen(lambda: RecordingProtocol(connections), HOST, 0)
+        server = await listen(lambda: RecordingProtocol(connections))
         monkeypatch.setattr(socket.socket, "accept", failing_accept)
         for count in (1, 2):
-            with socket.create_connection(server.sockets[0].getsockname()):
+            with socket.create_connection((HOST, server.port)):
                 while len(connections) < count:  # noqa: ASYNC110 (there is no event to wait for)
                     await asyncio.sleep(0)
                 await asyncio.sleep(0)
@@ -92,9 +101,9 @@ def test_asyncio_reports_descriptor_exhaustion_once_per_retry(monkeypatch: pytes
     async def work() -> None:
         reports: list[dict[str, Any]] = []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: reports.append(context))
-        server = await listen(asyncio.Protocol, HOST, 0)
+        server = await listen(asyncio.Protocol)
         monkeypatch.setattr(socket.socket, "accept", accept)
-        with socket.create_connection(server.sockets[0].getsockname()):
+        with socket.create_connection((HOST, server.port)):
             await until(lambda: bool(reports))
         server.close()
         assert len(reports) == 1
