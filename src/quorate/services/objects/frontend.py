@@ -398,6 +398,8 @@ class ObjectsFrontend:
     async def stop(self) -> None:
         self._has_capacity.set()
         await self.listener.stop()
+        self._forwarder.deadlines.close()
+        self._read_only_calls.deadlines.close()
         for task in [*self._background_tasks]:
             task.cancel()
         await self._worker.stop()
@@ -436,7 +438,6 @@ class ObjectsFrontend:
         if self._group.defer_if_backlogged(COMMIT_FLOW, self._has_capacity.set):
             self._has_capacity.clear()
         self._call_queues.tick()
-        self._read_only_calls.tick(now_ms)
         self._forwarder.tick(now_ms)
         self._scheduler.tick()
         self._sweeper.tick()

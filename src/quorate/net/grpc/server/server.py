@@ -9,7 +9,6 @@ from collections.abc import Mapping
 from typing import Final
 
 from quorate.net.grpc.api import Method, ServerOptions
-from quorate.net.grpc.deadlines import DeadlineQueue
 from quorate.net.grpc.server.call import ServerCall
 from quorate.net.grpc.server.connection import ServerConnection
 from quorate.net.grpc.status import Code
@@ -20,6 +19,7 @@ from quorate.net.server.error_reporting import report_contained_error
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.server.protocol_sniffer import HTTP2_PREFIX, ProtocolSniffer
 from quorate.net.tls.credentials import TlsCredentials
+from quorate.runtime.deadlines import DeadlineQueue
 from quorate.runtime.memory import BUFFERS, REQUESTS, MemoryBudget
 from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.runtime.steps import Steps
@@ -108,7 +108,7 @@ class GrpcServer:
             max_streams=max_streams, reset_burst=max(max_streams, 1_000), control_burst=max(10 * max_streams, 10_000)
         )
         self.counters = ServerCounters()
-        self.deadlines: DeadlineQueue[ServerCall]
+        self.deadlines = DeadlineQueue(_expire_calls)
         memory = memory or MemoryBudget()
         self.scheduler = scheduler or Scheduler()
         self.input_scheduler = InputScheduler(self.scheduler, memory)
@@ -155,7 +155,6 @@ class GrpcServer:
             OSError: The address cannot be bound.
         """
         self._loop = asyncio.get_running_loop()
-        self.deadlines = DeadlineQueue(_expire_call)
         self._all_closed = asyncio.Event()
         await self.listener.bind(host, port, credentials, start_serving=start_serving)
         self._keepalive_timer = self._loop.call_later(KEEPALIVE_CHECK_INTERVAL_S, self._check_keepalives)
@@ -287,6 +286,7 @@ def _flush_each(connections: list[ServerConnection]) -> Steps[None]:
             report_contained_error(error)
 
 
-def _expire_call(call: ServerCall) -> None:
-    if call.connection is not None:
-        call.connection.expire(call)
+def _expire_calls(calls: list[ServerCall]) -> None:
+    for call in calls:
+        if call.connection is not None:
+            call.connection.expire(call)

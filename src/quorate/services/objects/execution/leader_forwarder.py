@@ -20,9 +20,9 @@ from typing import Final
 
 from quorate.consensus.api.replica import Leadership, NodeId, Role
 from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.runtime.deadlines import DeadlineQueue
 from quorate.services.api import Group
 from quorate.services.objects.execution.call_queues import QueuedCall
-from quorate.services.objects.execution.deadlines import Deadlines
 from quorate.services.objects.execution.messages import ForwardRequest, ForwardResponse, PeerMessenger
 from quorate.services.objects.execution.request_ids import RequestIdGenerator
 from quorate.services.objects.execution.result import RequestResult, outcome_unknown, unavailable
@@ -96,8 +96,7 @@ class LeaderForwarder:
         """Starts at a random value, so that responses to an earlier process of this node match no call."""
         self.request_ids: Final = RequestIdGenerator(store, group)
         self._pending: dict[int, _PendingCall] = {}
-        self._deadlines: Final[Deadlines[int]] = Deadlines()
-        """The deadlines of all pending calls, by call id."""
+        self.deadlines: Final = DeadlineQueue(self._expire)
         self._leader: NodeId | None = None
         self._large_in_flight: Final[dict[int, int]] = {}
         """Maps the id of each large call in flight to a remote leader to its size in bytes."""
@@ -142,13 +141,13 @@ class LeaderForwarder:
         pending = self._pending[call_id] = _PendingCall(
             call_id, target, call, key, deadline_ms, is_retry, on_result, ids_left
         )
-        self._deadlines.add(call_id, deadline_ms)
+        self.deadlines.add(pending, deadline_ms / 1000)
         self._send(pending)
 
     def _complete(self, pending: _PendingCall, attempt: int, result: RequestResult) -> None:
         """Deliver the result of a call's latest attempt, or restart the call if its generated id was too old."""
-        if attempt == pending.attempts and self._deadlines.remove(pending.call_id):
-            del self._pending[pending.call_id]
+        if attempt == pending.attempts and self._pending.pop(pending.call_id, None) is not None:
+            self.deadlines.remove(pending, pending.deadline_ms / 1000)
             self._release_capacity(pending.call_id)
             if attempt > 1 and result.problem is not None and result.problem.code == "too_old":
                 # An earlier attempt may have been executed, and its result may have been evicted since.
@@ -228,18 +227,18 @@ class LeaderForwarder:
         if pending is not None:
             self._complete(pending, response.attempt, RequestResult(response.value, response.problem, response.token))
 
-    def tick(self, now_ms: int) -> None:
-        """Fail the calls whose deadlines have passed, and resend those that have had no response."""
-        expired = self._deadlines.expired(now_ms)
-        for call_id in expired:
-            self._large_queue.pop(call_id, None)  # dequeue all of them first, or completing one would send the next
-        for call_id in expired:
-            pending = self._pending[call_id]
+    def _expire(self, expired: list[_PendingCall]) -> None:
+        for pending in expired:
+            self._large_queue.pop(pending.call_id, None)  # all of them first, or completing one would send the next
+        for pending in expired:
             reason = (
                 "there is no leader" if self._leader is None else "too many large calls are in flight to the leader"
             )
             was_never_sent = pending.sent_ms is None and not pending.is_retry
             self._complete(pending, pending.attempts, unavailable(reason) if was_never_sent else outcome_unknown())
+
+    def tick(self, now_ms: int) -> None:
+        """Resend the calls that have had no response."""
         if now_ms < self._next_resend_ms:
             return
         self._next_resend_ms = now_ms + RESEND_INTERVAL_MS

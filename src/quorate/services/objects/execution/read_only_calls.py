@@ -8,8 +8,8 @@ from functools import partial
 from typing import Final
 
 from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
+from quorate.runtime.deadlines import DeadlineQueue
 from quorate.services.api import Group, ReadInfo, ReadOptions
-from quorate.services.objects.execution.deadlines import Deadlines
 from quorate.services.objects.execution.json_cache import JsonCache
 from quorate.services.objects.execution.result import RequestResult, unavailable
 from quorate.services.objects.store.commands import object_key
@@ -24,19 +24,22 @@ READ_RETRY_DELAY_S: Final = 0.05
 class _PendingRead:
     """A read-only call on a replicated object that is waiting for a consistency check or for the worker."""
 
-    __slots__ = ("call", "on_result", "read_options", "target")
+    __slots__ = ("call", "deadline_s", "is_done", "on_result", "read_options", "target")
 
     def __init__(
         self,
         target: ObjectName,
         call: Call,
         read_options: ReadOptions,
+        deadline_s: float,
         on_result: Callable[[RequestResult | None], None],
     ) -> None:
         self.target = target
         self.call = call
         self.read_options = read_options
+        self.deadline_s = deadline_s
         self.on_result = on_result
+        self.is_done = False
 
 
 class ReadOnlyCalls:
@@ -46,7 +49,7 @@ class ReadOnlyCalls:
         self._store: Final = store
         self._group: Final = group
         self._worker: Final = worker
-        self._pending: Final[Deadlines[_PendingRead]] = Deadlines()
+        self.deadlines: Final = DeadlineQueue(self._expire)
         self._json_cache: Final = JsonCache()
 
     def submit(
@@ -61,25 +64,27 @@ class ReadOnlyCalls:
 
         `on_result` receives None if the call has effects and must go to the leader instead.
         """
-        read = _PendingRead(target, call, read_options, on_result)
-        self._pending.add(read, self._group.now_ms() + int(timeout_s * 1000))
+        read = _PendingRead(target, call, read_options, self._group.now_ms() / 1000 + timeout_s, on_result)
+        self.deadlines.add(read, read.deadline_s)
         self._await_consistency(read)
 
-    def tick(self, now_ms: int) -> None:
-        for read in self._pending.expired(now_ms):
+    def _expire(self, reads: list[_PendingRead]) -> None:
+        for read in reads:
             self._respond(
                 read, unavailable("the requested consistency level could not be confirmed before the deadline")
             )
 
     def _respond(self, read: _PendingRead, result: RequestResult | None) -> None:
-        if self._pending.remove(read):
+        if not read.is_done:
+            read.is_done = True
+            self.deadlines.remove(read, read.deadline_s)
             read.on_result(result)
 
     def _await_consistency(self, read: _PendingRead) -> None:
         self._group.read(read.read_options, partial(self._on_readable, read))
 
     def _on_readable(self, read: _PendingRead, read_info: ReadInfo | None) -> None:
-        if read not in self._pending:
+        if read.is_done:
             return
         if read_info is None:
             # Another leader may be elected before the deadline.
@@ -99,7 +104,7 @@ class ReadOnlyCalls:
         self, read: _PendingRead, row: Row | None, read_info: ReadInfo, response: BatchResult | None
     ) -> None:
         if response is None:
-            if read in self._pending:
+            if not read.is_done:
                 self._send_to_worker(read, row, read_info)
         elif response.problem is not None:
             self._respond(read, RequestResult(problem=response.problem))

@@ -17,11 +17,10 @@ MAX_STALE_SLOTS: Final = 256
 
 
 class DeadlineQueue(Generic[T]):
-    """Tracks the deadlines of in-flight gRPC calls with one timer, and calls `on_expired(item)` when one passes."""
+    """Tracks the deadlines of in-flight calls with one timer, and passes the calls that expire to `on_expired`."""
 
-    def __init__(self, on_expired: Callable[[T], None]) -> None:
+    def __init__(self, on_expired: Callable[[list[T]], None]) -> None:
         self._on_expired = on_expired
-        self._loop = asyncio.get_running_loop()
         self._slots: dict[int, dict[T, None]] = {}
         self._slot_heap: list[int] = []
         """Min-heap of the keys of `_slots`. It may also contain stale keys of slots that were deleted."""
@@ -64,13 +63,14 @@ class DeadlineQueue(Generic[T]):
         if self._timer is not None:
             self._timer.cancel()
         self._timer_slot = self._slot_heap[0]
-        self._timer = self._loop.call_at(self._timer_slot / SLOTS_PER_S, self._expire_due)
+        self._timer = asyncio.get_running_loop().call_at(self._timer_slot / SLOTS_PER_S, self._expire_due)
 
     def _expire_due(self) -> None:
         self._timer = None
-        now_s = self._loop.time()
+        now_s = asyncio.get_running_loop().time()
+        expired: list[T] = []
         while self._slot_heap and self._slot_heap[0] / SLOTS_PER_S <= now_s:
-            for item in self._slots.pop(heapq.heappop(self._slot_heap), ()):
-                self._on_expired(item)
-        if self._slot_heap and self._timer is None:
+            expired.extend(self._slots.pop(heapq.heappop(self._slot_heap), ()))
+        if self._slot_heap:
             self._arm_timer()
+        self._on_expired(expired)

@@ -1,4 +1,4 @@
-"""Tests for the queue of gRPC call deadlines, in simulated time."""
+"""Tests for the queue of call deadlines, in simulated time."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.net.grpc.deadlines import MAX_STALE_SLOTS, DeadlineQueue
+from quorate.runtime.deadlines import MAX_STALE_SLOTS, DeadlineQueue
 from quorate.simulation.runtime.scheduler import Simulation
 
 
@@ -24,7 +24,7 @@ def test_remaining_deadlines_expire_once_and_never_early(plan: list[tuple[float,
     async def work() -> None:
         loop = asyncio.get_running_loop()
         expired: list[tuple[int, float]] = []
-        deadlines = DeadlineQueue[int](lambda item: expired.append((item, loop.time())))
+        deadlines = DeadlineQueue[int](lambda items: expired.extend((item, loop.time()) for item in items))
         start_s = loop.time()
         for item, (delay_s, _) in enumerate(plan):
             deadlines.add(item, start_s + delay_s)
@@ -43,7 +43,7 @@ def test_earlier_deadline_expires_first_even_if_added_later() -> None:
     async def work() -> None:
         loop = asyncio.get_running_loop()
         expired: list[str] = []
-        deadlines = DeadlineQueue[str](expired.append)
+        deadlines = DeadlineQueue[str](expired.extend)
         now_s = loop.time()
         deadlines.add("late", now_s + 2)
         deadlines.add("early", now_s + 1)
