@@ -30,7 +30,6 @@ from typing import Final
 MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
     {
         "quorate_net": (
-            "quorate.net.framing",
             "quorate.net.grpc.framing",
             "quorate.net.grpc.server.call",
             "quorate.net.grpc.server.connection",
@@ -46,6 +45,7 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.net.peer.transport",
             "quorate.net.server.input_scheduler",
             "quorate.runtime.deadlines",
+            "quorate.runtime.framing",
             "quorate.runtime.memory",
             "quorate.runtime.scheduler",
         ),

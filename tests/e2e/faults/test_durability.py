@@ -26,7 +26,7 @@ from quorate.consensus.raft.hard_state import encode_hard_state
 from quorate.consensus.raft.messages import AppendEntriesResponse, RequestVote, RequestVoteResponse
 from quorate.consensus.zab import hard_state as zab_state
 from quorate.consensus.zab import messages as zab
-from quorate.net.framing import FrameEncoder
+from quorate.runtime.framing import FrameEncoder
 from quorate.storage.wal.format import RECORDS_BLOCK, SEGMENT_HEADER_BYTES, BlockBuilder
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster
 from tests.support.e2e.durability_checker import DurabilityReport, TrackedWrites, check_trace

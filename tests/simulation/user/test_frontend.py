@@ -12,7 +12,7 @@ from examples.simulate_counter import Counter
 
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.errors import OutcomeUnknown, Refused
-from quorate.net.framing import FrameDecoder
+from quorate.runtime.framing import FrameDecoder
 from quorate.runtime.random_source import RandomSource
 from quorate.services.api import FrontendConfig, RejectReason
 from quorate.services.settings import ClientLimits

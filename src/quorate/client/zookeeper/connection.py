@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final, cast
 
 from quorate.client.zookeeper.errors import ConnectionLoss
-from quorate.net.framing import FrameDecoder, FrameError, with_length
+from quorate.runtime.framing import FrameDecoder, FrameError, with_length
 from quorate.wire.zookeeper.jute import JuteError, JuteReader
 from quorate.wire.zookeeper.protocol import (
     NOTIFICATION_XID,

@@ -9,12 +9,12 @@ from typing import Final
 
 import msgspec
 
-from quorate.net.framing import FrameEncoder
 from quorate.net.peer.connection import HANDSHAKE_TIMEOUT_S, MAX_HANDSHAKE_FRAME_BYTES, read_frame
 from quorate.net.peer.handshake import Handshake, NodeTls
 from quorate.net.peer.handshake_messages import ConnectionPurpose, Hello
 from quorate.net.peer.shared_secret_auth import AuthRequest, AuthResponse, ClientAuthenticator
 from quorate.net.tls.credentials import TlsContext
+from quorate.runtime.framing import FrameEncoder
 from quorate.security.principal import Principal, principal_of
 
 TLS_MISMATCH_ERRORS: Final = (ssl.SSLError, ConnectionResetError, ConnectionAbortedError, EOFError)

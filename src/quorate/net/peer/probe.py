@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from quorate.net.framing import FrameError
 from quorate.net.peer.dialer import dial
 from quorate.net.peer.handshake import Handshake, parse_probe_reply
 from quorate.net.peer.handshake_messages import ANY_NODE, ConnectionPurpose, HandshakeError, NodeInfo
+from quorate.runtime.framing import FrameError
 from quorate.security.principal import principal_of
 
 

@@ -13,7 +13,6 @@ import logging
 import ssl
 from typing import Any, cast
 
-from quorate.net.framing import KEEP_ALIVE, FrameEncoder, FrameError
 from quorate.net.peer.connection import (
     HANDSHAKE_TIMEOUT_S,
     IDLE_TIMEOUT_S,
@@ -25,6 +24,7 @@ from quorate.net.peer.dialer import TLS_MISMATCH_ERRORS, ClientHandshake, dial_c
 from quorate.net.peer.handshake import Handshake, NodeTls
 from quorate.net.peer.handshake_messages import ConnectionPurpose, HandshakeError
 from quorate.net.tls.credentials import TlsContext
+from quorate.runtime.framing import KEEP_ALIVE, FrameEncoder, FrameError
 from quorate.security.principal import principal_of
 
 _log = logging.getLogger(__name__)

@@ -18,10 +18,10 @@ import msgspec
 from quorate.consensus.api.membership import CONFIG_PREFIX
 from quorate.consensus.api.replica import ConsensusProtocol, Message
 from quorate.consensus.common.validation import MAX_TERM_OR_INDEX
-from quorate.net.framing import FrameError
 from quorate.node.monitoring.event_log import ClusterEvent
 from quorate.runtime import format_version
 from quorate.runtime.format_version import NEWEST, UNVERSIONED, UnknownFormatError
+from quorate.runtime.framing import FrameError
 
 MAX_CACHED_PAYLOADS: Final = 16
 """The number of decoded payloads to cache between their arrival and their application. Older ones are decoded again."""

@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from struct import Struct
 from typing import Any, Final, cast
 
 import msgspec
 
-LENGTH_BYTES: Final = 4
-HEADER_BYTES: Final = LENGTH_BYTES + 5
-"""The length prefix plus the array header. Both are filled in when the batch is flushed."""
+from quorate.runtime.framing import HEADER_BYTES, FrameDecoder
+
+BATCH_HEADER: Final = Struct(">IcI")
+"""The length prefix and the array header, which are filled in when the batch is flushed."""
 ARRAY32_MARKER: Final = b"\xdd"
 """The MessagePack marker for an array with a four-byte length."""
 FLUSH_MESSAGES: Final = 32
@@ -31,7 +33,7 @@ class WorkerPipe(asyncio.Protocol):
         self._on_message = on_message
         self._on_closed = on_closed
         self._transport: asyncio.Transport | None = None
-        self._receive_buffer = bytearray()
+        self._frames = FrameDecoder()
         self._send_buffer = bytearray()
         self._buffered_count = 0
 
@@ -43,24 +45,15 @@ class WorkerPipe(asyncio.Protocol):
         self._on_closed()
 
     def data_received(self, data: bytes) -> None:
-        buffer = self._receive_buffer
-        buffer += data
-        offset, end = 0, len(buffer)
-        while offset + LENGTH_BYTES <= end:
-            frame_end = offset + LENGTH_BYTES + int.from_bytes(buffer[offset : offset + LENGTH_BYTES], "little")
-            if frame_end > end:
-                break
-            messages = self._decode(bytes(buffer[offset + LENGTH_BYTES : frame_end]))
-            offset = frame_end
-            for message in messages:
+        for frame in self._frames.feed(data):
+            for message in self._decode(frame):
                 self._on_message(message)
-        del buffer[:offset]
 
     def send(self, message: Any) -> None:
         """Add a message to the current batch. It is dropped if the connection is closed."""
         buffer = self._send_buffer
         if not buffer:
-            buffer += bytes(HEADER_BYTES)
+            buffer += bytes(BATCH_HEADER.size)
             asyncio.get_running_loop().call_soon(self._flush)
         self._encode_into(message, buffer, len(buffer))
         self._buffered_count += 1
@@ -71,8 +64,7 @@ class WorkerPipe(asyncio.Protocol):
         buffer, self._send_buffer = self._send_buffer, bytearray()
         count, self._buffered_count = self._buffered_count, 0
         if count and self._transport is not None:
-            length = len(buffer) - LENGTH_BYTES
-            buffer[:HEADER_BYTES] = length.to_bytes(LENGTH_BYTES, "little") + ARRAY32_MARKER + count.to_bytes(4, "big")
+            BATCH_HEADER.pack_into(buffer, 0, len(buffer) - HEADER_BYTES, ARRAY32_MARKER, count)
             self._transport.write(buffer)
 
     def close(self) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from struct import Struct
 from typing import Final
 
-from quorate.net.framing import FrameDecoder, with_length
+from quorate.runtime.framing import FrameDecoder, with_length
 
 REQUEST_HEADER: Final = Struct(">Q")
 REPLY_HEADER: Final = Struct(">QB")

@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Final, cast
 
 from quorate.errors import OutcomeUnknown, Refused
-from quorate.net.framing import FrameDecoder
+from quorate.runtime.framing import FrameDecoder
 from quorate.runtime.random_source import RandomSource
 from quorate.simulation.harness.framed_wire import REPLY_HEADER, ReplyStatus, encode_request
 

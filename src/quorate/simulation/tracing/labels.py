@@ -20,9 +20,9 @@ from quorate.consensus.paxos.ballots import owner_of, round_of
 from quorate.consensus.raft import messages as raft
 from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import messages as zab
-from quorate.net.framing import HEADER_BYTES
 from quorate.net.http2 import frames
 from quorate.node.replication.messages import Forward, NodeHeartbeat, ReplicaEnvelope, frame_decoder
+from quorate.runtime.framing import HEADER_BYTES
 from quorate.services.membership.directory import FIRST_CREATED_GROUP
 from quorate.wire.zookeeper.protocol import NOTIFICATION_XID, PING_XID, REPLY_HEADER, REQUEST_HEADER, Op
 

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import Final, cast
 
 from quorate.consensus.api.replica import NodeId
-from quorate.net.framing import FrameDecoder, FrameError
 from quorate.node.group_manager import NoFrontend
+from quorate.runtime.framing import FrameDecoder, FrameError
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.simulation.harness.framed_wire import REQUEST_HEADER, ReplyStatus, encode_reply
 

@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.net.framing import FrameEncoder
 from quorate.net.peer.handshake import Handshake, make_hello
 from quorate.net.peer.handshake_messages import ANY_NODE, ConnectionPurpose, HandshakeError
 from quorate.net.peer.probe import probe
@@ -22,6 +21,7 @@ from quorate.net.peer.shared_secret_auth import (
     ServerAuthenticator,
     SharedSecret,
 )
+from quorate.runtime.framing import FrameEncoder
 from quorate.simulation.runtime.machine import Machine
 from quorate.simulation.runtime.scheduler import Simulation
 from tests.support.net.fake_peer_admission import FakePeerAdmission, identity

@@ -10,7 +10,6 @@ from random import Random
 import msgspec
 import pytest
 
-from quorate.net.framing import FrameEncoder
 from quorate.net.peer.connection import Direction
 from quorate.net.peer.handshake import Handshake
 from quorate.net.peer.handshake_messages import ConnectionPurpose, HelloAck
@@ -23,6 +22,7 @@ from quorate.net.peer.snapshot_transfer import (
     send_snapshot,
 )
 from quorate.net.server.input_scheduler import InputScheduler
+from quorate.runtime.framing import FrameEncoder
 from quorate.runtime.memory import MemoryBudget
 from quorate.runtime.scheduler import Scheduler
 from quorate.simulation.runtime.disk import SimulatedDisk

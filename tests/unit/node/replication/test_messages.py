@@ -16,7 +16,6 @@ from quorate.consensus.paxos import messages as paxos
 from quorate.consensus.raft import messages as raft
 from quorate.consensus.registry import PROTOCOLS
 from quorate.consensus.zab import messages as zab
-from quorate.net.framing import FrameError
 from quorate.node.replication.messages import (
     MAX_CACHED_PAYLOADS,
     AppliedIndexes,
@@ -34,6 +33,7 @@ from quorate.node.replication.messages import (
     ServiceMessage,
 )
 from quorate.runtime import format_version
+from quorate.runtime.framing import FrameError
 from quorate.simulation.harness.cluster import SERVICE_GROUP
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, cast
 
-from quorate.net.framing import FrameDecoder
+from quorate.runtime.framing import FrameDecoder
 from quorate.services.common.browse import HOLDER_CHANGED
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.services.zookeeper.store.store import Store

@@ -10,8 +10,8 @@ from typing import Final, cast
 
 import msgspec
 
-from quorate.net.framing import FrameDecoder, FrameError
 from quorate.objects.protocol.messages import ObjectName, Problem
+from quorate.runtime.framing import FrameDecoder, FrameError
 from quorate.services.api import ConsistencyLevel, FrontendConfig, ReadOptions
 from quorate.services.objects.frontend import ObjectsFrontend
 from quorate.simulation.harness.framed_wire import REQUEST_HEADER, ReplyStatus, encode_reply

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.net.framing import KEEP_ALIVE, FrameDecoder, FrameEncoder, FrameError, with_length
+from quorate.runtime.framing import KEEP_ALIVE, FrameDecoder, FrameEncoder, FrameError, with_length
 
 
 @given(
