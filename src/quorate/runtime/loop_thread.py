@@ -17,31 +17,54 @@ class LoopThread:
     """Runs an event loop on a daemon thread from construction until `close` is called."""
 
     def __init__(self, name: str, factory: Callable[[], asyncio.AbstractEventLoop] | None = None) -> None:
-        self._loop = new_background_loop(factory)
-        self._thread = threading.Thread(target=self._loop.run_forever, name=name, daemon=True)
+        self.loop = new_background_loop(factory)
+        self._thread = threading.Thread(target=_run_loop, args=[self.loop], name=name, daemon=True)
         self._thread.start()
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller runs in the loop's thread."""
+        return threading.current_thread() is self._thread
 
     def submit(self, coroutine: Coroutine[Any, Any, R]) -> Future[R]:
         """Start `coroutine` on the loop."""
-        return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+        return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
 
     def call(self, coroutine: Coroutine[Any, Any, R]) -> R:
         """Run `coroutine` on the loop, block until it finishes, and return its result or raise its exception."""
         return self.submit(coroutine).result()
 
-    def close(self, cleanup: Coroutine[Any, Any, None] | None = None) -> None:
-        """Run `cleanup` and stop the thread. The default cleanup cancels all tasks and shuts down the executor."""
+    def close(self, cleanup: Coroutine[Any, Any, None] | None = None, timeout_s: float | None = None) -> None:
+        """Run `cleanup`, cancel the remaining tasks and stop the thread, waiting up to `timeout_s` for each.
+
+        Without `cleanup`, the executor is shut down too. In the loop's own thread, this returns immediately and the
+        shutdown continues in the background.
+        """
+        shutdown = self.submit(_shutdown(cleanup))
+        if self.is_current:
+            shutdown.add_done_callback(lambda _: self.loop.stop())
+            return
         try:
-            self.call(cleanup or _cancel_all_tasks())
+            shutdown.result(timeout_s)
         finally:
-            self._loop.call_soon_threadsafe(self._loop.stop)
-            self._thread.join()
-            self._loop.close()
+            self.loop.call_soon_threadsafe(self.loop.stop)
+            self._thread.join(timeout_s)
 
 
-async def _cancel_all_tasks() -> None:
+def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
+    try:
+        loop.run_forever()
+    finally:
+        loop.close()
+
+
+async def _shutdown(cleanup: Coroutine[Any, Any, None] | None) -> None:
+    if cleanup is not None:
+        await cleanup
     tasks = asyncio.all_tasks() - {asyncio.current_task()}
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
-    await asyncio.get_running_loop().shutdown_default_executor()
+    await asyncio.get_running_loop().shutdown_asyncgens()
+    if cleanup is None:
+        await asyncio.get_running_loop().shutdown_default_executor()

@@ -68,7 +68,7 @@ def test_server_hang_during_wait_raises_unavailable(quorate_server: quorate.Serv
             # The connection stays open, so only an unanswered request reveals the outage.
             assert quorate_server._thread is not None
             resume = threading.Event()
-            quorate_server._thread._loop.call_soon_threadsafe(resume.wait)
+            quorate_server._thread.loop.call_soon_threadsafe(resume.wait)
             try:
                 await assert_unavailable(*waits)
             finally:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, Protocol, TypeVar, cast
 
 from quorate.errors import ClientClosed, LockLost
-from quorate.runtime.background_loop import new_background_loop
+from quorate.runtime.loop_thread import LoopThread
 
 R = TypeVar("R")
 CANCEL_TIMEOUT_S: Final = 5.0
@@ -128,8 +128,7 @@ class Portal:
         self._callers = _PortalThreadLocal()
         self._lock = threading.RLock()  # reentrant, because a signal handler may make a call while its thread holds it
         self._guard_owners: dict[Guard, _PortalThreadState] = {}
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._thread: threading.Thread | None = None
+        self._thread: LoopThread | None = None
         self._closed = False
 
     # --- calls -------------------------------------------------------------------------------
@@ -175,11 +174,11 @@ class Portal:
 
     def call_soon(self, callback: Callable[[], object]) -> bool:
         """Schedule `callback` in the loop's thread.  Return False if this process has no running loop."""
-        if self._loop is not None and self.is_current_process:
+        if self._thread is not None and self.is_current_process:
             try:
-                self._loop.call_soon_threadsafe(callback)
+                self._thread.loop.call_soon_threadsafe(callback)
             except RuntimeError:
-                if not self._loop.is_closed():
+                if not self._thread.loop.is_closed():
                     raise  # the error came from a signal handler
             else:
                 return True
@@ -200,17 +199,14 @@ class Portal:
     def _ensure_loop(self) -> asyncio.AbstractEventLoop:
         if self._closed:
             raise ClientClosed("the client is closed")
-        if threading.current_thread() is self._thread:
+        if self._thread is None:
+            self._thread = LoopThread("quorate")
+        elif self._thread.is_current:
             raise RuntimeError(
                 "a callback runs in the client's own thread and must not make blocking calls to the client: start a "
                 "thread"
             )
-        if self._loop is None:
-            loop = new_background_loop()
-            self._thread = threading.Thread(target=_run_loop, args=[loop], name="quorate", daemon=True)
-            self._thread.start()
-            self._loop = loop
-        return self._loop
+        return self._thread.loop
 
     def run_cleanup(self, coroutine: Coroutine[Any, Any, R]) -> R:
         """Run `coroutine` like `run`, but even if a guard was lost. Use it for the cleanup at the end of a block."""
@@ -258,34 +254,6 @@ class Portal:
         if not self.is_current_process:
             return
         with self._lock:
-            loop, thread = self._loop, self._thread
-            if self._closed or loop is None or thread is None:
-                self._closed = True
-                return
-            self._closed = True
-        shutdown = asyncio.run_coroutine_threadsafe(_shutdown(cleanup()), loop)
-        if threading.current_thread() is thread:
-            shutdown.add_done_callback(lambda _: loop.stop())
-            return
-        try:
-            shutdown.result(CANCEL_TIMEOUT_S)
-        finally:
-            loop.call_soon_threadsafe(loop.stop)
-            thread.join(CANCEL_TIMEOUT_S)
-
-
-def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
-    try:
-        loop.run_forever()
-    finally:
-        loop.close()
-
-
-async def _shutdown(cleanup: Coroutine[Any, Any, None]) -> None:
-    await cleanup
-    remaining_tasks = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in remaining_tasks:
-        task.cancel()
-    if remaining_tasks:
-        await asyncio.wait(remaining_tasks)
-    await asyncio.get_running_loop().shutdown_asyncgens()
+            was_closed, self._closed = self._closed, True
+        if not was_closed and self._thread is not None:
+            self._thread.close(cleanup(), CANCEL_TIMEOUT_S)

@@ -67,8 +67,8 @@ def test_call_cancelled_as_it_starts_does_not_hang() -> None:
     with in_threads(lambda: portal.run(block()), call):
         while not threads or threads[0].call is None:
             pass
-        loop = portal._loop
-        assert loop is not None
+        assert portal._thread is not None
+        loop = portal._thread.loop
         # The call starts and is cancelled in the same event loop iteration.
         loop.call_soon_threadsafe(threads[0].call.cancel)
         resume.set()
