@@ -21,7 +21,7 @@ from typing import Any, Protocol, TypeAlias
 import msgspec
 
 from quorate.consensus.api.records import RecoveredState
-from quorate.consensus.api.replica import ConsensusProtocol, Leadership, NodeId, ReplicaConfig
+from quorate.consensus.api.replica import ConsensusProtocol, ReplicaConfig
 from quorate.consensus.paxos import flexible
 from quorate.node.config.address import Address
 from quorate.node.config.config import NodeConfig
@@ -39,7 +39,8 @@ from quorate.node.replication.outbox import Outbox
 from quorate.node.replication.snapshot_header import SnapshotHeader
 from quorate.node.replication.snapshotter import Snapshotter
 from quorate.runtime.memory import WRITES, MemoryBudget
-from quorate.services.api import FrontendConfig, RejectReason, Service
+from quorate.services.api import FrontendConfig, Service
+from quorate.services.frontends import NoFrontend
 from quorate.services.membership.directory import FIRST_CREATED_GROUP, GroupDirectory, GroupRecord, replica_identity
 from quorate.services.membership.store import ClusterStore
 from quorate.storage.datadir.metadata import IdentityMismatchError
@@ -444,37 +445,3 @@ def resolve_protocol(name: str, protocols: Mapping[str, ConsensusProtocol]) -> C
     """Return the protocol called `name`. A name with quorum sizes, such as `paxos:4+2`, selects Flexible Paxos."""
     sizes = quorum_sizes(name)
     return protocols[name] if sizes is None or name in protocols else replace(flexible(*sizes), name=name)
-
-
-class NoFrontend:
-    """The `Frontend` of a replica that has no clients on this node. It ignores every event."""
-
-    def __init__(self, *factory_arguments: object) -> None: ...
-
-    async def start(self) -> None: ...
-
-    async def open(self) -> None: ...
-
-    async def stop(self) -> None: ...
-
-    def on_applied(self, results: Sequence[Any], waiters: Sequence[Any] | None) -> None: ...
-
-    def on_rejected(self, waiters: Sequence[Any], reason: RejectReason) -> None: ...
-
-    def on_outcome_unknown(self, waiters: Sequence[Any]) -> None: ...
-
-    def on_restored(self) -> None: ...
-
-    def on_leadership_change(self, leadership: Leadership) -> None: ...
-
-    def on_message(self, sender: NodeId, message: bytes) -> None: ...
-
-    def tick(self, now_ms: int) -> None: ...
-
-    def is_idle(self) -> bool:
-        return True
-
-    def stats(self) -> dict[str, int]:
-        return {}
-
-    def data_browser(self) -> None: ...

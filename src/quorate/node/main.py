@@ -15,7 +15,7 @@ from functools import partial
 
 from quorate.node.config.address import Address, wildcard_mismatch
 from quorate.node.config.config import NodeConfig, enable_problem
-from quorate.node.group_manager import HostedService, NoFrontend
+from quorate.node.group_manager import HostedService
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.host.fd_limit import fit_connections_to_fd_limit
 from quorate.node.host.gc_tuning import GcScheduler, tune_collector
@@ -30,6 +30,7 @@ from quorate.runtime.format_version import UnknownFormatError
 from quorate.runtime.log_config import configure_logging
 from quorate.services.api import Service
 from quorate.services.config import ServiceContext
+from quorate.services.frontends import NoFrontend
 from quorate.services.registry import SERVICES
 from quorate.storage.datadir.metadata import IdentityMismatchError
 from quorate.storage.disk.api import Disk

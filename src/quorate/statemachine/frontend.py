@@ -6,15 +6,16 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
-from quorate.consensus.api.replica import Leadership, NodeId
+from quorate.consensus.api.replica import Leadership
 from quorate.errors import OutcomeUnknown, Refused
 from quorate.services.api import Group, ReadInfo, ReadOptions, RejectReason
+from quorate.services.frontends import FutureFrontend
 from quorate.statemachine.store import CommandFailure, Result
 
 Waiter: TypeAlias = "asyncio.Future[Result]"
 
 
-class InProcessFrontend:
+class InProcessFrontend(FutureFrontend[Result]):
     """Submits in-process callers' commands and reads to a replicated `StateMachine`, and resolves their futures.
 
     It never reads the state of the store.
@@ -30,13 +31,12 @@ class InProcessFrontend:
             on_change: Called after commands are applied or a snapshot is installed.
             on_leadership: Called with the new leadership whenever it changes.
         """
-        self.group = group
+        super().__init__(group)
         self._on_change = on_change
         self._on_leadership = on_leadership
         self._has_capacity = asyncio.Event()
         """This event is set unless the commands are backlogged."""
         self._has_capacity.set()
-        self._in_flight = 0
         self._pending_reads: dict[asyncio.Future[ReadInfo | None], None] = {}
         self._stopped = False
 
@@ -50,10 +50,7 @@ class InProcessFrontend:
             await self._has_capacity.wait()
         if self._stopped:
             raise _rejection_error(RejectReason.STOPPING)
-        future: Waiter = asyncio.get_running_loop().create_future()
-        self._in_flight += 1
-        self.group.submit([command], [future])
-        return await future
+        return await self._submit(command)
 
     async def read(self, options: ReadOptions) -> ReadInfo | None:
         """Wait until the local state satisfies `options`. Return `None` if no leader could confirm that it does."""
@@ -71,9 +68,6 @@ class InProcessFrontend:
         """Report the initial state, which the store has restored by now. There are no listeners to start."""
         self._on_change()
 
-    async def open(self) -> None:
-        """Do nothing, because there are no network clients to admit."""
-
     async def stop(self) -> None:
         """Wake all waiting callers.
 
@@ -90,10 +84,8 @@ class InProcessFrontend:
             for result, waiter in zip(results, waiters, strict=True):
                 if isinstance(result, CommandFailure):
                     self._fail(waiter, result.error)
-                    continue
-                self._in_flight -= 1
-                if not waiter.done():
-                    waiter.set_result(result)
+                else:
+                    self._resolve(waiter, result)
         self._on_change()
 
     def on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
@@ -114,31 +106,6 @@ class InProcessFrontend:
 
     def on_leadership_change(self, leadership: Leadership) -> None:
         self._on_leadership(leadership)
-
-    def on_message(self, sender: NodeId, message: bytes) -> None:
-        raise ValueError("unexpected message: the in-process frontend does not exchange messages")
-
-    def tick(self, now_ms: int) -> None:
-        """Do nothing, because this frontend has no timers."""
-
-    def is_idle(self) -> bool:
-        return True
-
-    def stats(self) -> dict[str, int]:
-        return {"in_flight": self._in_flight}
-
-    def data_browser(self) -> None:
-        """Return `None`, because the console cannot browse a user's state machine."""
-
-    # --- internals -------------------------------------------------------------------------------------
-
-    def _fail(self, waiter: Waiter, error: Exception) -> None:
-        self._in_flight -= 1
-        if not waiter.done():
-            waiter.set_exception(error)
-            # Mark the exception as retrieved. The caller may have stopped waiting, which asyncio should not log as an
-            # error.
-            waiter.exception()
 
 
 def _rejection_error(reason: RejectReason) -> Refused:

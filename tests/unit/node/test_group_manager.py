@@ -16,11 +16,12 @@ from quorate.net.peer.handshake import LocalIdentity
 from quorate.node.admin.health import health, readyz
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.disaster_recovery import RecoveryOptions, inspect_data_dir, recover
-from quorate.node.group_manager import HostedService, NoFrontend
+from quorate.node.group_manager import HostedService
 from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import OpenedEnvelope, ServiceMessage
 from quorate.services.api import Service
+from quorate.services.frontends import NoFrontend
 from quorate.services.membership.commands import Add, AnyCommand, CreateGroup, DropGroup, Promote, Remove, SetReplicas
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
 from quorate.services.membership.store import ClusterStore, MembershipResult

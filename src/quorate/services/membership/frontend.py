@@ -12,8 +12,9 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
-from quorate.consensus.api.replica import Leadership, NodeId
+from quorate.consensus.api.replica import Leadership
 from quorate.services.api import FrontendConfig, Group, RejectReason
+from quorate.services.frontends import FutureFrontend
 from quorate.services.membership.commands import AnyCommand, encode
 from quorate.services.membership.store import ClusterStore, MembershipResult
 
@@ -35,20 +36,19 @@ class OutcomeUnknownError(Exception):
         super().__init__("the outcome of the change is unknown because the leader was lost; check the list of members")
 
 
-class ClusterFrontend:
+class ClusterFrontend(FutureFrontend[MembershipResult]):
     """Submits membership commands for the local node and notifies it of membership changes.
 
     It implements `quorate.services.api.Frontend`.
     """
 
     def __init__(self, store: ClusterStore, group: Group, config: FrontendConfig | None = None) -> None:
+        super().__init__(group)
         self.store = store
-        self.group = group
         self.change_listeners: list[Callable[[], None]] = []
         """Called without arguments after a batch has changed the state, and after a snapshot has replaced it."""
         self.leadership = group.leadership
         """This node's view of the cluster group's leadership."""
-        self._in_flight = 0
 
     def submit(self, command: AnyCommand) -> asyncio.Future[MembershipResult]:
         """Submit a command and return a future for its result.
@@ -57,30 +57,16 @@ class ClusterFrontend:
         `ChangeRejectedError` or `OutcomeUnknownError` if there is no result. Cancelling it does not withdraw the
         command.
         """
-        future: asyncio.Future[MembershipResult] = asyncio.get_running_loop().create_future()
-        self._in_flight += 1
-        self.group.submit([encode(command)], [future])
-        return future
+        return self._submit(encode(command))
 
     # --- services.api.Frontend ---------------------------------------------------------------
-
-    async def start(self) -> None:
-        """Do nothing, because this frontend has no listener."""
-
-    async def open(self) -> None:
-        """Do nothing, because no clients connect."""
-
-    async def stop(self) -> None:
-        """Do nothing, because the group has already completed or failed every command."""
 
     def on_applied(self, results: Sequence[MembershipResult], waiters: Sequence[Waiter] | None) -> None:
         if any(result.changed for result in results):
             self._notify_listeners()
         if waiters is not None:
             for result, waiter in zip(results, waiters, strict=True):
-                self._in_flight -= 1
-                if not waiter.done():
-                    waiter.set_result(result)
+                self._resolve(waiter, result)
 
     def on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
         for waiter in waiters:
@@ -96,30 +82,6 @@ class ClusterFrontend:
     def on_leadership_change(self, leadership: Leadership) -> None:
         self.leadership = leadership
 
-    def on_message(self, sender: NodeId, message: bytes) -> None:
-        raise ValueError("the cluster group's frontend does not accept messages")
-
-    def tick(self, now_ms: int) -> None:
-        """Do nothing, because this frontend has no timers."""
-
-    def is_idle(self) -> bool:
-        return True
-
-    def stats(self) -> dict[str, int]:
-        return {"in_flight": self._in_flight}
-
-    def data_browser(self) -> None:
-        """Return None, because the membership is not shown in the data browser."""
-
-    # --- internals ---------------------------------------------------------------------------
-
     def _notify_listeners(self) -> None:
         for callback in tuple(self.change_listeners):
             callback()
-
-    def _fail(self, waiter: Waiter, error: Exception) -> None:
-        self._in_flight -= 1
-        if not waiter.done():
-            waiter.set_exception(error)
-            # The caller may never await the future. Retrieve the exception so that asyncio does not log it.
-            waiter.exception()

@@ -12,10 +12,10 @@ from typing import Final, TypeAlias
 from zlib import crc32
 
 from quorate.consensus.api.replica import NodeId
-from quorate.node.group_manager import NoFrontend
 from quorate.runtime.format_version import UNVERSIONED
 from quorate.services.api import Group
 from quorate.services.common.snapshot_loaders import BlobLoader
+from quorate.services.frontends import NoFrontend
 from quorate.simulation.invariants.state_hash import StateHashChecker
 
 SCRATCH_SERVICE: Final = "scratch"

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from typing import Final, cast
 
 from quorate.consensus.api.replica import NodeId
-from quorate.node.group_manager import NoFrontend
 from quorate.runtime.framing import FrameDecoder, FrameError
 from quorate.services.api import FrontendConfig, Group, RejectReason
+from quorate.services.frontends import NoFrontend
 from quorate.simulation.harness.framed_wire import REQUEST_HEADER, ReplyStatus, encode_reply
 
 LOG: Final = logging.getLogger("quorate.statemachine")

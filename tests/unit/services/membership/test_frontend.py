@@ -149,7 +149,7 @@ def test_listeners_are_notified_of_remote_changes_and_snapshots() -> None:
     loader.finish()
     group.frontend.on_restored()
     assert notifications == [0, 1]
-    with pytest.raises(ValueError, match="does not accept messages"):
+    with pytest.raises(ValueError, match="does not exchange messages"):
         group.frontend.on_message(2, b"x")
 
 
