@@ -48,6 +48,7 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.runtime.framing",
             "quorate.runtime.memory",
             "quorate.runtime.scheduler",
+            "quorate.runtime.token_bucket",
         ),
         "quorate_node": (
             "quorate.node.replication.admission",

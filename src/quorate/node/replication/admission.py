@@ -23,6 +23,7 @@ from quorate.consensus.api.replica import NodeId, Replica
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import Batch
 from quorate.runtime.memory import WRITES, MemoryBudget
+from quorate.runtime.token_bucket import TokenBucket
 from quorate.services.api import Cost, CostFunction, Flows, RejectReason, Waiter
 
 LARGE_COMMAND_BYTES: Final = 32 << 10
@@ -132,8 +133,7 @@ class AdmissionController:
         """
         self._deferred: dict[Hashable, dict[Callable[[], None], None]] = {}
         """The callbacks of `defer_if_backlogged`, by flow."""
-        self._scan_tokens = SCAN_BURST
-        self._refilled_ms = now_ms()
+        self._scan_budget = TokenBucket(SCAN_BURST, 1000 * SCANNED_PER_MS)
         self.budget = MemoryBudget().for_use(WRITES)
         """Limits `queued_bytes`. The node substitutes the listener's budget before any command is submitted."""
         self.queued_bytes = 0
@@ -257,16 +257,14 @@ class AdmissionController:
         if not command.charge.lane.has_room(command.charge.cost):
             return False
         if command.scanned:
-            now_ms = self._now_ms()
-            self._scan_tokens = min(self._scan_tokens + (now_ms - self._refilled_ms) * SCANNED_PER_MS, SCAN_BURST)
-            self._refilled_ms = now_ms
-            if self._scan_tokens <= 0:
+            self._scan_budget.refill(self._now_ms() / 1000)
+            if self._scan_budget.tokens <= 0:
                 return False
         return len(command.data) < LARGE_COMMAND_BYTES or self._may_admit_large()
 
     def _admit_one(self, command: _Command) -> None:
         command.charge.lane.in_flight_cost += command.charge.cost
-        self._scan_tokens -= command.scanned
+        self._scan_budget.consume(command.scanned)
         self._admit([command.data], [command.waiter], command.term, command.charge)
 
     def release(self, charges: Sequence[Charge]) -> None:

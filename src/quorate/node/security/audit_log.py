@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 
 from quorate.node.config.config import NodeConfig
+from quorate.runtime.token_bucket import TokenBucket
 from quorate.security.principal import ANONYMOUS, Principal
 
 _log = logging.getLogger(__name__)
@@ -71,9 +72,7 @@ class AuditLog:
         self._flush_timer: asyncio.TimerHandle | None = None
         self._write_future: asyncio.Future[None] | None = None
         self._has_failed = False
-        self._denial_budget: float = DENIAL_BURST
-        """A token bucket for denial records, last refilled at `_budget_updated_s`."""
-        self._budget_updated_s = self._loop.time()
+        self._denial_budget = TokenBucket(DENIAL_BURST, DENIALS_PER_SECOND)
         if config.audit.file is not None:
             try:
                 os.close(_open_for_append(self._path))
@@ -113,15 +112,11 @@ class AuditLog:
         details: object = None,
     ) -> None:
         """Record a request that failed authentication or authorization, subject to the rate limit."""
-        now_s = self._loop.time()
-        self._denial_budget = min(
-            DENIAL_BURST, self._denial_budget + (now_s - self._budget_updated_s) * DENIALS_PER_SECOND
-        )
-        self._budget_updated_s = now_s
-        if self._denial_budget < 1:
+        self._denial_budget.refill(self._loop.time())
+        if self._denial_budget.tokens < 1:
             self._dropped += 1
             return
-        self._denial_budget -= 1
+        self._denial_budget.consume()
         self.record(listener, principal, remote_address, operation, details, reason)
 
     def record_rejected_connection(self, listener: str, address: object, reason: str) -> None:
