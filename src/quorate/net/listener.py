@@ -19,8 +19,8 @@ from quorate.net.server.input_scheduler import CLOSE_WORK, InputScheduler
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.net.tls.server import TlsAcceptor
 from quorate.runtime.log_throttle import RejectionLogThrottle
-from quorate.runtime.scheduler import TURN_WORK, Priority, Worker
-from quorate.runtime.steps import Steps
+from quorate.runtime.scheduler import Priority, Worker
+from quorate.runtime.steps import TURN_WORK, Steps
 
 _log = logging.getLogger(__name__)
 

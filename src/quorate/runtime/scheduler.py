@@ -21,7 +21,7 @@ from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from quorate.runtime.steps import Steps
+from quorate.runtime.steps import TURN_WORK, Steps
 
 T = TypeVar("T")
 
@@ -43,11 +43,9 @@ INLINE_SHARE_S: Final = 0.004
 """Time per iteration for handling small requests without queueing them. See `Scheduler.has_time`."""
 SHARES_S: Final = (0.004, 0.004, 0.002, 0.001)
 """Time per iteration for each `Priority`. The last two are short because a write needs several iterations."""
-TURN_S: Final = 0.00025
-"""A job keeps running until it has used this much time. A step should not take much more than a millisecond."""
 WORK_UNIT_S: Final = 1e-6
-TURN_WORK: Final = 250
-"""The units of work that use up a turn."""
+TURN_S: Final = TURN_WORK * WORK_UNIT_S
+"""A job keeps running until it has used this much time. A step should not take much more than a millisecond."""
 
 
 class Job:

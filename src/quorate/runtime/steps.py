@@ -13,7 +13,12 @@ from typing import Final, TypeAlias, TypeVar
 
 T = TypeVar("T")
 
-SORT_CHUNK_SIZE: Final = 2_000
+TURN_WORK: Final = 250
+"""The work of a typical step, which uses up one turn of the scheduler. It also sets where stores pause."""
+STEP_ITEMS: Final = 8 * TURN_WORK
+"""The keys or other small items that one step may scan, sort or encode in bulk. They take up to about 2 ms."""
+STEP_BYTES: Final = 1 << 20
+"""The bytes of values that one step may hash, measure or compare."""
 
 Steps: TypeAlias = Generator[int, None, T]
 """An incremental computation that yields units of work done and finally returns a `T`."""
@@ -39,14 +44,14 @@ def batches(items: Iterable[T], size: int) -> Iterator[list[T]]:
 def sort_keys(keys: Iterable[bytes], chunk_cost: int) -> Steps[list[bytes]]:
     """Sort `keys` incrementally with a merge sort, and return the sorted list.
 
-    Sorting `SORT_CHUNK_SIZE` keys counts as `chunk_cost` units of work. Each merge of two sorted runs is a single step,
+    Sorting `STEP_ITEMS` keys counts as `chunk_cost` units of work. Each merge of two sorted runs is a single step,
     which takes 20 ms for a million keys.
     """
     runs = []
-    for run in batches(keys, SORT_CHUNK_SIZE):
+    for run in batches(keys, STEP_ITEMS):
         run.sort()
         runs.append(run)
-        if len(run) == SORT_CHUNK_SIZE:
+        if len(run) == STEP_ITEMS:
             yield chunk_cost
     while len(runs) > 1:
         merged = []
@@ -58,6 +63,6 @@ def sort_keys(keys: Iterable[bytes], chunk_cost: int) -> Steps[list[bytes]]:
                 if not is_sorted:
                     run.sort()
             merged.append(run)
-            yield len(run) * chunk_cost // (4 * SORT_CHUNK_SIZE)
+            yield len(run) * chunk_cost // (4 * STEP_ITEMS)
         runs = merged
     return runs[0] if runs else []

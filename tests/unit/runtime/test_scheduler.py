@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
-from quorate.runtime.scheduler import INLINE_SHARE_S, SHARES_S, TURN_S, TURN_WORK, Priority, Scheduler, Worker
-from quorate.runtime.steps import Steps
+from quorate.runtime.scheduler import INLINE_SHARE_S, SHARES_S, TURN_S, Priority, Scheduler, Worker
+from quorate.runtime.steps import TURN_WORK, Steps
 
 
 class Loop:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
 from quorate.runtime import format_version
+
+SNAPSHOT_CHUNK_BYTES: Final = 128 << 10
+"""A writer ends a chunk with the item that brings it to this size, or after `STEP_ITEMS` items."""
 
 Header = TypeVar("Header")
 Chunk = TypeVar("Chunk")

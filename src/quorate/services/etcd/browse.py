@@ -17,6 +17,7 @@ from typing import Final
 from urllib.parse import unquote_to_bytes
 
 from quorate.runtime.scheduler import Priority, Scheduler
+from quorate.runtime.steps import STEP_ITEMS
 from quorate.services.common.browse import (
     HOLDER_CHANGED,
     MAX_CLAIMS_PER_QUEUE,
@@ -50,8 +51,6 @@ from quorate.services.etcd.watch.range_index import SINGLE_KEY, prefix_end
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 
-SCAN_BATCH_SIZE: Final = 2_000
-"""Keys to scan before yielding to the event loop. A batch takes less than half a millisecond."""
 DIRECTORY_BATCH_SIZE: Final = 20
 MAX_CLAIMS: Final = 50_000
 MAX_WATCHES: Final = 5_000
@@ -141,7 +140,7 @@ class EtcdBrowser:
 
     async def _search(self, directory: bytes, cursor: bytes, end: bytes | None, search: bytes) -> ListingPage:
         page = ListingPage([])
-        while keys := self._store.keys(cursor, end, SCAN_BATCH_SIZE):
+        while keys := self._store.keys(cursor, end, STEP_ITEMS):
             for key in keys:
                 if search in key[len(directory) :]:
                     if len(page.entries) == PAGE_SIZE:
@@ -208,7 +207,7 @@ class EtcdBrowser:
         for lease in [*self._store.leases.values()]:
             for key in islice([*lease.keys], MAX_CLAIMS - scanned):
                 scanned += 1
-                if scanned % SCAN_BATCH_SIZE == 0:
+                if scanned % STEP_ITEMS == 0:
                     await self._scheduler.turn(Priority.BACKGROUND, self)
                 version = self._store.get_at(key, self._store.revision)
                 if version is not None and (recipe := _recipe_of(version)) is not None:

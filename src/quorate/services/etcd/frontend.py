@@ -20,14 +20,14 @@ from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.grpc.api import Call, Method, ServerOptions, StreamingMethod, UnaryMethod
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.http1.server import HttpOptions, HttpServer
-from quorate.runtime.scheduler import TURN_WORK, Priority, Worker
-from quorate.runtime.steps import Steps
+from quorate.runtime.scheduler import Priority, Worker
+from quorate.runtime.steps import TURN_WORK, Steps
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.auth.passwords import PasswordHasher
 from quorate.services.etcd.auth.tokens import TokenProvider
 from quorate.services.etcd.browse import EtcdBrowser
-from quorate.services.etcd.common.config import ADMIN_METHOD, EtcdConfig
+from quorate.services.etcd.common.config import ADMIN_METHOD, GRPC_OVERHEAD_BYTES, EtcdConfig
 from quorate.services.etcd.common.response_header import HeaderWriter, etcd_cluster_id, etcd_member_id
 from quorate.services.etcd.gateway.gateway import Gateway
 from quorate.services.etcd.gateway.http_endpoints import HttpEndpoints
@@ -53,10 +53,6 @@ from quorate.services.etcd.store.result import Result
 from quorate.services.etcd.store.store import Store
 from quorate.services.etcd.watch import WatchManager
 
-GRPC_OVERHEAD_BYTES: Final = 512 << 10
-"""gRPC accepts messages this much larger than the largest command. Sizes in between fail with "request is too
-large".
-"""
 MAX_STREAMS: Final = 10_000
 """Concurrent streams per connection. The limit is high because some clients (jetcd) open one stream per watch, and etcd
 has no limit. Once it is reached, every new call on the connection has to wait for a watch to end.

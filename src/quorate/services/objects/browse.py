@@ -7,6 +7,7 @@ from typing import Final, Protocol
 
 from quorate.objects.protocol.messages import Catalogue, ObjectName
 from quorate.runtime.scheduler import Priority, Scheduler
+from quorate.runtime.steps import STEP_ITEMS
 from quorate.services.api import ConsistencyLevel, ReadOptions
 from quorate.services.common.browse import (
     MAX_VALUE_BYTES,
@@ -23,7 +24,7 @@ from quorate.services.objects.store.commands import object_key
 from quorate.services.objects.store.table import Row
 
 LOCAL_READ: Final = ReadOptions(ConsistencyLevel.EVENTUAL)
-SEARCH_BATCH_SIZE: Final = 1_000
+SEARCH_BATCH_SIZE: Final = STEP_ITEMS // 2
 
 
 class ObjectAccess(Protocol):

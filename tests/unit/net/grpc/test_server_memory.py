@@ -9,11 +9,11 @@ import pytest
 import uvloop
 
 from quorate.net.grpc.api import Call, ServerOptions, UnaryMethod
-from quorate.net.grpc.chunked_message import ChunkedMessage, DeferredPart
+from quorate.net.grpc.chunked_message import CHUNK_BYTES, ChunkedMessage, DeferredPart
 from quorate.net.grpc.framing import encode_message
 from quorate.net.grpc.server.call import ServerCall
 from quorate.net.grpc.server.connection import ServerConnection
-from quorate.net.grpc.server.large_responses import MAX_BYTES_PER_FLUSH
+from quorate.net.grpc.server.large_responses import MAX_CHUNKS_PER_FLUSH
 from quorate.net.grpc.server.server import GrpcServer
 from quorate.net.grpc.status import Code
 from quorate.net.http1.messages import text_response
@@ -75,7 +75,7 @@ def test_large_response_is_written_as_client_reads_it(monkeypatch: pytest.Monkey
             connection = harness.connection
             assert connection._large_responses.largest_bytes > 6_000_000
             assert connection._transport is not None
-            assert connection._transport.get_write_buffer_size() <= MAX_BYTES_PER_FLUSH + (1 << 16)
+            assert connection._transport.get_write_buffer_size() <= MAX_CHUNKS_PER_FLUSH * CHUNK_BYTES + (1 << 16)
             client.transport.resume_reading()
             await until(lambda: client.statuses() == ["0"])
             assert client.received_bytes == 5 + sum(map(len, parts))

@@ -65,8 +65,8 @@ from quorate.net.http2.events import (
     TrailersReceived,
 )
 from quorate.net.server.error_reporting import report_contained_error
-from quorate.runtime.scheduler import TURN_WORK, Job, Priority
-from quorate.runtime.steps import Steps
+from quorate.runtime.scheduler import Job, Priority
+from quorate.runtime.steps import TURN_WORK, Steps
 from quorate.security.principal import ANONYMOUS, principal_of
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from quorate.net.grpc.chunked_message import CHUNK_BYTES, ChunkedMessage
+from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.framing import PREFIX
 from quorate.net.grpc.server.request_headers import encode_trailers
 from quorate.net.grpc.status import GrpcError
@@ -18,7 +18,6 @@ from quorate.net.http2.connection import Http2Connection
 
 MAX_CHUNKS_PER_FLUSH: Final = 8
 """The chunks of one step, which are written to the socket together."""
-MAX_BYTES_PER_FLUSH: Final = MAX_CHUNKS_PER_FLUSH * CHUNK_BYTES
 
 
 class _StreamQueue:

@@ -19,7 +19,7 @@ from typing import Final, TypeAlias
 from google_crc32c import extend
 from msgspec.structs import replace
 
-from quorate.runtime.steps import Steps, sort_keys
+from quorate.runtime.steps import STEP_BYTES, TURN_WORK, Steps, sort_keys
 from quorate.services.etcd.backup.bbolt.writer import Bucket
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
 from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value
@@ -42,9 +42,6 @@ AUTH_ENABLED_KEY, AUTH_REVISION_KEY = b"authEnabled", b"authRevision"
 _LEASE: Final = Struct(">qq")
 """The lease ID, which is also its key in the bucket, and the TTL in seconds."""
 UINT64: Final = Struct(">Q")
-HASH_BATCH_SIZE: Final = 250
-HASH_BATCH_BYTES: Final = 1 << 20
-"""A step ends after the entry that brings its values to this size."""
 
 Entry: TypeAlias = tuple[bytes, bytes]
 
@@ -147,8 +144,8 @@ def _has_keys(export: StoreExport, revision: int) -> Steps[bool]:
     for visited, (_, version) in enumerate(export.changes(), 1):
         if version.version and export.is_latest_at(version, revision):
             return True
-        if not visited % HASH_BATCH_SIZE:
-            yield HASH_BATCH_SIZE
+        if not visited % TURN_WORK:
+            yield TURN_WORK
     return False
 
 
@@ -166,9 +163,9 @@ def _hash_entries(crc: int, entries: Iterable[Entry]) -> Steps[int]:
     for key, value in entries:
         batch += (key, value)
         size_bytes += len(value)
-        if len(batch) >= 2 * HASH_BATCH_SIZE or size_bytes >= HASH_BATCH_BYTES:
+        if len(batch) >= 2 * TURN_WORK or size_bytes >= STEP_BYTES:
             crc = extend(crc, b"".join(batch))
-            yield HASH_BATCH_SIZE
+            yield TURN_WORK
             batch.clear()
             size_bytes = 0
     crc = extend(crc, b"".join(batch))

@@ -10,6 +10,10 @@ from typing import Final, Self
 from quorate.services.config import ServiceConfig
 from quorate.services.settings import int_setting, internal
 
+GRPC_OVERHEAD_BYTES: Final = 512 << 10
+"""gRPC accepts messages this much larger than the largest command. Sizes in between fail with "request is too large".
+As in etcd, a watch response is fragmented above the same size.
+"""
 ADMIN_METHOD: Final = "/quorate.Node/Admin"
 """A Quorate extension that returns the `host:port` of the node's admin listener as text, so that tools can find the
 cluster through the etcd port.

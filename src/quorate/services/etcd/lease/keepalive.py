@@ -10,7 +10,7 @@ every request restarted the round, a client that sends continuously would never 
 As in etcd, a request that is denied or cannot be decoded ends the call after the earlier requests have received their
 responses. A request that exceeds a limit, or is denied only after the read index, ends the call immediately.
 
-One confirmation can complete many requests, so at most `RESPONSE_BATCH_SIZE` responses are sent per event loop
+One confirmation can complete many requests, so at most `STEP_ITEMS` responses are sent per event loop
 iteration.
 """
 
@@ -26,7 +26,7 @@ from google.protobuf.message import DecodeError
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.status import Code
 from quorate.runtime.scheduler import Priority, Scheduler, Worker
-from quorate.runtime.steps import Steps
+from quorate.runtime.steps import STEP_ITEMS, Steps
 from quorate.services.api import Group
 from quorate.services.common.keepalive_batches import KeepAliveBatcher
 from quorate.services.etcd.auth.authenticator import Authenticator, StreamAuthenticator
@@ -41,7 +41,6 @@ MAX_PENDING_PER_STREAM: Final = 10_000
 in a single burst on one stream."""
 MAX_PENDING_PER_NODE: Final = 50_000
 """The same limit for all streams of this node together."""
-RESPONSE_BATCH_SIZE: Final = 2_000
 
 
 class KeepAliveRequest:
@@ -139,7 +138,7 @@ class KeepAliveStream:
     def fail(self, error: EtcdError) -> None:
         self._call.fail(error.code, error.message)
 
-    def send_responses(self, limit: int = RESPONSE_BATCH_SIZE) -> int:
+    def send_responses(self, limit: int = STEP_ITEMS) -> int:
         """Send up to `limit` responses that are ready, in request order, and return how many were sent."""
         requests = self._pending
         count = 0
@@ -298,7 +297,7 @@ class KeepAliveManager:
 
     def _send_batches(self) -> Steps[None]:
         while self._ready_streams:
-            budget = RESPONSE_BATCH_SIZE
+            budget = STEP_ITEMS
             for stream in list(islice(self._ready_streams, budget)):
                 budget -= 1 + stream.send_responses(budget)
                 if budget <= 0:

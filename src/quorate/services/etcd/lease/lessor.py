@@ -16,7 +16,7 @@ from typing import Final
 from quorate.consensus.api.replica import NodeId
 from quorate.net.grpc.api import Call, StreamHandler
 from quorate.runtime.scheduler import Scheduler
-from quorate.runtime.steps import Steps, batches
+from quorate.runtime.steps import TURN_WORK, Steps, batches
 from quorate.services.api import Group
 from quorate.services.common.expiry import ExpiryManager
 from quorate.services.common.keepalive_batches import KeepAliveBatcher
@@ -25,7 +25,6 @@ from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.lease import ttl_messages
 from quorate.services.etcd.lease.keepalive import KeepAliveManager, KeepAliveStream
 from quorate.services.etcd.lease.time_to_live import TimeToLiveHandler
-from quorate.services.etcd.mvcc.costs import STEP_COST
 from quorate.services.etcd.mvcc.lease_table import LEASE_OVERHEAD_BYTES
 from quorate.services.etcd.mvcc.response_parts import ResponseParts
 from quorate.services.etcd.pipeline.decode import decode
@@ -224,7 +223,7 @@ class LeaseListEncoder:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._remaining_batches = batches([*store.leases], STEP_COST)
+        self._remaining_batches = batches([*store.leases], TURN_WORK)
         self._parts: list[bytes] = []
 
     def encode(self, permissions: UserPermissions | None, parts: ResponseParts) -> Steps[Result]:
@@ -232,12 +231,12 @@ class LeaseListEncoder:
         if permissions is not None and permissions.root_error is not None:
             for lease in [*self._store.leases.values()]:
                 keys = yield from self._store.lease_keys(lease)
-                for batch in batches(keys, STEP_COST):
+                for batch in batches(keys, TURN_WORK):
                     if not all(map(permissions.may_read, batch)):
                         return Result(self._store.revision, b"", permissions.key_error)
                     yield len(batch)
         for lease_ids in self._remaining_batches:
             self._parts.append(b"".join([bytes_field(2, integer_field(1, lease)) for lease in lease_ids]))
-            yield STEP_COST
+            yield TURN_WORK
         parts += self._parts
         return Result(self._store.revision, b"")

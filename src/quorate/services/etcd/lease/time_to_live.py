@@ -14,11 +14,10 @@ from typing import Final, NamedTuple
 from quorate.consensus.api.replica import NodeId
 from quorate.net.grpc.api import Call
 from quorate.net.grpc.chunked_message import CHUNK_BYTES, DeferredPart
-from quorate.runtime.steps import Steps, batches
+from quorate.runtime.steps import TURN_WORK, Steps, batches
 from quorate.services.api import Group
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.lease.ttl_messages import UNKNOWN, TtlResponse, encode_request
-from quorate.services.etcd.mvcc.costs import STEP_COST
 from quorate.services.etcd.mvcc.response_parts import ResponseParts
 from quorate.services.etcd.pipeline.read_queue import ReadQueue
 from quorate.services.etcd.store.permissions import UserPermissions
@@ -152,11 +151,11 @@ class TimeToLiveHandler:
         parts.append(integer_field(3, remaining_s) + integer_field(4, lease.ttl_s))
         if request.keys:
             keys = yield from self._store.lease_keys(lease)
-            for batch in batches(keys, STEP_COST):
+            for batch in batches(keys, TURN_WORK):
                 if permissions is not None and not all(map(permissions.may_read, batch)):
                     return Result(revision, b"", permissions.key_error)
                 _append_keys(batch, parts)
-                yield STEP_COST
+                yield TURN_WORK
         return Result(revision, b"")
 
 

@@ -18,8 +18,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from quorate.net.grpc.chunked_message import CHUNK_BYTES, DeferredPart
-from quorate.runtime.steps import Steps, batches
-from quorate.services.etcd.mvcc.costs import STEP_COST
+from quorate.runtime.steps import STEP_BYTES, TURN_WORK, Steps, batches
 from quorate.services.etcd.mvcc.key_value import KeyVersion, encode_key_value, encode_without_value, encoded_size
 from quorate.services.etcd.mvcc.keyspace import MAX_REVISION, Keyspace
 from quorate.services.etcd.mvcc.read_view import ReadView
@@ -36,8 +35,6 @@ MAX_SMALL_RANGE_KEYS: Final = 50
 MAX_SMALL_RANGE_BYTES: Final = 64 << 10
 LISTED_KEYS_PER_COST_UNIT: Final = 10_000
 """Capturing this many keys of a range, before any is looked up, costs one unit."""
-MAX_SORT_BATCH_BYTES: Final = 1 << 20
-"""When sorting by value, a batch whose values exceed this total size is not sorted in one call."""
 _SORT_KEYS: Final[Mapping[int, Callable[[KeyVersion], Any]]] = MappingProxyType(
     {
         pb.RangeRequest.VERSION: attrgetter("version"),
@@ -121,7 +118,7 @@ def _read_all(view: ReadView, request: pb.RangeRequest, parts: ResponseParts) ->
     keys, known_count = yield from view.range_keys(request.key, parse_range_end(request.range_end), None, is_descending)
     cost = (known_count or 0) // LISTED_KEYS_PER_COST_UNIT
     version_batches = []
-    for batch in batches(keys, STEP_COST):
+    for batch in batches(keys, TURN_WORK):
         version_batches.append(tuple(view.get_many(batch)))
         yield cost + len(batch)
         cost = 0
@@ -161,7 +158,7 @@ def write_key_values(
         parts.eager_budget_bytes -= len(part)
         total_bytes += len(part)
         cost += ENCODE_BATCH_SIZE + len(part) // BYTES_PER_COST_UNIT
-        if cost >= STEP_COST:
+        if cost >= TURN_WORK:
             yield cost
             cost = 0
     return total_bytes
@@ -177,7 +174,7 @@ def _write_deferred(
     tag = bytes((field_number << 3 | 2,))
     encode_version = encode_without_value if keys_only else encode_key_value
     total_bytes = 0
-    for batch in batches(versions, STEP_COST):
+    for batch in batches(versions, TURN_WORK):
         start = part_bytes = 0
         for end, version in enumerate(batch, 1):
             size = encoded_size(version, keys_only)
@@ -266,7 +263,7 @@ def _select_versions(view: ReadView, request: pb.RangeRequest) -> Steps[tuple[li
         count += len(versions)
         if lookup_limit is not None and count >= lookup_limit and known_count is not None:
             break
-        if cost >= STEP_COST:
+        if cost >= TURN_WORK:
             yield cost
             cost = 0
     selected = yield from collector.finish()
@@ -282,7 +279,7 @@ class _RangeCollector:
     def __init__(self) -> None:
         self.count = 0
         """The number of versions that passed the revision filter."""
-        self.batch_size = STEP_COST
+        self.batch_size = TURN_WORK
         """The number of keys to look up per batch."""
         self._versions: list[KeyVersion] = []
 
@@ -311,7 +308,7 @@ class _SortingRangeCollector(_RangeCollector):
         """Sorted runs. Among versions with equal sort keys, those in a later run come later in the result."""
         if self._is_by_value:
             # Long values with a common prefix are slow to compare.
-            self.batch_size = max(STEP_COST // 5, 1)
+            self.batch_size = max(TURN_WORK // 5, 1)
 
     def add(self, versions: list[KeyVersion]) -> int:
         if self._matches is not None:
@@ -319,15 +316,15 @@ class _SortingRangeCollector(_RangeCollector):
         self.count += len(versions)
         if self._sort_key is None:
             return super().add(versions)
-        if self._is_by_value and sum([len(version.value) for version in versions]) > MAX_SORT_BATCH_BYTES:
+        if self._is_by_value and sum([len(version.value) for version in versions]) > STEP_BYTES:
             for version in versions:
                 self._add_run([version], self._sort_key)
-            return 2 * STEP_COST
+            return 2 * TURN_WORK
         self._add_run(versions, self._sort_key)
         return len(versions) // 2
 
     def _add_run(self, run: list[KeyVersion], sort_key: Callable[[KeyVersion], Any]) -> None:
-        if self._runs and self._limit is not None and self._limit <= STEP_COST:
+        if self._runs and self._limit is not None and self._limit <= TURN_WORK:
             run = self._runs.pop() + run
         if self._limit == 1 and run:
             # A limit of 1 is the most common one, and needs no sort.
@@ -342,7 +339,7 @@ class _SortingRangeCollector(_RangeCollector):
             return self._runs[0] if self._runs else []
         merged = merge(*self._runs, key=self._sort_key, reverse=self._is_descending)
         ordered: list[KeyVersion] = []
-        for batch in batches(islice(merged, self._limit), STEP_COST):
+        for batch in batches(islice(merged, self._limit), TURN_WORK):
             ordered += batch
             yield len(batch)
         return ordered

@@ -15,8 +15,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from heapq import merge
 
-from quorate.runtime.steps import Steps, batches, sort_keys
-from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST, STEP_COST
+from quorate.runtime.steps import TURN_WORK, Steps, batches, sort_keys
+from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.keyspace import Keyspace
 
@@ -36,7 +36,7 @@ class ReadView:
         """Make the first `change_count` changes of the next revision visible. The count must not decrease."""
         previous_count, self._visible_changes = self._visible_changes, change_count
         for batch in batches(
-            self._keyspace.history.read_slice(self._revision + 1, previous_count, change_count), STEP_COST
+            self._keyspace.history.read_slice(self._revision + 1, previous_count, change_count), TURN_WORK
         ):
             self._overlay.update((version.key, version) for version in batch)
             yield len(batch) // 4
@@ -85,15 +85,15 @@ class ReadView:
         )
         existed_then: dict[bytes, bool] = {}
         exists_now: dict[bytes, bool] = {}
-        for batch in batches(later_changes, STEP_COST):
+        for batch in batches(later_changes, TURN_WORK):
             for change in batch:
                 key = change.key
                 if key >= start and (end is None or key < end):
                     # A put with version 1 created the key, so the key did not exist before it.
                     existed_then.setdefault(key, change.version != 1)
                     exists_now[key] = change.version != 0
-            if len(batch) == STEP_COST:
-                yield STEP_COST // 2
+            if len(batch) == TURN_WORK:
+                yield TURN_WORK // 2
         created_count = sum(exists_now[key] and not existed for key, existed in existed_then.items())
         deleted_since = yield from sort_keys(
             (key for key, existed in existed_then.items() if existed and not exists_now[key]), SORT_CHUNK_COST

@@ -27,8 +27,7 @@ from quorate.net.grpc.api import Call
 from quorate.net.grpc.framing import MAX_MESSAGE_BYTES
 from quorate.runtime.memory import RESPONSES, MemoryBudget
 from quorate.runtime.scheduler import Priority, Scheduler, Worker
-from quorate.runtime.steps import Steps
-from quorate.services.etcd.mvcc.costs import STEP_COST
+from quorate.runtime.steps import TURN_WORK, Steps
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.wire.etcd.errors import EtcdError
 
@@ -37,8 +36,6 @@ MAX_SHORT_READ_COST: Final = 10_000
 ROUND_ROBIN_WIDTH: Final = 4
 MAX_ACTIVE_PER_CONNECTION: Final = 4
 """Reads of one connection that may be active at the same time, in addition to one long read."""
-CLEANUP_COST: Final = 250
-"""The cost of abandoning a started read, which may have to free lists of a million keys."""
 MAX_BODY_BYTES: Final = MAX_MESSAGE_BYTES - (1 << 20)
 """A gRPC message cannot be larger. The margin is for the header and the lengths of nested responses."""
 
@@ -212,12 +209,12 @@ class LargeReads:
         """Advance `read` by one step, finish it if it is complete, and return the cost."""
         pinned_read, buffered_before_bytes = read.pinned_read, read.pinned_read.held_bytes
         if read.call.is_done:
-            cost = CLEANUP_COST if pinned_read.has_started else 1
+            cost = TURN_WORK if pinned_read.has_started else 1  # It may have to free lists of a million keys.
         elif not pinned_read.has_started and self._try_defer(read):
             self._release(read)
             return 1
         else:
-            cost = pinned_read.step(STEP_COST)
+            cost = pinned_read.step(TURN_WORK)
         read.cost += cost
         if pinned_read.held_bytes > self._budget.limit_bytes or pinned_read.size_bytes > MAX_BODY_BYTES:
             read.call.fail(*EtcdError.RESPONSE_TOO_LARGE.value)

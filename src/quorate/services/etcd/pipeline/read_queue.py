@@ -27,11 +27,10 @@ from quorate.net.grpc.api import Call
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.runtime.memory import READS, MemoryBudget
 from quorate.runtime.scheduler import Priority, Scheduler, Worker
-from quorate.runtime.steps import Steps
+from quorate.runtime.steps import TURN_WORK, Steps
 from quorate.services.api import Group
 from quorate.services.etcd.auth.authenticator import Authenticator
 from quorate.services.etcd.common.response_header import HeaderWriter
-from quorate.services.etcd.mvcc.costs import STEP_COST
 from quorate.services.etcd.mvcc.response_parts import MAX_EAGER_BYTES
 from quorate.services.etcd.pipeline.large_reads import MAX_BODY_BYTES, LargeRead, LargeReads
 from quorate.services.etcd.pipeline.unsent_responses import UnsentResponses
@@ -216,12 +215,12 @@ class ReadQueue:
             self._budget.charge(-charged_bytes)
             return cost
         if isinstance(result, PinnedRead):
-            if self._large_reads or self._ready or result.expected_cost > 2 * STEP_COST:
+            if self._large_reads or self._ready or result.expected_cost > 2 * TURN_WORK:
                 # Queue the read without starting it, so that small reads wait only for the enqueueing and not for its
                 # first step.
                 cost += ENQUEUE_COST
             else:
-                cost += result.step(STEP_COST + 2 * result.expected_cost)
+                cost += result.step(TURN_WORK + 2 * result.expected_cost)
             if result.result is None:
                 extra_ms = self._store.version_count // VERSIONS_PER_MS
                 long_read = LargeRead(call, result, charged_bytes, deadline_ms + extra_ms)

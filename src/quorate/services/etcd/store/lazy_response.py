@@ -11,8 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
-from quorate.runtime.steps import Steps, batches
-from quorate.services.etcd.mvcc.costs import STEP_COST
+from quorate.runtime.steps import TURN_WORK, Steps, batches
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.keyspace import Keyspace
 from quorate.services.etcd.mvcc.range import read_range, write_key_response, write_key_values
@@ -105,11 +104,11 @@ def _encode_write_result(
     size_bytes = len(result.encoded_fields) + (
         yield from write_key_values(result.field_number, result.prev_versions, False, parts)
     )
-    for keys in batches(result.deleted_keys, STEP_COST):
+    for keys in batches(result.deleted_keys, TURN_WORK):
         size_bytes += yield from write_key_values(
             result.field_number, keyspace.get_many(keys, lazy.base_revision), False, parts
         )
-        yield STEP_COST // 2
+        yield TURN_WORK // 2
     return size_bytes
 
 

@@ -10,8 +10,7 @@ from collections.abc import Callable
 from weakref import WeakSet
 
 from quorate.net.grpc.chunked_message import encode_part, part_held_bytes
-from quorate.runtime.steps import Steps
-from quorate.services.etcd.mvcc.costs import STEP_COST
+from quorate.runtime.steps import TURN_WORK, Steps
 from quorate.services.etcd.mvcc.response_parts import ResponseParts
 from quorate.services.etcd.store.result import Result
 
@@ -107,5 +106,5 @@ class PinnedRead:
     def finish(self) -> Result:
         """Run the rest of the read without pausing, and return the result with its encoded body."""
         while self.result is None:
-            self.step(STEP_COST)
+            self.step(TURN_WORK)
         return Result(self.result.revision, b"".join(map(encode_part, self.parts)), self.result.error)

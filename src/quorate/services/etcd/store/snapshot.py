@@ -17,7 +17,8 @@ from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
-from quorate.services.common.snapshot_loaders import ChunkLoader
+from quorate.runtime.steps import STEP_ITEMS
+from quorate.services.common.snapshot_loaders import SNAPSHOT_CHUNK_BYTES, ChunkLoader
 from quorate.services.etcd.mvcc.compaction import Compactor
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.keyspace import Keyspace
@@ -29,12 +30,7 @@ from quorate.services.etcd.store.auth_store import AuthState, AuthStore
 
 FORMAT_VERSION: Final = 1
 
-_VERSIONS_PER_CHUNK: Final = 2000
-"""About two milliseconds of work."""
-_DATA_BYTES_PER_CHUNK: Final = 128 << 10
-"""A chunk ends after the version that brings its keys and values to this size."""
-_LEASES_PER_CHUNK: Final = 2000
-_RECORDS_PER_CHUNK: Final = 500
+_RECORDS_PER_CHUNK: Final = STEP_ITEMS // 4
 
 Alarm: TypeAlias = tuple[int, int]
 """An etcd member ID (0 for all members) and an alarm type."""
@@ -94,7 +90,7 @@ class SnapshotWriter:
     def __init__(
         self, header: SnapshotHeader, keyspace: Keyspace, auth_store: AuthStore, on_closed: Callable[[], None]
     ) -> None:
-        self.versions_per_chunk = _VERSIONS_PER_CHUNK
+        self.versions_per_chunk = STEP_ITEMS
         """Lower this before the first chunk is read to split even a small store into many chunks."""
         self._on_closed = on_closed
         self._is_open = True
@@ -126,8 +122,8 @@ class SnapshotWriter:
     ) -> Iterator[bytes]:
         encode = msgspec.msgpack.Encoder().encode
         yield encode(header)
-        for start in range(0, len(leases), _LEASES_PER_CHUNK):
-            yield encode(LeaseChunk(leases[start : start + _LEASES_PER_CHUNK]))
+        for start in range(0, len(leases), STEP_ITEMS):
+            yield encode(LeaseChunk(leases[start : start + STEP_ITEMS]))
         for start in range(0, len(users), _RECORDS_PER_CHUNK):
             yield encode(AuthChunk(users[start : start + _RECORDS_PER_CHUNK], []))
         for start in range(0, len(roles), _RECORDS_PER_CHUNK):
@@ -137,7 +133,7 @@ class SnapshotWriter:
         for version in islice(history.since(0), header.version_count):
             batch.append(version)
             data_bytes += len(version.key) + len(version.value)
-            if len(batch) >= self.versions_per_chunk or data_bytes >= _DATA_BYTES_PER_CHUNK:
+            if len(batch) >= self.versions_per_chunk or data_bytes >= SNAPSHOT_CHUNK_BYTES:
                 yield encode(VersionChunk(batch))
                 batch = []
                 data_bytes = 0

@@ -24,10 +24,10 @@ import msgspec
 from google.protobuf.message import DecodeError
 
 from quorate.runtime import format_version
-from quorate.runtime.steps import Steps, run_to_completion, sort_keys
+from quorate.runtime.steps import TURN_WORK, Steps, run_to_completion, sort_keys
 from quorate.services.api import Cost
 from quorate.services.etcd.mvcc.compaction import Compactor
-from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST, STEP_COST
+from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
 from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, KeyVersion, encode_key_value
 from quorate.services.etcd.mvcc.keyspace import Keyspace
 from quorate.services.etcd.mvcc.lease_table import (
@@ -454,7 +454,7 @@ class Store:
 
     def _read_txn(self, request: pb.TxnRequest, parts: ResponseParts) -> Steps[Result]:
         while self._paused_command is not None:
-            yield STEP_COST
+            yield TURN_WORK
         start_cost = self._apply_cost
         result = self._transact(request, may_pause=True)
         if not isinstance(result, Result):

@@ -17,7 +17,7 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Final, TypeAlias
 
-from quorate.runtime.steps import SORT_CHUNK_SIZE, Steps, batches, sort_keys
+from quorate.runtime.steps import STEP_ITEMS, Steps, batches, sort_keys
 from quorate.services.api import Cost
 from quorate.services.etcd.mvcc.costs import SORT_CHUNK_COST
 from quorate.services.etcd.mvcc.key_value import VERSION_OVERHEAD_BYTES, KeyVersion
@@ -456,11 +456,11 @@ def delete_keys(
 def sorted_lease_keys(keyspace: Keyspace, lease: Lease, revision: int) -> Steps[list[bytes]]:
     """Return the sorted keys attached to `lease`. `revision` must be the current revision."""
     attached = lease.keys
-    if len(attached) <= SORT_CHUNK_SIZE or len(keyspace.live_keys) > SCANNED_KEYS_PER_SORTED_KEY * len(attached):
+    if len(attached) <= STEP_ITEMS or len(keyspace.live_keys) > SCANNED_KEYS_PER_SORTED_KEY * len(attached):
         return (yield from sort_keys(keyspace.lease_keys(lease, revision), SORT_CHUNK_COST))
     live_keys = keyspace.live_keys.take(b"", None, len(keyspace.live_keys))
     keys: list[bytes] = []
-    for start in range(0, len(live_keys), SORT_CHUNK_SIZE):
-        keys += filter(attached.__contains__, live_keys[start : start + SORT_CHUNK_SIZE])
-        yield SORT_CHUNK_SIZE // 16
+    for start in range(0, len(live_keys), STEP_ITEMS):
+        keys += filter(attached.__contains__, live_keys[start : start + STEP_ITEMS])
+        yield STEP_ITEMS // 16
     return keys

@@ -44,7 +44,7 @@ from quorate.runtime.memory import WATCHES, MemoryBudget
 from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.runtime.steps import Steps
 from quorate.services.etcd.auth.authenticator import Authenticator
-from quorate.services.etcd.common.config import EtcdConfig
+from quorate.services.etcd.common.config import GRPC_OVERHEAD_BYTES, EtcdConfig
 from quorate.services.etcd.common.response_header import HeaderWriter
 from quorate.services.etcd.pipeline.unsent_responses import UnsentResponses
 from quorate.services.etcd.store.store import Store
@@ -57,8 +57,6 @@ from quorate.services.etcd.watch.unsynced_groups import UnsyncedGroups, aligned_
 from quorate.services.etcd.watch.watcher_group import Watcher, WatcherGroup, WatchFilter, WatchStreamState
 from quorate.wire.etcd.errors import EtcdError, EtcdRequestError
 
-FRAGMENT_OVERHEAD_BYTES: Final = 512 << 10
-"""etcd fragments a response that exceeds the maximum request size by more than this."""
 STREAM_OVERHEAD_BYTES: Final = 2 << 10
 """The memory charged for each Watch call."""
 MAX_INLINE_STEPS: Final = 4
@@ -93,7 +91,7 @@ class WatchManager:
         self._step_delay_s = options.watch_step_delay_ms / 1000
         self._response_bytes = options.watch_response_bytes
         self._unsent = UnsentResponses(store)
-        fragment_bytes = options.max_request_bytes + FRAGMENT_OVERHEAD_BYTES
+        fragment_bytes = options.max_request_bytes + GRPC_OVERHEAD_BYTES
         self._sender = WatchSender(fragment_bytes, options.watch_round_bytes, self._unsent, self._block)
         self._bulk_fanout = BulkFanout(store, header, self._sender, options, self._block, self._cancel_oversized)
         self._memory = memory.for_use(WATCHES)

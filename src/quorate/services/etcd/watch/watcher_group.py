@@ -16,14 +16,12 @@ from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from quorate.net.grpc.api import Call
+from quorate.runtime.steps import STEP_ITEMS
 from quorate.services.etcd.watch.range_index import RangeIndex
 from quorate.services.etcd.watch.responses import watch_id_field
 
 WATCHER_OVERHEAD_BYTES: Final = 1 << 10
 """Charged for each watcher, in addition to the size of its key range."""
-
-MERGE_BATCH_SIZE: Final = 2_000
-"""Watchers that are moved between groups in one batch, which takes a few milliseconds."""
 
 
 class WatchFilter(NamedTuple):
@@ -170,7 +168,7 @@ class WatcherGroup:
         large, small = (self, other) if self.count >= other.count else (other, self)
         large.merging += small.subgroups()
         small.merging = []
-        large.continue_merge(MERGE_BATCH_SIZE)
+        large.continue_merge(STEP_ITEMS)
         return large
 
     def continue_merge(self, limit: int) -> None:

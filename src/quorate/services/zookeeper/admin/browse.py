@@ -15,6 +15,7 @@ from types import MappingProxyType
 from typing import Final
 
 from quorate.runtime.scheduler import Priority, Scheduler
+from quorate.runtime.steps import STEP_ITEMS
 from quorate.services.common.browse import (
     HOLDER_CHANGED,
     MAX_CLAIMS_PER_QUEUE,
@@ -40,7 +41,6 @@ from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.znode import Znode
 from quorate.wire.zookeeper.protocol import STAT
 
-SCAN_BATCH_SIZE: Final = 2_000
 MAX_SCANNED_EPHEMERALS: Final = 50_000
 RECIPE_BY_MARKER: Final[Mapping[bytes, str]] = MappingProxyType(
     {
@@ -97,7 +97,7 @@ class ZnodeBrowser:
         znode = self._store.tree.get(parent)
         children = iter(() if znode is None else [*znode.children])
         smallest: list[bytes] = []
-        while names := [*islice(children, SCAN_BATCH_SIZE)]:
+        while names := [*islice(children, STEP_ITEMS)]:
             smallest = nsmallest(PAGE_SIZE + 1, [*smallest, *(name for name in names if name >= start)])
             await self._scheduler.turn(Priority.BACKGROUND, self._store)
         return smallest
@@ -119,7 +119,7 @@ class ZnodeBrowser:
                     matches.append(path[1:])
                 if child.children:
                     stack.append(path)
-                if scanned % SCAN_BATCH_SIZE == 0:
+                if scanned % STEP_ITEMS == 0:
                     await self._scheduler.turn(Priority.BACKGROUND, self._store)
         return sorted(matches)
 
@@ -153,7 +153,7 @@ class ZnodeBrowser:
         for paths in [*self._store.tree.ephemerals.values()]:
             for path in islice([*paths], MAX_SCANNED_EPHEMERALS - scanned):
                 scanned += 1
-                if scanned % SCAN_BATCH_SIZE == 0:
+                if scanned % STEP_ITEMS == 0:
                     await self._scheduler.turn(Priority.BACKGROUND, self._store)
                 if (match := _CLAIM_PATH.fullmatch(path)) is not None:
                     claims_by_parent.setdefault(match[1], []).append((int(match[3]), match[2], path))

@@ -23,7 +23,8 @@ from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
-from quorate.services.common.snapshot_loaders import ChunkLoader
+from quorate.runtime.steps import STEP_ITEMS
+from quorate.services.common.snapshot_loaders import SNAPSHOT_CHUNK_BYTES, ChunkLoader
 from quorate.services.zookeeper.store.acls import AclCache
 from quorate.services.zookeeper.store.session import Session
 from quorate.services.zookeeper.store.tree import ZnodeTree
@@ -34,12 +35,7 @@ FORMAT_VERSION: Final = 2
 READABLE_VERSIONS: Final = (1, 2)
 """Format 1 has the same layout, but predates containers."""
 
-_NODES_PER_CHUNK: Final = 2000
-"""Number of znodes visited for one chunk, which takes about 2 ms."""
-_DATA_BYTES_PER_CHUNK: Final = 128 << 10
-"""A chunk ends with the znode whose data brings it to this size."""
-_SESSIONS_PER_CHUNK: Final = 1000
-_CONTAINERS_PER_CHUNK: Final = 2000
+_SESSIONS_PER_CHUNK: Final = STEP_ITEMS // 2
 
 _OWNER_FIELD: Final = slice(44, 52)
 _NO_OWNER: Final = bytes(8)
@@ -132,7 +128,7 @@ class _ChunkBuilder:
         self.data_bytes += len(data_buffer)
 
     def is_full(self) -> bool:
-        return self.visited >= self._nodes_per_chunk or self.data_bytes >= _DATA_BYTES_PER_CHUNK
+        return self.visited >= self._nodes_per_chunk or self.data_bytes >= SNAPSHOT_CHUNK_BYTES
 
     def take(self) -> bytes:
         chunk = self._encode(ChildrenChunk(list(self._acl_indexes), self._groups))
@@ -152,7 +148,7 @@ class SnapshotWriter:
     """
 
     def __init__(self, tree: ZnodeTree, sessions: list[Session], zxid: int, time_ms: int) -> None:
-        self.nodes_per_chunk = _NODES_PER_CHUNK
+        self.nodes_per_chunk = STEP_ITEMS
         """Lower this before reading the first chunk to split even a small tree into many chunks."""
         self._tree = tree
         self._sessions = sessions
@@ -187,8 +183,8 @@ class SnapshotWriter:
         yield encode(header)
         for start in range(0, len(self._sessions), _SESSIONS_PER_CHUNK):
             yield encode(SessionsChunk(self._sessions[start : start + _SESSIONS_PER_CHUNK]))
-        for start in range(0, len(self._containers), _CONTAINERS_PER_CHUNK):
-            yield encode(ContainersChunk(self._containers[start : start + _CONTAINERS_PER_CHUNK]))
+        for start in range(0, len(self._containers), STEP_ITEMS):
+            yield encode(ContainersChunk(self._containers[start : start + STEP_ITEMS]))
         yield from self._write_tree()
         yield from _write_preimages(self._end_walk(), self.nodes_per_chunk)
 

@@ -76,7 +76,7 @@ class CountingEncoder(LeaseListEncoder):
 
 
 def test_lease_list_is_encoded_incrementally_and_shared_by_readers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lessor, "STEP_COST", 10)
+    monkeypatch.setattr(lessor, "TURN_WORK", 10)
     monkeypatch.setattr(lessor, "LeaseListEncoder", CountingEncoder)
 
     async def run() -> None:
@@ -169,7 +169,7 @@ def test_expiries_are_proposed_in_batches(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_keep_alive_responses_per_iteration_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keepalive, "RESPONSE_BATCH_SIZE", 10)
+    monkeypatch.setattr(keepalive, "STEP_ITEMS", 10)
 
     async def run() -> None:
         harness = LessorHarness()

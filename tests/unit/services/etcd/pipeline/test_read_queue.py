@@ -10,8 +10,7 @@ from google.protobuf.message import Message
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.runtime.memory import READS, RESPONSES, MemoryBudget
 from quorate.runtime.scheduler import INLINE_SHARE_S, SHARES_S, WORK_UNIT_S, Priority
-from quorate.runtime.steps import Steps
-from quorate.services.etcd.mvcc.costs import STEP_COST
+from quorate.runtime.steps import TURN_WORK, Steps
 from quorate.services.etcd.mvcc.response_parts import ResponseParts
 from quorate.services.etcd.pipeline.large_reads import MAX_ACTIVE_PER_CONNECTION, MAX_SHORT_READ_COST, ROUND_ROBIN_WIDTH
 from quorate.services.etcd.pipeline.read_queue import CLIENT_TIMEOUT_MS, VERSIONS_PER_MS
@@ -332,7 +331,7 @@ def test_active_long_reads_per_connection_are_limited() -> None:
 
     def steps(number: int, parts: ResponseParts) -> Steps[Result]:
         started.append(number)
-        yield from [STEP_COST] * 20
+        yield from [TURN_WORK] * 20
         return Result(7, b"")
 
     clients = [FakeUnaryCall() for _ in range(3 * MAX_ACTIVE_PER_CONNECTION)]

@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from quorate.runtime.steps import run_to_completion, sort_keys
-from quorate.services.etcd.mvcc.costs import STEP_COST
+from quorate.runtime.steps import TURN_WORK, run_to_completion, sort_keys
 from quorate.services.etcd.store.pinned_read import PinnedRead
 from quorate.services.etcd.store.store import Store
 from quorate.wire.etcd import etcd_pb2 as pb
@@ -109,18 +108,18 @@ def test_large_values_are_not_copied() -> None:
     for number in range(20):
         put(store, b"k%02d" % number, bytes(1 << 20))
     pinned_read = store.read(pb.RangeRequest(**FULL_RANGE))
-    pinned_read.step(2 * STEP_COST)
+    pinned_read.step(2 * TURN_WORK)
     assert pinned_read.size_bytes > 20 << 20 and pinned_read.held_bytes < 64 << 10
 
 
 def test_abandoned_read_does_not_block_compaction() -> None:
-    store = make_store(STEP_COST * 3)
+    store = make_store(TURN_WORK * 3)
     pinned_read = store.read(pb.RangeRequest(**FULL_RANGE))
     pinned_read.step(1)
     apply(store, pb.DeleteRangeRequest(key=b"k", range_end=b"l"))
     apply(store, pb.CompactionRequest(revision=put(store, b"a")))
     finish_compaction(store)
-    assert store.stats()["versions"] > 2 * STEP_COST * 3
+    assert store.stats()["versions"] > 2 * TURN_WORK * 3
     del pinned_read
     finish_compaction(store)
     assert store.stats()["versions"] == 1

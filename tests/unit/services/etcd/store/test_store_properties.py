@@ -359,8 +359,8 @@ def test_store_and_model_agree(monkeypatch: pytest.MonkeyPatch, chunk: int, exam
     monkeypatch.setattr(revision_log, "_MAX_CHUNK_SIZE", chunk)
     monkeypatch.setattr(sorted_keys, "_MAX_CHUNK_KEYS", chunk)
     monkeypatch.setattr(sorted_keys, "_MERGE_THRESHOLD", chunk // 4)
-    monkeypatch.setattr(read_view, "STEP_COST", 2)
-    monkeypatch.setattr(mvcc_range, "STEP_COST", 2)
+    monkeypatch.setattr(read_view, "TURN_WORK", 2)
+    monkeypatch.setattr(mvcc_range, "TURN_WORK", 2)
     run_state_machine_as_test(
         StoreMachine, settings=settings(max_examples=examples, stateful_step_count=50, deadline=None)
     )

@@ -230,7 +230,7 @@ def test_each_watch_receives_its_events_exactly_once_and_in_order(steps: list[tu
         patch.setattr(bulk_fanout, "MAX_COLLECT_STEPS", 1)
         patch.setattr(bulk_fanout, "MAX_ENCODED_BYTES", 15 * max_steps)
         patch.setattr(bulk_fanout, "MAX_PART_EVENTS", 2)
-        patch.setattr(watcher_group, "MERGE_BATCH_SIZE", 1)
+        patch.setattr(watcher_group, "STEP_ITEMS", 1)
         model = WatchModel(harness)
         model.watch(0, (b"b", b"c"), None, deletes=True)
         model.watch(0, (b"\0", NO_END), None, deletes=True)

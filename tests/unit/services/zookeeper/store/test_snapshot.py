@@ -76,7 +76,7 @@ def test_snapshot_is_consistent_during_concurrent_writes(
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
         # Use small chunks, so that even a small tree needs many of them.
-        patch.setattr(snapshot, "_NODES_PER_CHUNK", nodes_per_chunk)
+        patch.setattr(snapshot, "STEP_ITEMS", nodes_per_chunk)
         writer, reference = Writer(), Writer()
         for target in (writer, reference):
             second = Writer(target.store, SESSION + 1)
@@ -111,7 +111,7 @@ def test_parents_and_children_can_be_restored_in_any_order(before: list[Write], 
     for write in before:
         perform(writer, write)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(snapshot, "_NODES_PER_CHUNK", 1)
+        patch.setattr(snapshot, "STEP_ITEMS", 1)
         header, *rest = writer.store.snapshot()
     shuffler.shuffle(rest)
     assert restore_store([header, *rest]).digest() == writer.store.digest()
@@ -135,7 +135,7 @@ def small_snapshot() -> list[bytes]:
     for path in (b"/a", b"/a/a", b"/a/b"):
         writer.create(path)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(snapshot, "_NODES_PER_CHUNK", 2)
+        patch.setattr(snapshot, "STEP_ITEMS", 2)
         return list(writer.store.snapshot())
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final, NamedTuple, TypeAlias
 
-from quorate.runtime.steps import Steps
+from quorate.runtime.steps import STEP_BYTES, TURN_WORK, Steps
 from quorate.services.etcd.backup.bbolt.pages import (
     BUCKET_HEADER,
     BUCKET_LEAF_FLAG,
@@ -23,8 +23,6 @@ from quorate.services.etcd.backup.bbolt.pages import (
 
 WRITE_BATCH_BYTES: Final = 32 << 10
 """A batch ends with the leaf that reaches this size. It takes about a millisecond to encode."""
-MEASURE_BATCH_SIZE: Final = 500
-MEASURE_BATCH_BYTES: Final = 1 << 20
 FREELIST_PAGE_ID: Final = 2
 
 EntrySource: TypeAlias = Callable[[], Iterable[tuple[bytes, bytes]]]
@@ -110,7 +108,7 @@ def _plan_leaves(entries: Iterable[tuple[bytes, bytes]], leaves: list[_LeafLayou
         size_bytes += entry_bytes
         batch_count += 1
         batch_bytes += entry_bytes
-        if batch_count >= MEASURE_BATCH_SIZE or batch_bytes >= MEASURE_BATCH_BYTES:
+        if batch_count >= 2 * TURN_WORK or batch_bytes >= STEP_BYTES:
             yield batch_count
             batch_count = batch_bytes = 0
     # An empty bucket has an empty leaf.
