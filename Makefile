@@ -33,7 +33,7 @@ help:
 	@echo "make run     start a local three-node cluster                (ARGS='--nodes 5' passes options to quorate up)"
 	@echo "             COMPILE=no saves about 30 s on the first start, but runs a third slower"
 	@echo "make test    run linters, type checks and tests              (ARGS='-k lock' passes options to pytest)"
-	@echo "make thorough run the expensive, largely redundant tests that make test skips"
+	@echo "make thorough run the expensive, largely redundant tests that make test skips, and property tests with more examples"
 	@echo "make crash   kill -9 nodes under load for two minutes           (QUORATE_CRASH_SECONDS=600 for longer)"
 	@echo "make mutants inject bugs one at a time and check that the simulator finds each (ARGS='--only NAME')"
 	@echo "make campaigns simulate every protocol and service under all faults; run it after changing a node or the simulator"
@@ -55,20 +55,15 @@ run: $(VENV)/.stamp-run
 .PHONY: test
 test: $(VENV)/.stamp-dev
 	@$(MAKE) --no-print-directory --jobs=3 lint $(VENV)/.stamp-imported $(if $(filter no,$(COMPILE)),,compile)
-	@# Tests spend time sleeping, so use four workers even on two CPUs. Tests that start real processes
-	@# run in a separate pass.
-	@# With a C compiler, test the compiled modules that nodes use. Exit code 5 means that no test matches ARGS.
-	@trap 'exit 130' INT; failed=0; \
-	if [ "$(COMPILE)" != no ] && $(BIN)/quorate compile --check; then export QUORATE_COMPILED=yes; fi; \
-	pytest() { $(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder "$$@" $(ARGS) || [ $$? -eq 5 ] || failed=1; }; \
-	pytest -m 'not processes and not thorough'; \
-	pytest -m 'processes and not thorough'; \
-	exit $$failed
+	@# Tests spend time sleeping, so use four workers even on two CPUs. tests/conftest.py chooses the order of the files.
+	@# With a C compiler, test the compiled modules that nodes use.
+	@if [ "$(COMPILE)" != no ] && $(BIN)/quorate compile --check; then export QUORATE_COMPILED=yes; fi; \
+	exec $(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder -m 'not thorough' $(ARGS)
 
 .PHONY: thorough
 thorough: $(VENV)/.stamp-dev
 	@scripts/install-kubernetes.sh || echo "Kubernetes could not be installed, so its tests will be skipped." >&2
-	$(BIN)/pytest -n 2 --dist loadfile -m thorough $(ARGS)
+	$(BIN)/pytest -n 2 --dist loadfile -m 'thorough or hypothesis' --hypothesis-profile thorough $(ARGS)
 
 .PHONY: compile
 compile: $(VENV)/.stamp-dev
@@ -181,10 +176,12 @@ $(VENV)/.stamp-run: $(VENV)/.stamp-venv pyproject.toml
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[compile]'
 	@touch $@
 
-# --no-compile: most modules of the tools are never imported, and Python compiles the rest on first import.
+# uv is several times faster than pip. Neither compiles bytecode here: most modules of the tools are never imported,
+# and Python compiles the rest on first import.
 $(VENV)/.stamp-dev: $(VENV)/.stamp-venv pyproject.toml
 	@echo "Installing Quorate and its development tools into $(VENV) ..."
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[dev]'
+	@$(BIN)/python scripts/install_with_uv.py --quiet --editable '.[dev]' || \
+		$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[dev]'
 	@touch $(VENV)/.stamp-run $@
 
 # Cache pytest's assertion rewriting once, so that the workers do not each repeat it.

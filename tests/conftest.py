@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import gc
 import os
-from pathlib import Path
+from collections.abc import Generator
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from quorate.compilation.finder import BuildState, use_compiled
 
-# Tests that do not set `max_examples` use half of the Hypothesis default. Each run tries different examples.
-settings.register_profile("quorate", max_examples=50, suppress_health_check=[HealthCheck.too_slow])
+YOUNG_GC_THRESHOLD = 25_000
+"""The threshold that nodes use. With Python's default of 700, tests that allocate much spend their time collecting."""
+
+# Each run tries different examples. `make thorough` repeats all property tests with the larger profile.
+settings.register_profile("quorate", max_examples=30, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("thorough", settings.get_profile("quorate"), max_examples=200)
 settings.load_profile("quorate")
 
 if "QUORATE_COMPILED" in os.environ and (build_state := use_compiled()) is not BuildState.CURRENT:
@@ -25,16 +30,40 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--update-diagrams", action="store_true", help="regenerate the simulator's golden diagrams")
 
 
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Skip files without the `processes` marker when that marker is selected.
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Disable the garbage collector while the tests are imported, because almost all of those objects stay alive."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.set_threshold(YOUNG_GC_THRESHOLD)
+        gc.enable()
 
-    Importing every test file would cost each worker several seconds.
+
+@pytest.fixture(scope="module", autouse=True)
+def freeze_older_objects() -> None:
+    """Hide the objects of pytest and of earlier test files from the garbage collector.
+
+    Otherwise, each full collection scans a million objects. That wastes time, and stalls servers that run in threads.
     """
-    if collection_path.suffix != ".py" or not config.getoption("markexpr").startswith("processes"):
-        return None
-    return "mark.processes" not in collection_path.read_text(encoding="utf-8") or None
+    gc.collect()
+    gc.freeze()
 
 
+@pytest.hookimpl(trylast=True)  # after `-m` has deselected tests
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the slowest files first, because starting them last would leave the other workers idle."""
-    items.sort(key=lambda item: not {"docs", "simulation"} & {*item.path.parts})
+    """Order the files so that no worker is idle at the end, and that busy clusters disturb few other tests."""
+    files_with_processes = {item.path for item in items if item.get_closest_marker("processes") is not None}
+
+    def rank(item: pytest.Item) -> int:
+        directories = set(item.nodeid.partition("::")[0].split("/"))
+        if item.path in files_with_processes:
+            return 2
+        if directories & {"docs", "simulation"}:
+            return 0  # the slowest files
+        if directories & {"checking", "consensus", "storage", "textbook"}:
+            return 3  # short files that do not depend on real time, to run beside the last clusters
+        return 1
+
+    items.sort(key=rank)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import importlib
 import pkgutil
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -42,6 +43,8 @@ def structs_that_need_a_sample() -> Iterator[type[msgspec.Struct]]:
 
 def implicit_tags(source: str) -> list[str]:
     """Return the names of the classes whose tag msgspec derives from the class name."""
+    if not re.search(r"\btag(_field)?\s*=", source):
+        return []  # Parsing every module would take seconds.
     names = []
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.ClassDef):

@@ -104,6 +104,16 @@ def read_modules(directory: Path) -> dict[str, Module]:
 MODULES = read_modules(SOURCE)
 
 
+@pytest.fixture(scope="module", autouse=True)
+def free_syntax_trees() -> Iterator[None]:
+    """Free the trees after these tests. They would add a second to each full garbage collection in this process."""
+    yield
+    read_modules.cache_clear()
+    for module in MODULES.values():
+        vars(module).pop("tree", None)
+        vars(module).pop("nodes", None)
+
+
 def imports_of(module: Module, modules: Mapping[str, Module] = MODULES) -> Iterator[tuple[str, int]]:
     """Yield the name and line number of every import in `module`.
 

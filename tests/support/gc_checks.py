@@ -13,14 +13,16 @@ from contextlib import contextmanager
 
 @contextmanager
 def gc_disabled() -> Iterator[None]:
-    """Disable cycle collection within the block. `count_instances` then sees only objects that the block created."""
+    """Disable cycle collection within the block. `count_instances` then sees only objects that the block created.
+
+    Older objects stay frozen afterwards, as they do after each test file (`tests/conftest.py`).
+    """
     gc.freeze()
     gc.disable()
     try:
         yield
     finally:
         gc.enable()
-        gc.unfreeze()
 
 
 def count_instances(*classes: type) -> int:

@@ -37,11 +37,11 @@ from quorate.wire.zookeeper.protocol import (
     read_multi_results,
 )
 from tests.support.e2e.up_command import find_port_block
+from tests.support.marks import thorough
 from tests.support.zookeeper.frontend_cluster import Cluster
 from tests.support.zookeeper.raw_client import RawClient
 
 JAR = Path("/usr/share/java/zookeeper.jar")
-SEQUENCE_COUNT = 60
 REQUESTS_PER_SEQUENCE = 40
 
 Request = tuple[int, bytes]
@@ -225,10 +225,11 @@ async def collect_responses(raw: RawClient, requests: list[Request], root: bytes
     return responses
 
 
-def test_responses_match_real_zookeeper(zookeeper: str) -> None:
+@pytest.mark.parametrize("seeds", [range(18), *thorough(range(18, 120))])
+def test_responses_match_real_zookeeper(zookeeper: str, seeds: range) -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            for seed in range(SEQUENCE_COUNT):
+            for seed in seeds:
                 rng = random.Random(seed)
                 root = b"/run-%d" % seed
                 requests = [

@@ -60,6 +60,7 @@ def wait_until_resynced(cluster: Cluster, node: Node, old_incarnation: str) -> N
     cluster.wait_settled(numbers)
 
 
+@pytest.mark.thorough
 def test_corrupt_segment_and_deleted_data_dir_are_repaired_under_load(make_cluster: MakeCluster) -> None:
     rng = random.Random(4)
     cluster = make_cluster(settings=MANY_SEGMENTS).start()

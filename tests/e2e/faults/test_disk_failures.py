@@ -18,6 +18,7 @@ from quorate.storage.wal.format import BLOCK_HEADER_BYTES, Block
 from quorate.storage.wal.segments import iter_blocks
 from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, pause
 from tests.support.fixtures.process_cluster import MakeCluster
+from tests.support.marks import thorough
 
 pytestmark = pytest.mark.processes
 
@@ -102,6 +103,7 @@ def test_sole_voter_exits_without_quarantining_corrupt_data(make_cluster: MakeCl
     assert not (node.data / "damaged-1").exists()
 
 
+@pytest.mark.thorough
 def test_corrupt_last_block_after_clean_shutdown_is_not_a_torn_tail(cluster: Cluster) -> None:
     create_znodes(cluster.client(), "before", 20)
     node = cluster.followers()[0]
@@ -112,6 +114,7 @@ def test_corrupt_last_block_after_clean_shutdown_is_not_a_torn_tail(cluster: Clu
     assert f"log/{segment.name} at offset {last.offset}" in restart_and_resync(cluster, node)
 
 
+@pytest.mark.thorough
 def test_truncated_wal_is_quarantined(cluster: Cluster) -> None:
     create_znodes(cluster.client(), "before", 20)
     node = cluster.followers()[0]
@@ -121,7 +124,7 @@ def test_truncated_wal_is_quarantined(cluster: Cluster) -> None:
     assert f"log/{segment.name} at offset" in restart_and_resync(cluster, node)
 
 
-@pytest.mark.parametrize("corruption", ["half a block more", "newest block flipped", "newest block zeroed"])
+@pytest.mark.parametrize("corruption", ["half a block more", *thorough("newest block flipped", "newest block zeroed")])
 def test_torn_tail_is_truncated_and_logged_and_node_catches_up(cluster: Cluster, corruption: str) -> None:
     """A write interrupted by a crash is indistinguishable from corruption of the last block after its sync."""
     client = cluster.client()
@@ -164,6 +167,7 @@ def test_corrupt_snapshot_is_quarantined(make_cluster: MakeCluster) -> None:
     create_znodes(client, "after", 10)
 
 
+@pytest.mark.thorough
 def test_missing_snapshot_triggers_resync(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(settings=SMALL_STORAGE).start()
     create_znodes(cluster.client(), "before", 400)
@@ -174,6 +178,7 @@ def test_missing_snapshot_triggers_resync(make_cluster: MakeCluster) -> None:
     assert "is missing from snapshots/" in restart_and_resync(cluster, node)
 
 
+@pytest.mark.thorough
 def test_missing_wal_triggers_resync(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     assert node.stop() == 0
@@ -181,6 +186,7 @@ def test_missing_wal_triggers_resync(cluster: Cluster) -> None:
     assert "its WAL is missing" in restart_and_resync(cluster, node)
 
 
+@pytest.mark.thorough
 def test_corrupt_identity_file_is_quarantined(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     assert node.stop() == 0
@@ -192,6 +198,7 @@ def test_corrupt_identity_file_is_quarantined(cluster: Cluster) -> None:
 # --- data directory ownership ---------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 def test_node_rejects_data_dir_of_another_node(cluster: Cluster) -> None:
     node_a, other = cluster.followers()
     for node in (node_a, other):
@@ -370,6 +377,7 @@ def test_full_disks_reject_writes_and_serve_reads_until_space_is_freed(
         assert node.log_text().count("writes are rejected until there is space") <= 6, "the log must not be flooded"
 
 
+@pytest.mark.thorough
 def test_follower_with_full_disk_does_not_block_writes_and_catches_up(
     small_disks: list[SmallDisk], make_cluster: MakeCluster
 ) -> None:

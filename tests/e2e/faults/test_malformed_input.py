@@ -245,7 +245,9 @@ def raised_file_limit(count: int) -> Iterator[None]:
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-@pytest.mark.parametrize("with_session", [True, False], ids=["sessions", "bare"])
+@pytest.mark.parametrize(
+    "with_session", [pytest.param(True, id="sessions"), pytest.param(False, id="bare", marks=pytest.mark.thorough)]
+)
 @pytest.mark.usefixtures("others_unaffected")
 def test_two_thousand_idle_connections_use_bounded_memory(cluster: Cluster, with_session: bool) -> None:
     node = cluster.nodes[0]

@@ -9,6 +9,7 @@ from quorate.services.zookeeper.service import ZOOKEEPER
 from quorate.simulation.runner.availability import FailureState, is_available, sample_states
 from quorate.simulation.runtime.gc_control import isolated_run
 from quorate.textbook.availability import Graph
+from tests.support.marks import thorough
 
 NODE_1_REACHES_MAJORITY = FailureState(5, frozenset({0, 1, 4}), frozenset({(0, 4)}))
 """A protocol that prefers the highest node ID must discover that node 4 can reach only node 1."""
@@ -28,7 +29,7 @@ def test_available_if_one_node_reaches_a_majority(protocol: str) -> None:
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-@pytest.mark.parametrize("state", [TWO_ISOLATED_PAIRS, TWO_OF_FIVE], ids=["two pairs", "two nodes"])
+@pytest.mark.parametrize("state", [TWO_ISOLATED_PAIRS, *thorough(TWO_OF_FIVE)], ids=["two pairs", "two nodes"])
 def test_unavailable_if_no_node_reaches_a_majority(protocol: str, state: FailureState) -> None:
     assert not state.any_node_reaches_majority()
     assert not _is_available(state, protocol)

@@ -294,7 +294,7 @@ def take_step(disk: SimulatedDisk, model: ModelDirectory, step: tuple[str, str, 
         model.rename_to({name: None, "abc"[number]: file})
 
 
-@settings(max_examples=100, deadline=None)
+@settings(deadline=None)
 @given(st.lists(STEPS, max_size=14), st.integers(0, 1 << 32))
 def test_disk_matches_model(steps: list[tuple[str, str, int, int]], seed: int) -> None:
     random = Random(seed)

@@ -7,9 +7,10 @@ import pytest
 from quorate.simulation.runner.run import PlanOptions, run_seed
 from quorate.simulation.workloads.objects.checker import ObjectsHistory, RequestRecord
 from quorate.simulation.workloads.objects.journals import JournalHistory
+from tests.support.marks import thorough
 
 
-@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
+@pytest.mark.parametrize("protocol", ["raft", *thorough("paxos", "zab")])
 def test_objects_workload_passes_under_all_faults(protocol: str) -> None:
     result = run_seed(3, PlanOptions(service="objects", protocol=protocol, duration_s=5.0))
     assert result.violation is None

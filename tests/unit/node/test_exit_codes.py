@@ -36,9 +36,11 @@ SEGMENT = "log/0000000000000001.segment"
 
 
 @pytest.fixture(autouse=True)
-def unfreeze_gc() -> Iterator[None]:
-    yield
-    gc.unfreeze()
+def keep_objects_frozen() -> Iterator[None]:
+    """Keep the full collection at a node's startup from scanning all objects of pytest, which takes a second."""
+    with pytest.MonkeyPatch.context() as patch:  # Some tests undo the `monkeypatch` fixture.
+        patch.setattr(gc, "unfreeze", lambda: None)
+        yield
 
 
 BOTH_SERVICES = ("zookeeper", "etcd")

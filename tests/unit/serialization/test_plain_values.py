@@ -22,7 +22,7 @@ def is_plain(value: Any) -> bool:
     return type(value) in (type(None), bool, int, float, str, bytes)
 
 
-@settings(max_examples=30, suppress_health_check=[HealthCheck.too_slow])
+@settings(suppress_health_check=[HealthCheck.too_slow])
 @given(object_declarations, object_declarations, st.data())
 def test_unchanged_state_is_plain_and_round_trips(first: Case, second: Case, data: st.DataObject) -> None:
     value = data.draw(second[1])

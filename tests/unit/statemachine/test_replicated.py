@@ -24,6 +24,7 @@ from quorate.security.ca import CertificateAuthority
 from quorate.services.api import ReadInfo, ReadOptions
 from quorate.statemachine.frontend import InProcessFrontend
 from tests.support.fixtures.peer_addresses import Peers
+from tests.support.marks import thorough
 from tests.support.sample_state_machine import SoldOut, Stock
 from tests.unit.statemachine.test_class_definitions import Account, Bank, Company
 
@@ -90,7 +91,7 @@ def test_forming_and_stopping_a_cluster_does_not_warn_of_lost_links(caplog: pyte
     assert "lost the link" not in caplog.text
 
 
-@pytest.mark.parametrize("protocol", PROTOCOLS)
+@pytest.mark.parametrize("protocol", ["raft", *thorough("paxos", "zab")])
 def test_leader_can_be_stopped_and_restarted(protocol: str) -> None:
     async def scenario() -> None:
         async with quorate.embedded_cluster(Stock, protocol=protocol) as cluster:
@@ -107,7 +108,7 @@ def test_leader_can_be_stopped_and_restarted(protocol: str) -> None:
     run(scenario())
 
 
-@pytest.mark.parametrize("protocol", PROTOCOLS)
+@pytest.mark.parametrize("protocol", ["raft", *thorough("paxos", "zab")])
 def test_restarted_cluster_recovers_from_snapshot_and_log(protocol: str) -> None:
     async def scenario() -> None:
         async with quorate.embedded_cluster(Stock, protocol=protocol, snapshot_threshold_bytes=1 << 18) as cluster:
@@ -160,7 +161,7 @@ def test_state_is_unchanged_after_a_restart_from_a_snapshot() -> None:
     run(scenario())
 
 
-@pytest.mark.parametrize("protocol", PROTOCOLS)
+@pytest.mark.parametrize("protocol", ["raft", *thorough("paxos", "zab")])
 def test_failing_command_stops_the_leader_and_is_applied_after_a_fix(
     tmp_path: Path, peers: Peers, protocol: str
 ) -> None:

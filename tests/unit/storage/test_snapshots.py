@@ -40,7 +40,7 @@ def read_snapshot_file(source: SnapshotStore, info: SnapshotInfo) -> bytes:
     return source.open_file(info).read_at(0, info.size_bytes)
 
 
-@settings(max_examples=50, deadline=None)
+@settings(deadline=None)
 @given(st.lists(st.binary(max_size=3000), max_size=10))
 def test_round_trip_preserves_chunk_boundaries(chunks: list[bytes]) -> None:
     disk = SimulatedDisk()
@@ -152,7 +152,7 @@ def test_truncation_and_trailing_data_are_detected() -> None:
         list(SnapshotStore(longer).open(newest))
 
 
-@settings(max_examples=100, deadline=None)
+@settings(deadline=None)
 @given(st.binary(max_size=400))
 def test_random_bytes_are_rejected(data: bytes) -> None:
     disk = SimulatedDisk()

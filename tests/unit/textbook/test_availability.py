@@ -89,7 +89,7 @@ def graphs_and_quorums(draw: st.DrawFn) -> tuple[Graph, QuorumSizes]:
 
 @pytest.mark.parametrize("reach", MODELS)
 @given(case=graphs_and_quorums())
-@settings(max_examples=100, deadline=None)
+@settings(deadline=None)
 def test_unavailability_matches_exhaustive_enumeration(reach: str, case: tuple[Graph, QuorumSizes]) -> None:
     graph, quorums = case
     assert computed_unavailability(graph, quorums, reach) == pytest.approx(

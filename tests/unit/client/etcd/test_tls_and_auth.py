@@ -22,10 +22,11 @@ from tests.support.e2e.cluster import Cluster, PortReservation
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, environment, require_etcd
 from tests.support.event_loops import LoopFactory, run
 from tests.support.fixtures.client_servers import etcd_35
+from tests.support.marks import thorough
 from tests.unit.net.grpc.test_tls import Certificates
 
 TIMEOUT_S = 30
-ETCD_VERSIONS = ("etcd-3.4", "etcd-3.5")
+ETCD_VERSIONS = ("etcd-3.5", *thorough("etcd-3.4"))
 
 
 def etcd_executable(version: str) -> str:

@@ -523,7 +523,7 @@ FRAMES = st.one_of(
 )
 
 
-@settings(max_examples=60, suppress_health_check=[HealthCheck.too_slow], deadline=None)
+@settings(suppress_health_check=[HealthCheck.too_slow], deadline=None)
 @given(st.lists(st.lists(st.one_of(FRAMES, FRAMES, FRAMES, st.binary(max_size=20)), max_size=12), max_size=4))
 def test_random_frames_do_not_crash_server(batches: list[list[bytes]]) -> None:
     """An unhandled exception would end the simulation."""

@@ -276,7 +276,7 @@ requests_with_timeouts = st.lists(
 )
 
 
-@hypothesis_settings(deadline=None, max_examples=100)
+@hypothesis_settings(deadline=None)
 @given(st.lists(clean_blocks, max_size=12) | requests_with_timeouts)
 def test_caching_does_not_change_decoded_headers(requests: list[BlockSpec]) -> None:
     """This includes blocks in which `grpc-timeout` has an unusual position or value, or appears twice."""

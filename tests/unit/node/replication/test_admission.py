@@ -99,7 +99,7 @@ batches = st.lists(st.tuples(st.integers(0, 3), st.sampled_from(SIZES), st.sampl
 events = st.sampled_from(["apply", "apply", "flush", "flush", "tick", "lag", "cancel", "fail"])
 
 
-@settings(max_examples=100, deadline=None, phases=[Phase.generate])  # Shrinking these long runs takes minutes.
+@settings(deadline=None, phases=[Phase.generate])  # Shrinking these long runs takes minutes.
 @given(st.lists(batches | events, min_size=10, max_size=30))
 def test_flows_keep_their_order_and_every_waiter_is_returned_once(
     steps: list[list[tuple[int, int, int]] | str],

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.services.common.expiry_queue import ExpiryQueue
@@ -114,7 +114,6 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-@settings(max_examples=100)
 def test_queue_matches_a_simple_model_of_deadlines(steps: list[tuple[str, int, int]]) -> None:
     queue = ExpiryQueue()
     now_ms = 0

@@ -97,7 +97,7 @@ any_call = st.sampled_from(UNARY).flatmap(lambda method: st.tuples(st.just(metho
 any_stream = st.sampled_from(sorted(STREAMS)).flatmap(
     lambda method: st.tuples(st.just(method), st.lists(mutations(STREAMS[method]), max_size=6))  # type: ignore[arg-type]
 )
-fuzz_settings = settings(max_examples=100, deadline=None, suppress_health_check=list(HealthCheck))
+fuzz_settings = settings(deadline=None, suppress_health_check=list(HealthCheck))
 
 
 def assert_still_serving(frontends: ClusterHarness) -> None:

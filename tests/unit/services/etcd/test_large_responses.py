@@ -29,6 +29,7 @@ from tests.support.etcd.frontend_cluster import ClusterHarness, FrontendCluster,
 from tests.support.etcd.frontend_fakes import FakeUnaryCall, PipelineHarness
 from tests.support.etcd.json_client import fetch, send_request
 from tests.support.etcd.store_helpers import encode_command, put
+from tests.support.marks import thorough
 
 ALL_KEYS: dict[str, Any] = {"key": b"k", "range_end": b"l"}
 READ_ALL = pb.RequestOp(request_range=pb.RangeRequest(**ALL_KEYS))
@@ -41,7 +42,7 @@ def finish_read(pinned_read: PinnedRead) -> ChunkedMessage:
     return ChunkedMessage(pinned_read.parts)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *thorough(1, 2)])
 def test_deferred_encoding_equals_immediate_encoding(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
     store = Store()

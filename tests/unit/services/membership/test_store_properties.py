@@ -145,7 +145,7 @@ def retired_incarnations(before: ClusterStore, after: ClusterStore, command: Any
     return set()
 
 
-@settings(max_examples=100, deadline=None)
+@settings(deadline=None)
 @given(st.integers(0, 4), action_lists)
 def test_invariants_hold_for_any_command_sequence(voters: int, actions: list[AnyCommand | str]) -> None:
     harness, replica = MembershipHarness(voters), MembershipHarness(voters).store
@@ -185,7 +185,7 @@ def test_invariants_hold_for_any_command_sequence(voters: int, actions: list[Any
         )
 
 
-@settings(max_examples=100, deadline=None)
+@settings(deadline=None)
 @given(st.integers(1, 3), action_lists)
 def test_automatic_commands_always_terminate(voters: int, actions: list[AnyCommand | str]) -> None:
     """Once the groups keep up, the leader runs out of automatic commands, and every resynced node is a voter again."""

@@ -98,13 +98,13 @@ def split_at(data: bytes, offsets: list[int]) -> list[bytes]:
     return [data[start:end] for start, end in itertools.pairwise(edges)]
 
 
-@settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.binary(max_size=200), CUTS, st.booleans())
 def test_frontend_survives_random_bytes(data: bytes, cuts: list[int], with_session: bool) -> None:
     on_simulated_loop(lambda: assert_frontend_survives(split_at(data, cuts), with_session))
 
 
-@settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(FRAMES, MUTATIONS, CUTS)
 def test_frontend_survives_mutated_requests(data: bytes, mutations: list[tuple[int, int]], cuts: list[int]) -> None:
     mutated = bytearray(data)
@@ -114,7 +114,7 @@ def test_frontend_survives_mutated_requests(data: bytes, mutations: list[tuple[i
     on_simulated_loop(lambda: assert_frontend_survives(split_at(bytes(mutated), cuts), True))
 
 
-@settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(MUTATIONS, CUTS, st.integers(0, 60))
 def test_frontend_survives_mutated_connect_requests(
     mutations: list[tuple[int, int]], cuts: list[int], size: int

@@ -354,7 +354,7 @@ def test_inspection_reports_torn_tail() -> None:
 # --- Random crashes and corruption --------------------------------------------------------------
 
 
-@settings(max_examples=100, deadline=None)
+@settings(deadline=None)
 @given(st.integers(0, 1 << 32), st.sampled_from([200, 500, 3000]))
 def test_synced_records_survive_crash(seed: int, segment_bytes: int) -> None:
     random = Random(seed)
@@ -384,7 +384,7 @@ def test_synced_records_survive_crash(seed: int, segment_bytes: int) -> None:
             allowed = [model.copy()]
 
 
-@settings(max_examples=100, deadline=None)
+@settings(deadline=None)
 @given(st.integers(0, 1 << 32))
 def test_synced_records_survive_repeated_crashes_during_recovery(seed: int) -> None:
     random = Random(seed)
@@ -402,7 +402,7 @@ def test_synced_records_survive_repeated_crashes_during_recovery(seed: int) -> N
         assert indexes(recovery) in (expected, [*expected, 99])
 
 
-@settings(max_examples=100, deadline=None)
+@settings(deadline=None)
 @given(st.dictionaries(st.integers(0, 4), st.binary(max_size=300), max_size=4))
 @example({1: b"", 2: b""})
 def test_random_files_yield_empty_wal_or_corruption_error(files: dict[int, bytes]) -> None:
@@ -418,7 +418,7 @@ def test_random_files_yield_empty_wal_or_corruption_error(files: dict[int, bytes
     assert indexes(recovery) == []
 
 
-@settings(max_examples=100, deadline=None)
+@settings(deadline=None)
 @given(st.integers(0, 1 << 32))
 def test_random_corruption_is_detected_or_affects_only_tail(seed: int) -> None:
     random = Random(seed)

@@ -34,6 +34,7 @@ from quorate.services.etcd.store.store import CompactedError, Store
 from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.etcd.store_helpers import RESPONSE_TYPES, apply_all, decode_result, encode_command
 from tests.support.etcd.store_model import ModelError, StoreModel
+from tests.support.marks import thorough
 
 keys = st.sampled_from([b"a", b"aa", b"ab", b"b", b"c", b"\0", b"\xff"])
 range_ends = st.sampled_from([b"", b"", b"\0", b"aa", b"b", b"c", b"\xff", b"a"])
@@ -353,17 +354,16 @@ class StoreMachine(RuleBasedStateMachine):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)  # After a failure, Hypothesis shrinks the example for up to 300 s.
-@pytest.mark.parametrize(("chunk", "examples"), [(1024, 20), (4, 80)])
-def test_store_and_model_agree(monkeypatch: pytest.MonkeyPatch, chunk: int, examples: int) -> None:
+@pytest.mark.hypothesis  # Hypothesis adds this mark only to tests that use `given`.
+@pytest.mark.parametrize("chunk", [4, *thorough(1024)])
+def test_store_and_model_agree(monkeypatch: pytest.MonkeyPatch, chunk: int) -> None:
     """One run uses a small chunk size, so that a few keys and versions span many chunks."""
     monkeypatch.setattr(revision_log, "_MAX_CHUNK_SIZE", chunk)
     monkeypatch.setattr(sorted_keys, "_MAX_CHUNK_KEYS", chunk)
     monkeypatch.setattr(sorted_keys, "_MERGE_THRESHOLD", chunk // 4)
     monkeypatch.setattr(read_view, "TURN_WORK", 2)
     monkeypatch.setattr(mvcc_range, "TURN_WORK", 2)
-    run_state_machine_as_test(
-        StoreMachine, settings=settings(max_examples=examples, stateful_step_count=50, deadline=None)
-    )
+    run_state_machine_as_test(StoreMachine, settings=settings(stateful_step_count=50, deadline=None))
 
 
 two_keys = st.sampled_from([b"a", b"b"])
@@ -380,7 +380,6 @@ batches = st.lists(
 )
 
 
-@settings(max_examples=100)
 @given(batches, st.booleans(), st.data())
 def test_batch_is_equivalent_to_applying_its_commands_one_by_one(
     batch: list[bytes], has_alarm: bool, data: st.DataObject

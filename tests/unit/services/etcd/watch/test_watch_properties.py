@@ -217,7 +217,7 @@ class WatchModel:
             self.replace_client(number)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(deadline=None)
 @given(STEPS, st.sampled_from([1, 2, 4]))
 def test_each_watch_receives_its_events_exactly_once_and_in_order(steps: list[tuple[str, Any]], max_steps: int) -> None:
     pacing = {"watch_step": 2, "watch_round_bytes": 100, "watch_response_bytes": 40, "watch_rounds": 2}

@@ -69,7 +69,7 @@ def restore_store(chunks: list[bytes]) -> Store:
     return store
 
 
-@settings(max_examples=100, deadline=None)
+@settings(deadline=None)
 @given(st.lists(writes, max_size=25), st.lists(st.none() | writes, max_size=60), st.integers(1, 3), st.booleans())
 def test_snapshot_is_consistent_during_concurrent_writes(
     before: list[Write], during: list[Write | None], nodes_per_chunk: int, ephemeral_leaf: bool
@@ -104,7 +104,7 @@ def test_snapshot_is_consistent_during_concurrent_writes(
         assert writer.store.tree.overlay is None
 
 
-@settings(max_examples=60, deadline=None)
+@settings(deadline=None)
 @given(st.lists(writes, max_size=30), st.randoms(use_true_random=False))
 def test_parents_and_children_can_be_restored_in_any_order(before: list[Write], shuffler: random.Random) -> None:
     writer = Writer()
