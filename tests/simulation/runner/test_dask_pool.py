@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -20,6 +21,7 @@ from quorate.cli.main import main
 from quorate.compilation.finder import PACKAGE_DIR
 from quorate.simulation.runner import dask_pool
 from quorate.simulation.runner.campaign import run_campaign
+from quorate.simulation.runner.code_identity import code_identity
 from quorate.simulation.runner.dask_pool import ClusterError, DaskPool
 from quorate.simulation.runner.process_pool import HANG
 from quorate.simulation.runtime.plan import Plan
@@ -102,6 +104,23 @@ def test_unreachable_scheduler_is_explained(monkeypatch: pytest.MonkeyPatch, add
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize("address", ["localhost", "tls://127.0.0.1:1"])
+def test_command_exits_after_a_malformed_address(address: str) -> None:
+    pytest.importorskip("distributed")
+    command = [sys.executable, "-m", "quorate", "simulate", "--scheduler", address]
+    assert subprocess.run(command, capture_output=True, timeout=60, check=False).returncode == 69
+
+
+@pytest.mark.thorough
+def test_waiting_for_workers_is_explained_even_with_json(cluster: DaskCluster) -> None:
+    campaign = start_campaign("--scheduler", cluster.address)
+    assert campaign.stderr is not None
+    assert "no workers" in campaign.stderr.readline()
+    cluster.processes[0].kill()
+    assert results_of(campaign, 69)["cluster_error"]
+
+
+@pytest.mark.thorough
 def test_campaign_with_interruption_and_killed_worker_equals_local_one(cluster: DaskCluster, tmp_path: Path) -> None:
     cluster.start_worker()
     victim = cluster.start_worker("--no-nanny")
@@ -154,6 +173,24 @@ def test_worker_with_different_source_is_refused(cluster: DaskCluster, tmp_path:
     cluster.start_worker(source=copy.parent)
     with pytest.raises(ClusterError, match=r"the Dask worker at .* runs CPython .*, but this command runs CPython"):
         list(run_campaign([Plan(seed=0)], run_passing, cluster.pool))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("module", ["quorate", "msgspec"])
+def test_worker_with_broken_installation_is_refused(cluster: DaskCluster, tmp_path: Path, module: str) -> None:
+    (tmp_path / "source").mkdir()
+    (tmp_path / f"source/{module}.py").write_text("raise ImportError('not installed')")
+    worker = cluster.start_worker("--no-nanny", source=tmp_path / "source")
+    with pytest.raises(ClusterError, match="not installed"):
+        list(run_campaign([Plan(seed=0)], run_passing, cluster.pool))
+    assert worker.poll() is None
+
+
+def test_code_identity_differs_without_assertions(monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = code_identity()
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "flags", SimpleNamespace(optimize=1))
+        assert code_identity.__wrapped__() != expected
 
 
 @pytest.mark.thorough

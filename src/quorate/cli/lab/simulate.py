@@ -479,15 +479,15 @@ class SimulateCommand:
         except JournalError as error:
             self.write_errors.append(str(error))
         elapsed_s = time.monotonic() - self.started_s
+        aborted = bool(cluster_error or self.write_errors) and self.totals.runs < len(self.options.seeds)
         missing = self._missing_coverage() if not interrupted else []
         if self.totals.runs or interrupted:
-            self._print_totals(elapsed_s, missing, interrupted)
-        if not interrupted:
-            try:
-                self._report_failures()
-            except KeyboardInterrupt:
-                interrupted = True
-                self._print("Interrupted.")
+            self._print_totals(elapsed_s, missing, interrupted or aborted)
+        try:
+            self._report_failures(interrupted)
+        except KeyboardInterrupt:
+            interrupted = True
+            self._print("Interrupted.")
         for problem in filter(None, (cluster_error, *self.write_errors)):
             click.echo(f"Error: {problem}", err=True)
         if self.options.as_json:
@@ -552,7 +552,12 @@ class SimulateCommand:
         return journal
 
     def _on_resize(self, threads: int) -> None:
-        self._notify(f"Dask worker threads: {threads}" if threads else "The Dask cluster has no workers; waiting.")
+        if threads:
+            self._notify(f"Dask worker threads: {threads}")
+        else:
+            # Print this even with --json, because the wait has no time limit.
+            self.progress.clear()
+            click.echo("The Dask cluster has no workers; waiting.", err=True)
 
     def _notify(self, text: str) -> None:
         self.progress.clear()
@@ -622,19 +627,20 @@ class SimulateCommand:
                 "\n" + render_table(["seed", "check", "at s", "seen"], rows, right_aligned=frozenset({"seed", "at s"}))
             )
 
-    def _report_failures(self) -> None:
-        """Report the first failure or, with --keep-going, the first failure of each check."""
+    def _report_failures(self, interrupted: bool) -> None:
+        """Report the first failure or, with --keep-going, the first of each check. After Ctrl-C, only print them."""
         failure_data = {}
         for seed, failed in sorted(self.totals.failures.items()):
             failure_data[seed] = report.failure_to_json(failed, self._reproduce_command(failed.plan, failed.check))
             self.failures.append(failure_data[seed])
         first = self.totals.first_failures()
         for failed in first if self.options.keep_going else first[:1]:
-            self._report_failure(failed, failure_data[failed.plan.seed])
+            self._print("\n" + report.render_violation(failed, self._reproduce_command(failed.plan, failed.check)))
+            if not interrupted:
+                self._shrink_and_save(failed, failure_data[failed.plan.seed])
 
-    def _report_failure(self, failed: Summary, failure_data: dict[str, object]) -> None:
+    def _shrink_and_save(self, failed: Summary, failure_data: dict[str, object]) -> None:
         options = self.options
-        self._print("\n" + report.render_violation(failed, self._reproduce_command(failed.plan, failed.check)))
         if failed.check in (HANG, DETERMINISM_CHECK):
             self._print(
                 f"A {failed.check} violation is not shrunk or recorded, because it cannot be reproduced reliably."

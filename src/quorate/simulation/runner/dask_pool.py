@@ -21,6 +21,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import astuple, dataclass
 from functools import cache, partial
 from typing import Any, Generic, TypeVar
 
@@ -57,7 +58,8 @@ class DaskPool(Generic[T, R]):
         except ImportError as error:
             raise ClusterError("Dask is not installed: pip install 'quorate-cluster[dask]'") from error
         # Dask logs a traceback for each error that it also raises.
-        logging.getLogger("distributed").setLevel(logging.CRITICAL)
+        for name in ("distributed", "distributed.client"):
+            logging.getLogger(name).setLevel(logging.CRITICAL)
         self._address = address
         self._on_resize = on_resize
         self._function = function
@@ -72,8 +74,15 @@ class DaskPool(Generic[T, R]):
         self._finished_slots: queue.SimpleQueue[int] = queue.SimpleQueue()
         dask: Any = distributed
         self._killed_worker_error: type[Exception] = dask.KilledWorker
-        with self._convert_errors():
-            self._client = dask.Client(address, timeout=CONNECT_TIMEOUT_S, set_as_default=False, name="quorate")
+        # Dask leaves a client open if its address is malformed, and its destructor then hangs when Python exits. Keep
+        # a reference from before the constructor, in order to close it.
+        self._client = dask.Client.__new__(dask.Client)
+        try:
+            with self._convert_errors():
+                self._client.__init__(address, timeout=CONNECT_TIMEOUT_S, set_as_default=False, name="quorate")
+        except ClusterError:
+            self.close()
+            raise
 
     @property
     def idle(self) -> list[int]:
@@ -92,10 +101,9 @@ class DaskPool(Generic[T, R]):
         call = pickle.dumps(partial(self._function, task))
         address = self._workers.get(worker)
         placement = {} if address is None else {"workers": [address], "allow_other_workers": True}
+        worker_call = _WorkerCall(f"{self._campaign_id}/{worker}", code_identity(), call, limit_s)
         with self._convert_errors():
-            future = self._client.submit(
-                _run_on_worker, f"{self._campaign_id}/{worker}", code_identity(), call, limit_s, pure=False, **placement
-            )
+            future = self._client.submit(pickle.loads, pickle.dumps(worker_call), pure=False, **placement)
         self._running[worker] = task, future
         future.add_done_callback(lambda _: self._finished_slots.put(worker))
 
@@ -155,6 +163,23 @@ class DaskPool(Generic[T, R]):
 # --- on a Dask worker ------------------------------------------------------------------------------
 
 
+@dataclass(frozen=True, slots=True)
+class _WorkerCall:
+    """The arguments of `_run_on_worker`. Unpickling this object calls that function and returns its result.
+
+    A Dask worker exits if it cannot import the function of a task. With `pickle.loads` as that function, a worker
+    without Quorate only fails the task.
+    """
+
+    slot: str
+    identity: str
+    call: bytes
+    limit_s: float
+
+    def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
+        return _run_on_worker, astuple(self)
+
+
 @cache
 def _idle_processes() -> dict[str, tuple[ProcessPool[tuple[str, bytes], bytes | str], threading.Timer]]:
     """Return this worker's child processes that are between tasks, by slot, each with the timer that will end it."""
@@ -184,8 +209,7 @@ def _run_on_worker(slot: str, identity: str, call: bytes, limit_s: float) -> byt
     timer.start()
     if isinstance(result, str):
         raise ClusterError(
-            f"the Dask worker at {worker.address} runs {result}, but this command runs {identity}. Its runs would "
-            "differ, so install the same versions there or stop that worker."
+            f"the Dask worker at {worker.address} {result}. Install the same versions there or stop that worker."
         )
     return result
 
@@ -196,6 +220,12 @@ def _end_idle_process(slot: str) -> None:
 
 
 def _run_in_child(task: tuple[str, bytes]) -> bytes | str:
-    """Return the pickled result of a call, or this process's code identity if it differs from the client's."""
+    """Return the pickled result of a call, or a text that says why this worker must not run it."""
     identity, call = task
-    return pickle.dumps(pickle.loads(call)()) if identity == code_identity() else code_identity()
+    if identity != code_identity():
+        return f"runs {code_identity()}, but this command runs {identity}"
+    try:
+        function = pickle.loads(call)
+    except Exception as error:  # This is a defect of the installation, so it must not count as a violation.
+        return f"cannot import the simulator: {type(error).__name__}: {error}"
+    return pickle.dumps(function())

@@ -9,7 +9,7 @@ import shlex
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import cast
@@ -20,7 +20,8 @@ from click.testing import CliRunner, Result
 from quorate.cli.lab import simulate as command
 from quorate.cli.lab.simulate import SimulatorApi
 from quorate.cli.main import main
-from quorate.simulation.runner.campaign import PlanRunner
+from quorate.simulation.runner.campaign import PlanRunner, Summary
+from quorate.simulation.runner.dask_pool import ClusterError
 from quorate.simulation.runner.shrink import ShrinkProgress
 from quorate.simulation.runtime.plan import Injection, Plan, read_plan, write_plan
 from quorate.simulation.tracing.trace import Trace
@@ -350,6 +351,31 @@ def test_ctrl_c_while_shrinking_leaves_the_smallest_plan_so_far(
     assert "Shrunk in 3 runs:" in result.output
     assert "  plan     quorate-failure-5.plan.json\nInterrupted.\n" in result.output
     assert read_plan(Path("quorate-failure-5.plan.json")).injections == (CULPRIT,)
+
+
+def end_campaign_after(monkeypatch: pytest.MonkeyPatch, summary: Summary, error: BaseException) -> None:
+    def run_campaign(*arguments: object, **options: object) -> Iterator[Summary]:
+        yield summary
+        raise error
+
+    monkeypatch.setattr(command, "run_campaign", run_campaign)
+
+
+def test_violation_found_before_ctrl_c_is_reported(simulate: SimulateCommand, monkeypatch: pytest.MonkeyPatch) -> None:
+    end_campaign_after(monkeypatch, Summary(Plan(seed=13), "unlucky", "it is 13"), KeyboardInterrupt())
+    result = simulate("--seeds", "20")
+    assert (result.exit_code, "VIOLATION in seed 13" in result.output) == (130, True)
+    assert "rerun    quorate simulate --seed 13" in result.output and "Shrinking" not in result.output
+    assert [failure["seed"] for failure in json.loads(simulate("--seeds", "20", "--json").stdout)["failures"]] == [13]
+
+
+def test_campaign_that_lost_its_cluster_says_that_it_is_incomplete(
+    simulate: SimulateCommand, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    end_campaign_after(monkeypatch, Summary(Plan(seed=0)), ClusterError("gone"))
+    result = simulate("--seeds", "20", "--resume", "journal")
+    assert result.exit_code == 69
+    assert "Interrupted after 1 of 20 runs.\nRun the same command again to resume." in result.stdout
 
 
 INTERRUPT_SCRIPT = """
