@@ -17,6 +17,7 @@ Each participant writes a claim, and the key `round` lists the claims of the cur
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from contextlib import aclosing, suppress
 from typing import Final
 
@@ -46,8 +47,8 @@ class BarrierClaim(Claim):
         self._members: frozenset[bytes] = frozenset()
         """The claim keys of all members of the round, including those that have left. Claim keys are never reused."""
 
-    async def enqueue(self, value: bytes) -> bool:
-        await super().enqueue(value)
+    async def enqueue(self, value: bytes, replaced_keys: Iterable[bytes] = ()) -> bool:
+        await super().enqueue(value, replaced_keys)
         with suppress(EtcdClientError):  # `wait` checks again
             response = await self._etcd.range(range_oldest_first(self._prefix, with_values=True))
             return await self._try_join_round({item.key: item for item in response.kvs})

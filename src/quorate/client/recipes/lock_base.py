@@ -11,6 +11,7 @@ reject a token that is lower than one it has already seen.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from types import TracebackType
@@ -37,6 +38,8 @@ from quorate.wire.etcd.etcd_pb2 import KeyValue
 
 RELEASE_TIMEOUT_S: Final = 2.0
 """How long a release waits for the cluster. After that, the release continues in the background."""
+MAX_REPLACED_CLAIMS: Final = 8
+"""A new claim deletes at most this many abandoned ones, because the size of a transaction is limited."""
 
 
 class AsyncBaseLock:
@@ -193,6 +196,9 @@ class AsyncBaseLock:
 
     async def _wait_for_grant(self, deadline_s: float | None) -> Claim:
         """Enqueue a claim and wait until it is granted, starting over if the session ends."""
+        # The server can keep a lease longer than its session lasts here. The next claim must therefore replace the
+        # abandoned ones, or a double barrier would count this client twice.
+        abandoned_keys = deque[bytes](maxlen=MAX_REPLACED_CLAIMS)
         while True:
             session = await self._context.sessions.get_shared(self._ttl_s)
             claim = self._new_claim(session, b"%x.%d" % (session.lease, self._context.next_sequence()))
@@ -200,11 +206,12 @@ class AsyncBaseLock:
             unsubscribe = session.on_end(cancel_scope.interrupt)
             try:
                 with cancel_scope:
-                    if not await claim.enqueue(self._value) and not await claim.wait(deadline_s):
+                    if not await claim.enqueue(self._value, abandoned_keys) and not await claim.wait(deadline_s):
                         raise TimeoutError
                 return claim
             except SessionEnded:
                 session.remove_claim(claim.key)
+                abandoned_keys.append(claim.key)
                 continue  # rejoin at the back of the queue with a new claim
             except BaseException as error:
                 # A rejected claim was never written, and attempts to delete it could be rejected forever.

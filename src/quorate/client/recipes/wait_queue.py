@@ -11,6 +11,7 @@ queue with ours.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
@@ -122,8 +123,8 @@ class Claim:
         """Whether the claim still exists, as far as this client knows."""
         return not self.is_lost and self.session.is_live
 
-    async def enqueue(self, value: bytes) -> bool:
-        """Write the claim, and return whether it is known to be granted immediately.
+    async def enqueue(self, value: bytes, replaced_keys: Iterable[bytes] = ()) -> bool:
+        """Write the claim, atomically delete `replaced_keys`, and return whether it is known to be granted immediately.
 
         Raises:
             SessionEnded: The session ended.
@@ -139,6 +140,7 @@ class Claim:
             [
                 RequestOp(request_range=count_conflicts),
                 RequestOp(request_put=PutRequest(key=self.key, value=value, lease=self.session.lease)),
+                *(RequestOp(request_delete_range=DeleteRangeRequest(key=key)) for key in replaced_keys),
             ]
         )
         self.token = self.seen_revision = commit.revision

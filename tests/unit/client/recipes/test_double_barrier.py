@@ -113,3 +113,24 @@ async def enter_late(address: str) -> None:
 
 def test_late_participant_enters_next_round(address: str) -> None:
     asyncio.run(enter_late(address))
+
+
+def test_participant_is_not_counted_twice_after_its_session_ends(address: str) -> None:
+    async def main() -> None:
+        async with asyncio.timeout(TIMEOUT_S), quorate.AsyncClient(address) as client:
+
+            async def wait_for_keys(previous: list[str]) -> list[str]:
+                while True:
+                    keys = [entry.key async for entry in client.scan("quorate/double-barriers/twice/")]
+                    if keys != previous:
+                        return keys
+
+            entering = asyncio.create_task(client.double_barrier("twice", count=2, ttl=600).enter())
+            first_keys = await wait_for_keys([])
+            # In an outage, the client gives up its session, but the next leader extends the lease.
+            (await client._context.sessions.get_shared(600))._end("its keep-alives timed out")
+            assert len(await wait_for_keys(first_keys)) == 1
+            await client.double_barrier("twice", count=2).enter()
+            await entering
+
+    asyncio.run(main())
