@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
-import pytest
+from itertools import count
 
+import pytest
+from msgspec.structs import replace
+
+from quorate.node.group_manager import GroupManager
+from quorate.simulation.faults.groups import choose_late_service
 from quorate.simulation.runner.run import run
 from quorate.simulation.runtime.plan import Injection, Plan
 from quorate.storage.snapshots import SnapshotStore
@@ -25,6 +30,34 @@ def test_groups_are_created_moved_and_dropped() -> None:
     assert result.trace is not None
     assert any("(group 100)" in event.text for event in result.trace.events)
     assert not any("Envelope" in event.text for event in result.trace.events)
+
+
+def plan_with_late_service(position: int) -> Plan:
+    injections = (Injection("group-churn", 1.0, 2.0, "", 0.4), Injection("power-loss", 1.8, 0.3, "all"))
+    plan = replace(PLAN, service="all", protocol="etcd=paxos", clients=3, duration_s=3.0, injections=injections)
+    plans = (replace(plan, seed=seed) for seed in count())
+    return next(plan for plan in plans if (late := choose_late_service(plan, 3)) and late.position == position)
+
+
+@pytest.mark.parametrize("position", [0, *(pytest.param(other, marks=pytest.mark.thorough) for other in (1, 2))])
+def test_service_is_enabled_during_the_run(position: int) -> None:
+    result = run(plan_with_late_service(position))
+    assert result.violation is None, result.violation
+    assert result.coverage["services enabled"] == 1
+
+
+@pytest.mark.thorough
+def test_enabled_service_that_never_listens_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    open_group = GroupManager._open
+    monkeypatch.setattr(
+        GroupManager,
+        "_open",
+        lambda self, group, is_bound: (
+            open_group(self, group, is_bound=is_bound) if is_bound or group.service_name == "scratch" else None
+        ),
+    )
+    violation = run(plan_with_late_service(0)).violation
+    assert violation is not None and "waiting for all clients to make progress" in violation.text
 
 
 @pytest.mark.thorough

@@ -22,6 +22,7 @@ from quorate.node.node import Node
 from quorate.node.rejoin import start_node
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.services.api import Service
+from quorate.services.membership.directory import FIRST_CREATED_GROUP
 from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.simulation.runtime.machine import Machine
 from quorate.simulation.runtime.scheduler import Simulation
@@ -30,6 +31,8 @@ from quorate.storage.datadir.atomic_rename import REASON_FILE_NAME
 CLIENT_PORT, PEER_PORT, ADMIN_PORT = 2181, 3181, 4181
 SERVICE_GROUP = 1
 """The group of the first service. Further services get the following group IDs and client ports."""
+LATE_SERVICE_GROUP = FIRST_CREATED_GROUP
+"""The group of a service that is enabled during the run. No other group may be created before it."""
 APPLY_BATCH_SIZE = 4
 """Small, so that many other events interleave with the application of one entry."""
 
@@ -40,6 +43,15 @@ def node_host(node: int) -> str:
 
 def client_port(group_id: int) -> int:
     return CLIENT_PORT + group_id - SERVICE_GROUP
+
+
+def service_group_ids(count: int, late_position: int | None) -> list[int]:
+    """Return the group ID of each of `count` services, of which the one at `late_position` is enabled later."""
+    if late_position is None:
+        return [*range(SERVICE_GROUP, SERVICE_GROUP + count)]
+    group_ids = service_group_ids(count - 1, None)
+    group_ids.insert(late_position, LATE_SERVICE_GROUP)
+    return group_ids
 
 
 def client_host(client: int) -> str:
@@ -65,6 +77,8 @@ class ClusterSettings:
     storage: StorageConfig = field(
         default_factory=lambda: StorageConfig(segment_bytes=1 << 14, snapshot_threshold_bytes=1 << 16)
     )
+    late_position: int | None = None
+    """The position in `services` of one that the cluster is formed without, and that can be enabled later."""
 
 
 class SimulatedCluster:
@@ -90,7 +104,7 @@ class SimulatedCluster:
         """IDs of the nodes that bootstrap the cluster."""
         self.all_node_ids = range(settings.nodes + settings.spares)
         """IDs of the initial members, followed by those of the spares."""
-        self.service_groups = range(SERVICE_GROUP, SERVICE_GROUP + len(settings.services))
+        self.service_groups = service_group_ids(len(settings.services), settings.late_position)
         """IDs of the groups of `settings.services`."""
         self.disks = {node: SimulatedDisk(f"{simulation.seed}/{node}") for node in self.all_node_ids}
         self.on_exit: Callable[[int, BaseException, bool], None] | None = None
@@ -160,10 +174,12 @@ class SimulatedCluster:
             HostedService(group_id, service, node_host(node), client_port(group_id))
             for group_id, service in zip(self.service_groups, self._services(node), strict=True)
         ]
+        late_position = self.settings.late_position
+        late = None if late_position is None else hosted.pop(late_position)
         attempts: list[int] = []
 
         async def find_service(name: str) -> HostedService | None:
-            return self.find_service(node, name)
+            return late if late is not None and late.service.name == name else self.find_service(node, name)
 
         def create_node(config: NodeConfig) -> Node:
             if attempts and self.on_quarantine is not None:

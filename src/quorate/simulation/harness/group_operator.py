@@ -22,13 +22,15 @@ from quorate.services.api import Service
 from quorate.services.membership.commands import CreateGroup, DropGroup, SetReplicas
 from quorate.services.membership.directory import FIRST_CREATED_GROUP, GroupDirectory, GroupRecord
 from quorate.services.membership.store import MembershipResult
-from quorate.simulation.harness.cluster import SimulatedCluster
+from quorate.simulation.harness.cluster import LATE_SERVICE_GROUP, SimulatedCluster
 from quorate.simulation.harness.operator import SimulatedOperator
 from quorate.simulation.harness.scratch_service import COMMAND, SCRATCH_SERVICE, ScratchFrontend, ScratchStore
 from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runtime.violation import Violation
 from quorate.storage.snapshots import SnapshotStore
 from quorate.storage.wal.recovery import read_wal_contents
+
+ENABLE_RETRY_INTERVAL_S = 0.5
 
 
 class GroupOperator:
@@ -71,7 +73,20 @@ class GroupOperator:
         self.poll()
         return self._directory.groups_of(SCRATCH_SERVICE)
 
+    def is_service_missing(self) -> bool:
+        """Return whether the cluster was formed without one of its services, which has not been enabled yet."""
+        directory = self._operator.latest_directory()
+        return LATE_SERVICE_GROUP in self._cluster.service_groups and LATE_SERVICE_GROUP not in directory.groups
+
     # --- requests --------------------------------------------------------------------------------------
+
+    def enable_service(self, name: str, protocol: str) -> None:
+        """Request the group of the missing service until it exists, even after the faults have ended."""
+        if self.is_service_missing():
+            self.request(CreateGroup(name, protocol))
+            self._cluster.simulation.after(ENABLE_RETRY_INTERVAL_S, self.enable_service, name, protocol)
+        else:
+            self._coverage["services enabled"] += 1
 
     def request(self, command: CreateGroup | DropGroup | SetReplicas) -> None:
         """Submit a command once through a random node, unless its replica set might not survive the injected faults."""
@@ -157,6 +172,8 @@ class GroupOperator:
         self.poll()
         if latest is None:
             return "no cluster"
+        if self.is_service_missing():
+            return "a service has not been enabled"
         reasons = [self._replica_reason(node, record) for record in self.records() for node in latest.members]
         if self._directory.next_group > FIRST_CREATED_GROUP:
             reasons += map(self._leftover_reason, latest.members)

@@ -27,7 +27,7 @@ from quorate.services.membership.commands import Add, Promote, Remove
 from quorate.services.membership.directory import GroupDirectory
 from quorate.services.membership.safety_check import assess_change
 from quorate.services.membership.store import ClusterStore, MembershipResult
-from quorate.simulation.harness.cluster import SERVICE_GROUP, SimulatedCluster
+from quorate.simulation.harness.cluster import LATE_SERVICE_GROUP, SERVICE_GROUP, SimulatedCluster
 from quorate.simulation.invariants.observer import InvariantObserver, split_identity
 from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runtime.violation import Violation
@@ -170,7 +170,7 @@ class SimulatedOperator:
 
     def can_lose_data(self, node: int) -> bool:
         """Return whether every configuration that can still decide keeps a quorum of intact voters without `node`."""
-        if not {*self._cluster.service_groups, CLUSTER_GROUP} <= self._observer.groups.keys():
+        if not {*self._cluster.service_groups, CLUSTER_GROUP} - {LATE_SERVICE_GROUP} <= self._observer.groups.keys():
             return False
         return self._is_survivable(self._possible_targets(), without=node)
 
@@ -303,6 +303,8 @@ class SimulatedOperator:
 
         They are sorted by their applied index in that group or, for the cluster group, in the first service's.
         """
+        if group_id not in self._observer.groups:
+            return []
         voters = self._observer.groups[group_id].history.latest.voters
         compared_id = SERVICE_GROUP if group_id == CLUSTER_GROUP else group_id
         return sorted(voters, key=lambda node: self._cluster.applied_index(node, compared_id))

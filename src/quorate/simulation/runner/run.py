@@ -29,18 +29,20 @@ from typing import Any
 
 from quorate.consensus.api.replica import Message, NodeId
 from quorate.consensus.registry import PROTOCOLS
-from quorate.node.config.protocols import CLUSTER_GROUP, parse_protocols, quorum_sizes
+from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols, parse_protocols, quorum_sizes
 from quorate.node.group_manager import resolve_protocol
 from quorate.services.api import Service
 from quorate.simulation.faults import FAULTS, MEMBERSHIP_CHANGING_FAULTS, FaultContext
 from quorate.simulation.faults.disks import PersistentSlowDisk
+from quorate.simulation.faults.groups import choose_late_service
 from quorate.simulation.harness.cluster import (
+    LATE_SERVICE_GROUP,
     PEER_PORT,
-    SERVICE_GROUP,
     ClusterSettings,
     SimulatedCluster,
     client_port,
     node_host,
+    service_group_ids,
 )
 from quorate.simulation.harness.operator import members_of
 from quorate.simulation.harness.workload import CheckedStore, SimulatedService, Workload
@@ -102,11 +104,13 @@ RARE_SCENARIO_COVERAGE = (
 )
 """The coverage counters that the scenarios in `faults.scenarios.rare_paths` hit with every protocol."""
 SNAPSHOT_TRUNCATION_KEY = "truncations by snapshot"
+LATE_SERVICE_KEY = "services enabled"
 RARE_COVERAGE = (
     "gaps filled",
     "void entries",
     "configurations learned in phase 1",
     SNAPSHOT_TRUNCATION_KEY,
+    LATE_SERVICE_KEY,
     *RARE_SCENARIO_COVERAGE,
 )
 """The coverage counters that only long campaigns are required to hit."""
@@ -136,6 +140,8 @@ def required_coverage(plan: Plan, runs: int) -> tuple[str, ...]:
     services = _services_of(plan.service)
     service_keys = dict.fromkeys(name for service in services for name in service.required_coverage)
     required = (*REQUIRED_COVERAGE, *RARE_SCENARIO_COVERAGE, *protocol_keys, *service_keys)
+    if len(services) > 1:
+        required += (LATE_SERVICE_KEY,)
     if not any(service.supports_write_burst for service in services):
         # Only clients that write without waiting for responses leave such a long uncommitted tail on an isolated
         # leader.
@@ -264,7 +270,13 @@ class _Run:
         self.simulation = Simulation(plan.seed)
         self._fault_coverage = Counter[str]()
         simulation = self.simulation
-        by_group = dict(enumerate(services, SERVICE_GROUP))
+        cluster_protocol, late_position = plan.protocol, None
+        if (late := choose_late_service(plan, len(services))) is not None:
+            by_service = parse_protocols(plan.protocol, [service.name for service in services])
+            name = services[late.position].name
+            simulation.at(late.at_s, self._enable_service, name, by_service.pop(name))
+            cluster_protocol, late_position = format_protocols(by_service), late.position
+        by_group = dict(zip(service_group_ids(len(services), late_position), services, strict=True))
         if record:
             simulation.trace = Trace(MAX_TRACE_EVENTS)
             labelers = {client_port(group_id): service.describe for group_id, service in by_group.items()}
@@ -287,7 +299,9 @@ class _Run:
         self._leaderless_since_s: dict[int, float] = {}
         self._cluster = SimulatedCluster(
             simulation,
-            ClusterSettings(plan.nodes, self._create_services(0), plan.protocol, SPARE_NODES),
+            ClusterSettings(
+                plan.nodes, self._create_services(0), cluster_protocol, SPARE_NODES, late_position=late_position
+            ),
             protocols=self._observed_protocols,
             services=self._create_services,
         )
@@ -315,6 +329,10 @@ class _Run:
 
     def _create_services(self, node: NodeId) -> list[Service]:
         return [replicas.create_service(node) for replicas in self._replicas.values()]
+
+    def _enable_service(self, name: str, protocol: str) -> None:
+        self._world.record_trace("fault", f"the operator enables {name}")
+        self._world.groups.enable_service(name, protocol)
 
     def _on_listening(self, address: Address) -> None:
         """Check that a node accepts clients only after catching up to the state at its start, or after timing out."""
@@ -426,6 +444,8 @@ class _Run:
         """Detect an election livelock. The other limits are so generous that a lucky election would hide one."""
         now_s = self.simulation.now_s
         for group in (CLUSTER_GROUP, *self._replicas):
+            if group == LATE_SERVICE_GROUP and self._world.groups.is_service_missing():
+                continue  # A membership change delays its creation.
             if self._cluster.leader(group) is not None:
                 self._leaderless_since_s.pop(group, None)
             elif now_s - self._leaderless_since_s.setdefault(group, now_s) > MAX_LEADERLESS_S:
