@@ -16,7 +16,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 import msgspec
 
@@ -48,6 +48,11 @@ from quorate.storage.snapshots import SnapshotInfo
 from quorate.storage.wal.format import DiscardGroup, SaveMetadata
 
 _log = logging.getLogger(__name__)
+
+UNKNOWN_SERVICE_PROBLEM: Final = (
+    "this node does not know the service, so it holds no replica and blocks membership changes that need its vote; "
+    "upgrade or remove the node, or disable the service"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,8 +244,9 @@ class GroupManager:
         if hosted.problem or not hosted.host or not self._environment.process_id:  # A simulated node has no real ports.
             return hosted.problem or None
         address = Address(hosted.host, hosted.port)
-        problem = await asyncio.to_thread(address_problem, address)
-        return problem and f"listen.{name} = {address} {problem}"
+        if problem := await asyncio.to_thread(address_problem, address):
+            return f"listen.{name} = {address} {problem}"
+        return await hosted.service.find_problem() if hosted.service.find_problem is not None else None
 
     def served(self) -> list[HostedService]:
         """Return the services whose clients this node serves. Until it is a member, these are the seeds."""
@@ -323,6 +329,11 @@ class GroupManager:
             if all(other.service_name != group.service_name for other in self._groups.values()):
                 # A stopped group never frees what still waits for it: late requests, or watches behind a partial entry.
                 self._node.memory.remove_child(group.service_name)
+                if self._environment.connections is not None:
+                    self._environment.connections.remove(group.service_name)
+                if all(record.service != group.service_name for record in self.seed_records):
+                    # Find it again if it is enabled again, because the operator may have fixed its files by then.
+                    del self._services[group.service_name]
             self._outbox.replica_ids.pop(group_id, None)
         for by_group in (self._saved, self._problems, self._data_dir.recovered):
             by_group.pop(group_id, None)
@@ -353,7 +364,7 @@ class GroupManager:
         """Read a replica's snapshot and check its log. If the service is unknown, keep both and return None."""
         hosted = await self._find(record.service)
         if hosted is None:
-            self._report(record.group, record.service, "this node does not know the service, so it holds no replica")
+            self._report(record.group, record.service, UNKNOWN_SERVICE_PROBLEM)
             return None
         self._services[record.service] = hosted
         store = hosted.service.create_store()

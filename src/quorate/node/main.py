@@ -13,11 +13,12 @@ import time
 from collections.abc import Iterator
 from functools import partial
 
+from quorate.net.server.connection_budget import ConnectionBudget
 from quorate.node.config.address import Address, wildcard_mismatch
 from quorate.node.config.config import NodeConfig, enable_problem
 from quorate.node.group_manager import HostedService
 from quorate.node.host.environment import NodeEnvironment
-from quorate.node.host.fd_limit import fit_connections_to_fd_limit
+from quorate.node.host.fd_limit import FdLimit
 from quorate.node.host.gc_tuning import GcScheduler, tune_collector
 from quorate.node.host.port_check import listener_problems
 from quorate.node.membership.peer_admission import RemovedFromClusterError
@@ -54,7 +55,6 @@ _SYSTEM_ERRORS = (WalSyncError, OSError)
 def run_node(config: NodeConfig) -> int:
     """Run a node until SIGTERM, SIGINT or a failure, and return the exit code. Blocks."""
     configure_logging(config.log, config.node)
-    config = fit_connections_to_fd_limit(config)
     tune_collector()
     # The default switch interval of 5 ms would starve the thread that syncs a slow disk (docs/internals/storage.md,
     # "How to sync").
@@ -94,20 +94,31 @@ async def _run(config: NodeConfig) -> int:
         if problems := listener_problems(config):
             _log.error("cannot start: %s", "; ".join(problems))
             return EXIT_FAILED
-        return await run_until_stopped(config, disk, stop_event, reload_event)
+        connections = ConnectionBudget(FdLimit(config).client_capacity)
+        return await run_until_stopped(config, disk, stop_event, reload_event, connections)
     finally:
         disk.close()
 
 
 async def run_until_stopped(
-    config: NodeConfig, disk: Disk, stop_event: asyncio.Event, reload_event: asyncio.Event | None = None
+    config: NodeConfig,
+    disk: Disk,
+    stop_event: asyncio.Event,
+    reload_event: asyncio.Event | None = None,
+    connections: ConnectionBudget | None = None,
 ) -> int:
     """Run a node on the current event loop until `stop_event` is set or the node fails. Return the exit code.
 
     Setting `reload_event` reloads certificates and tokens immediately.
     """
     environment = NodeEnvironment(
-        disk, lambda: time.time_ns() // 1_000_000, time.monotonic, random.SystemRandom(), os.getpid(), owns_loop=True
+        disk,
+        lambda: time.time_ns() // 1_000_000,
+        time.monotonic,
+        random.SystemRandom(),
+        os.getpid(),
+        owns_loop=True,
+        connections=connections,
     )
     try:
         security = SecurityContext.from_config(config, environment.wall_ms)

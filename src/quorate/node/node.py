@@ -34,6 +34,7 @@ from quorate.net.peer.listener import PeerListener
 from quorate.net.peer.shared_secret_auth import SharedSecret
 from quorate.net.peer.snapshot_transfer import SnapshotTransferHandler
 from quorate.net.peer.transport import PeerTransport
+from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.server.errors import ContainedError
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.node.admin.cluster_api import ClusterApi
@@ -316,7 +317,7 @@ class Node:
         return frontend
 
     def frontend_config(self, hosted: HostedService) -> FrontendConfig:
-        config = self.config
+        config, budget = self.config, self._environment.connections
         return FrontendConfig(
             host=hosted.host,
             port=hosted.port,
@@ -328,6 +329,7 @@ class Node:
             metrics=self._monitor.metrics,
             scheduler=self._scheduler,
             memory=self.memory.child(hosted.service.name),
+            connections=budget.add(hosted.service.name) if budget is not None and hosted.host else ConnectionShare(),
             credentials=self._security.credentials(hosted.service.name),
             audit=self._security.audit,
         )
@@ -688,6 +690,10 @@ class Node:
     def served(self) -> list[HostedService]:
         """Return the services whose clients this node serves."""
         return self._group_manager.served()
+
+    async def find_missing_replicas(self) -> dict[str, list[int]]:
+        """See `AdministeredNode`."""
+        return await self._service_operations.find_missing_replicas()
 
     def start_snapshots(self) -> dict[str, Any]:
         """Start a snapshot of each group that has changed since its last one, and return the JSON response."""

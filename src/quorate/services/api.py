@@ -15,11 +15,12 @@ back with the result, typically the connection and a request ID. Waiters never l
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from quorate.consensus.api.replica import Leadership, NodeId
+from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.runtime.memory import MemoryBudget
 from quorate.runtime.random_source import RandomSource
@@ -818,6 +819,8 @@ class FrontendConfig:
     """Runs all work that is too long for one event loop callback. The frontends of a node share it."""
     memory: MemoryBudget = field(default_factory=MemoryBudget)
     """This listener's part of the node's tree of memory budgets."""
+    connections: ConnectionShare = field(default_factory=ConnectionShare)
+    """This listener's part of the open file limit, which can lower `limits.max_connections` at any time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -835,3 +838,5 @@ class Service:
     """Creates an empty `Store`."""
     create_frontend: Callable[[Any, Group, FrontendConfig], Frontend]
     """Creates a frontend, which is not listening yet, from the store, its group and the configuration."""
+    find_problem: Callable[[], Awaitable[str | None]] | None = None
+    """Returns why a frontend could not serve on this node, or None. It is called before the service is enabled."""

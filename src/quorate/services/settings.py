@@ -33,8 +33,8 @@ class ClientLimits:
     `etcd.max_request_bytes` instead.
     """
     max_connections: int = int_setting(10_000, 1, 1_000_000)
-    """The maximum number of client connections to each service on this node. It is lowered at startup, with a warning,
-    if the process's open file limit is too small.
+    """The maximum number of client connections to each service on this node. It is lowered, with a warning, if the
+    process's open file limit is too small.
     """
     max_requests_in_flight: int = int_setting(1_000, 1, 1_000_000)
     """The maximum number of unanswered requests on one ZooKeeper connection. At the limit, the node stops reading from

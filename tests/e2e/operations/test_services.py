@@ -8,9 +8,11 @@ import socket
 import subprocess
 import sys
 import threading
+import urllib.request
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
@@ -138,6 +140,58 @@ def test_impossible_and_repeated_changes_have_clear_results(cluster: Cluster) ->
     new.config = load_config(new.config_path)
     cluster.start_node(new)
     eventually(lambda: "4 of 4" in service("list").stdout, "the new member serves etcd")
+
+
+@pytest.mark.thorough
+def test_objects_are_enabled_only_with_code_that_loads(tmp_path: Path) -> None:
+    code = tmp_path / "shop.py"
+    settings: dict[str, Any] = {"objects": {"code": str(code)}}
+    with closing(Cluster(tmp_path, 1, settings, spare_services=("objects",))) as cluster:
+        address = cluster.start().node(0).config.listen["objects"]
+        assert f"{code} cannot be read" in fail(cluster.command("service", "enable", "objects"))
+        code.write_text("import quorate\nclass Cart(quorate.Object)\n")
+        assert f"objects.code cannot be loaded: {code}:2: " in fail(cluster.command("service", "enable", "objects"))
+        # The second round must run the file that was checked, and not the one that the first round has cached.
+        for name in ("Cart", "Order"):
+            code.write_text(f"import quorate\nclass {name}(quorate.Object):\n    def one(self) -> int: return 1\n")
+            succeed(cluster.command("service", "enable", "objects"))
+            with urllib.request.urlopen(f"http://{address}/openapi.json") as response:
+                assert f"/{name.lower()}/" in response.read().decode().lower()
+            succeed(cluster.command("service", "disable", "objects", "--yes"))
+
+
+@pytest.mark.thorough
+def test_low_file_limit_is_divided_among_the_enabled_services(tmp_path: Path) -> None:
+    limited = ("sh", "-c", 'ulimit -n 200 && exec "$@"', "-")
+    with closing(Cluster(tmp_path, 1, wrapper=lambda node: limited, spare_services=("etcd",))) as cluster:
+        node = cluster.start().node(0)
+
+        def zookeeper_limit() -> int:
+            with socket.create_connection(node.config.listen["zookeeper"]) as connection:
+                connection.sendall(b"conf")
+                return int(re.findall(rb"maxClientCnxns=(\d+)", connection.makefile("rb").read())[0])
+
+        def count_accepted_by_etcd() -> int:
+            with ExitStack() as stack:
+                for count in range(100):
+                    connection = stack.enter_context(socket.create_connection(node.config.listen["etcd"]))
+                    with suppress(ConnectionError):
+                        connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+                        if connection.recv(9)[3:4] == b"\x04":  # SETTINGS
+                            continue
+                    return count
+            return 100
+
+        assert zookeeper_limit() == 100
+        clients = [cluster.client() for _ in range(70)]
+        succeed(cluster.command("service", "enable", "etcd"))
+        assert count_accepted_by_etcd() == 30 and all(client.exists("/") for client in clients)
+        for client in clients:
+            client.stop()
+        eventually(lambda: count_accepted_by_etcd() == 50, "etcd gets its whole share")
+        assert zookeeper_limit() == 50
+        succeed(cluster.command("service", "disable", "etcd", "--yes"))
+        eventually(lambda: zookeeper_limit() == 100, "ZooKeeper gets all descriptors again")
 
 
 @pytest.mark.thorough

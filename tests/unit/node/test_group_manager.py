@@ -331,6 +331,43 @@ def test_node_keeps_running_and_replicating_if_it_cannot_serve(cluster: Cluster)
     assert not cluster.nodes[1].status()["service_problems"]
 
 
+def test_membership_change_names_the_node_that_does_not_know_a_service(cluster: Cluster) -> None:
+    def rejection(change: Add | Promote | Remove) -> str:
+        request = cluster.nodes[0].operations.change_membership(change, force=True)
+        return cluster.simulation.run(cluster.machine(0), request).rejection or ""
+
+    group = cluster.create()
+    cluster.find_service = lambda node, name: None if node == 3 else HostedService(0, JOURNAL)
+    cluster.execute(Add(0, 3, cluster.peer_address(3)))
+    cluster.start_and_wait(3)
+    cluster.wait_for(lambda: cluster.nodes[3].status()["service_problems"] or None)
+    cluster.wait_for(lambda: not cluster.nodes[0].members.pending_groups() or None)
+    advice = "the service journal is unknown to node 3 and has no replica there: upgrade or remove node 3"
+    assert advice in rejection(Promote(0, 3))
+    cluster.execute(Promote(0, 3))  # An automatic promotion is not checked.
+    cluster.pass_time(1)
+    assert cluster.nodes[0].members.pending_groups().keys() == {group}
+    assert "in progress" in (reason := rejection(Remove(0, 2))) and advice in reason
+    assert not rejection(Remove(0, 3))
+    cluster.wait_for(lambda: 3 in cluster.exit_errors or None)
+    # The other remedy works although the service is not in the registry.
+    disable = cluster.nodes[0]._service_operations.routes()["POST", "/services/disable"]
+    response = disable({"service": "journal"})
+    assert asyncio.iscoroutine(response)
+    cluster.simulation.run(cluster.machine(0), response)
+    assert cluster.nodes[0].members.directory.is_dropped(group)
+
+
+def test_service_is_found_again_when_it_is_enabled_again(cluster: Cluster) -> None:
+    cluster.find_service = lambda node, name: HostedService(0, JOURNAL, problem="no certificate")
+    group = cluster.create()
+    cluster.append(group, b"one")
+    cluster.execute(DropGroup(group))
+    cluster.find_service = lambda node, name: HostedService(0, JOURNAL)
+    group = cluster.create()
+    cluster.wait_for(lambda: all(cluster.replica(node, group).opened.is_set() for node in range(3)) or None, 5)
+
+
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(1, 16))])
 def test_crashes_during_creation_moves_and_removal_lose_nothing(seed: int) -> None:
     cluster = Cluster(seed=seed)

@@ -118,6 +118,10 @@ class ServiceStatus(msgspec.Struct, frozen=True):
     protocol: str | None
     members: tuple[ServiceMemberStatus, ...]
 
+    def problems(self) -> list[str]:
+        """Return a message for each member that cannot serve the service."""
+        return [f"node {m.node} cannot serve {self.name}: {m.problem}" for m in self.members if m.state == "failed"]
+
 
 class _ServiceList(msgspec.Struct, frozen=True):
     services: tuple[ServiceStatus, ...]

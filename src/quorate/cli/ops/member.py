@@ -408,9 +408,10 @@ def _run_change(
                 f"{waiter.describe_pending()}. {continuation_hint}"
             ) from None
         if members is None:
+            reasons = [waiter.describe_pending(), *await waiter.find_service_problems()]
             raise CommandError(
                 f"the change was committed (version {response.version}) but has not finished after {timeout_s:g} s: "
-                f"{waiter.describe_pending()}. {continuation_hint}"
+                f"{'; '.join(reasons)}. {continuation_hint}"
             )
         if (message := success_message(members, status)) is not None:
             click.echo(message)

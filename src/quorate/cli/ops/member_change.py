@@ -18,6 +18,7 @@ from quorate.cli.common.admin_client import (
     MemberStatus,
     NodeStatus,
     fetch_members,
+    fetch_services,
     request_change,
 )
 from quorate.cli.common.cluster_status import admin_address
@@ -162,6 +163,14 @@ class MembershipWaiter:
         parts += [f"node {m.node} has not joined yet" for m in latest.members if not m.incarnation]
         parts += [f"node {m.node} is not connected" for m in latest.members if m.incarnation and not m.connected]
         return "; ".join(parts) or f"the membership is at version {latest.version}"
+
+    async def find_service_problems(self) -> list[str]:
+        """Describe the services that a member cannot serve. A group waits forever for a node that holds no replica."""
+        try:
+            services = await fetch_services(self._addresses[0], self._credentials, POLL_TIMEOUT_S)
+        except AdminRequestError:
+            return []
+        return [problem for service in services.values() for problem in service.problems()]
 
     def _group_name(self, group: str) -> str:
         return self._group_names.get(group, group)

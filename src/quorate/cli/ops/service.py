@@ -73,8 +73,10 @@ def list_services(endpoints: Endpoints, as_json: bool) -> None:
     ]
     click.echo(render_table(["service", "state", "protocol", "group", "serving", "addresses"], rows))
     for status in services.values():
-        for problem in _problems(status):
+        for problem in status.problems():
             click.echo(problem)
+        for node in (member.node for member in status.members if member.state == "starting"):
+            click.echo(f"node {node} does not serve {status.name} yet. If this persists, check its log")
 
 
 @service.command(
@@ -190,13 +192,15 @@ async def _wait(address: Address, endpoints: Endpoints, name: str, enabled: bool
     with ProgressDisplay(sys.stderr) as progress:
         while True:
             try:
-                status = (await fetch_services(address, endpoints.credentials, LIST_TIMEOUT_S))[name]
+                services = await fetch_services(address, endpoints.credentials, LIST_TIMEOUT_S)
             except AdminRequestError as error:
                 pending = f"{address}: {error}"
             else:
+                # A service that the node does not know is listed only while it is enabled.
+                status = services.get(name, ServiceStatus(name, False, None, None, ()))
                 if status.enabled != enabled:
                     raise CommandError(f"another operator has {'disabled' if enabled else 'enabled'} {name} again")
-                if enabled and (problems := _problems(status)):
+                if enabled and (problems := status.problems()):
                     raise CommandError(f"{name} is enabled, but {'; '.join(problems)}")
                 late = [member for member in status.members if member.state not in final_states]
                 if not late:
@@ -211,10 +215,6 @@ async def _wait(address: Address, endpoints: Endpoints, name: str, enabled: bool
                     f"the nodes, and follow it with `{format_command('service list', endpoints)}`."
                 )
             await asyncio.sleep(POLL_INTERVAL_S)
-
-
-def _problems(status: ServiceStatus) -> list[str]:
-    return [f"node {m.node} cannot serve {status.name}: {m.problem}" for m in status.members if m.state == "failed"]
 
 
 def _serving_count(status: ServiceStatus) -> str:

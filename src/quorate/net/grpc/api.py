@@ -18,11 +18,12 @@ Example:
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias
 
 from quorate.net.grpc.chunked_message import ChunkedMessage
 from quorate.net.grpc.status import Code
+from quorate.net.server.connection_budget import ConnectionShare
 from quorate.security.principal import Principal
 
 
@@ -155,6 +156,8 @@ class ServerOptions:
     max_message_bytes: int = 2 << 20
     """A larger request message ends its call with RESOURCE_EXHAUSTED and the same error text as in grpc-go."""
     max_connections: int = 10_000
+    connections: ConnectionShare = field(default_factory=ConnectionShare)
+    """Lowers `max_connections` while file descriptors are scarce."""
     max_streams: int = 1_000
     """Maximum number of concurrent streams per connection."""
     low_water_bytes: int = 64 << 10

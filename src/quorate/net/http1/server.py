@@ -12,7 +12,7 @@ import inspect
 import logging
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Final, cast
 
@@ -33,6 +33,7 @@ from quorate.net.http1.messages import (
     text_response,
 )
 from quorate.net.listener import Listener
+from quorate.net.server.connection_budget import ConnectionShare
 from quorate.net.server.error_reporting import report_contained_error
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.net.server.protocol_sniffer import ProtocolSniffer
@@ -67,6 +68,8 @@ class HttpOptions:
     """Whether a client that has shut down its sending side still gets its response. If False, it counts as
     disconnected, as in Go's servers.
     """
+    connections: ConnectionShare = field(default_factory=ConnectionShare)
+    """Lowers `max_connections` while file descriptors are scarce."""
 
 
 class HttpServer:
@@ -148,7 +151,10 @@ class HttpServer:
         A single such connection is never evicted, so that it can receive a 503 response.
         """
         pending_count = len(self._sniffer.pending)
-        return pending_count > 1 and len(self.connections) + pending_count > self.options.max_connections
+        return pending_count > 1 and len(self.connections) + pending_count > self._connection_limit()
+
+    def _connection_limit(self) -> int:
+        return self.options.connections.limit(self.options.max_connections)
 
     # --- Called by connections -----------------------------------------------------------------
 
@@ -157,7 +163,7 @@ class HttpServer:
 
         Return False if all are busy.
         """
-        if len(self.connections) >= self.options.max_connections:
+        if len(self.connections) >= self._connection_limit():
             idle_connection = next((candidate for candidate in self.connections if not candidate.is_responding), None)
             if idle_connection is None:
                 return False

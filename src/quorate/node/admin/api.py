@@ -43,6 +43,10 @@ class AdministeredNode(Protocol):
         """Ask `leader` to transfer the group's leadership to `target`.  Return False if `leader` is not connected."""
         ...
 
+    async def find_missing_replicas(self) -> dict[str, list[int]]:
+        """Ask the members, and return those that hold no replica because they do not know a service, by service."""
+        ...
+
     def start_snapshots(self) -> dict[str, Any]:
         """Start a snapshot of each group that has changed since its last one, and return the JSON response."""
         ...

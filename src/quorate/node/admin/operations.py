@@ -179,13 +179,14 @@ class AdminOperations:
         """Run the safety check, and retry while an earlier change is in progress or the learner may still catch up."""
         node = self._node
         deadline_s = asyncio.get_running_loop().time() + wait_timeout_s
+        missing, peers = await node.find_missing_replicas(), node.peer_status
         while True:
-            verdict = assess_change(node.members, change, node.peer_status.connected_nodes(), node.peer_status.lags())
+            verdict = assess_change(node.members, change, peers.connected_nodes(), peers.lags(), missing)
             if verdict.rejection_reason(forced=False) is None or asyncio.get_running_loop().time() >= deadline_s:
                 return verdict
             member = node.members.member(change.node)
             is_catching_up = isinstance(change, Promote) and member is not None and not member.voter
-            if not is_catching_up and not node.members.pending_groups():
+            if missing or not (is_catching_up or node.members.pending_groups()):
                 return verdict
             await asyncio.sleep(0.1)
 

@@ -100,7 +100,8 @@ class ServiceOperations:
 
     async def _enable(self, request: _EnableRequest) -> str | None:
         name = request.service
-        await self._prepare_change(name)
+        _check_name(name)
+        await self._prepare_change()
         if not self._node.members.directory.groups_of(name):
             version = self._node.members.version
             problems = self._enable_problems(name, await self._query_members(name, CHANGE_WAIT_TIMEOUT_S))
@@ -121,10 +122,12 @@ class ServiceOperations:
 
     async def _disable(self, request: _DisableRequest) -> str | None:
         name = request.service
-        await self._prepare_change(name)
+        await self._prepare_change()
         directory = self._node.members.directory
-        records = directory.groups_of(name)
+        # The directory may list a service that this node does not know.
+        records = [record for record in directory.groups_of(name) if record.group != CLUSTER_GROUP]
         if not records:
+            _check_name(name)
             return f"{name} is already disabled"
         if request.group not in (None, records[0].group):
             raise _RejectedError(f"{name} was enabled again and is now group {records[0].group}, not {request.group}")
@@ -137,11 +140,9 @@ class ServiceOperations:
                 raise _RejectedError(f"{name} cannot be disabled: {problem}")
         return None
 
-    async def _prepare_change(self, name: str) -> None:
-        """Check the service's name, and wait until this node has the current directory. Raises `_RejectedError`."""
+    async def _prepare_change(self) -> None:
+        """Wait until this node has the current directory. Raises `_RejectedError`."""
         node, loop = self._node, asyncio.get_running_loop()
-        if name not in SERVICES:
-            raise _RejectedError(f"unknown service {name[:40]!r}: expected one of {', '.join(SERVICES)}")
         cluster_group = next((group for group in node.groups() if group.group_id == CLUSTER_GROUP), None)
         if cluster_group is None:
             raise _RejectedError("this node is not a member of a cluster yet")
@@ -192,6 +193,15 @@ class ServiceOperations:
             return (await self._node.cluster_frontend.submit(command)).problem
         except ChangeRejectedError as error:
             return str(error)
+
+    async def find_missing_replicas(self) -> dict[str, list[NodeId]]:
+        """See `AdministeredNode`."""
+        missing: dict[str, list[NodeId]] = {}
+        for node, report in (await self._query_members("", REPORT_TIMEOUT_S)).items():
+            for name in sorted(report.problems.keys() - report.groups.keys()) if report is not None else ():
+                if self._node.members.directory.groups_of(name):  # Otherwise the node is deleting its replica.
+                    missing.setdefault(name, []).append(node)
+        return missing
 
     # --- leadership --------------------------------------------------------------------------
 
@@ -266,6 +276,11 @@ class ServiceOperations:
         if (link := self._links.links.get(peer)) is not None:
             link.enqueue((CLUSTER_GROUP, message))
             self._schedule_flush()
+
+
+def _check_name(name: str) -> None:
+    if name not in SERVICES:
+        raise _RejectedError(f"unknown service {name[:40]!r}: expected one of {', '.join(SERVICES)}")
 
 
 async def _respond(change: Callable[[Any], Awaitable[str | None]], request: object) -> Response:

@@ -20,7 +20,7 @@ import re
 import tomllib
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, is_dataclass, replace
+from dataclasses import dataclass, field, is_dataclass
 from pathlib import Path
 from types import MappingProxyType, UnionType
 from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
@@ -236,8 +236,6 @@ class NodeConfig:
     log: LogConfig = field(default_factory=LogConfig)
     name: str = ""
     """The member name that etcd clients see for this node. Defaults to `node-N`, where N is the node's ID."""
-    requested_limits: LimitsConfig | None = field(default=None, kw_only=True, compare=False, metadata={"is_key": False})
-    """The configured limits, if `limits` had to be lowered to fit this machine. This is not a setting."""
 
     def display_name(self) -> str:
         return self.name or f"node-{self.node}"
@@ -321,7 +319,7 @@ def listener_protections(config: NodeConfig) -> dict[str, list[str]]:
 
 def config_to_dict(config: NodeConfig) -> dict[str, Any]:
     """Return the configuration in the shape of the parsed TOML file, with absolute paths."""
-    return tomllib.loads(render_config(replace(config, limits=config.requested_limits or config.limits)))
+    return tomllib.loads(render_config(config))
 
 
 def load_config(path: Path, overrides: Mapping[str, SettingValue] | None = None) -> NodeConfig:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 
+from quorate.net.server.connection_budget import ConnectionBudget
 from quorate.storage.disk.api import Disk
 
 
@@ -46,3 +47,5 @@ class NodeEnvironment:
     apply_limits: ApplyLimits = ApplyLimits()
     owns_loop: bool = False
     """Whether the event loop runs nothing but this node. If so, the node installs its own exception handler."""
+    connections: ConnectionBudget | None = None
+    """The client connections that the open file limit allows, or None if the node does not manage that limit."""

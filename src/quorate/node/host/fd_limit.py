@@ -6,12 +6,13 @@ WAL segment.
 
 from __future__ import annotations
 
-import dataclasses
+import asyncio
 import logging
 import resource
+from collections.abc import Collection
 
 from quorate.net.tls.server import MAX_PENDING_HANDSHAKES
-from quorate.node.config.config import NodeConfig, enable_problem
+from quorate.node.config.config import NodeConfig
 from quorate.services.registry import SERVICES
 
 _log = logging.getLogger(__name__)
@@ -27,30 +28,41 @@ listeners.
 """
 
 
-def fit_connections_to_fd_limit(config: NodeConfig) -> NodeConfig:
-    """Raise the open file limit.
+class FdLimit:
+    """Raises the open file limit, and calculates how many client connections fit within it."""
 
-    If `limits.max_connections` still does not fit, warn and return a config that lowers it. Services that can be
-    enabled later get their share from the start, because a running service cannot give back its connections.
-    """
-    services = [name for name in SERVICES if enable_problem(config, name) is None]
-    requested, frontend_count = config.limits.max_connections, len(services)
-    tls_listener_count = sum(config.tls_for(listener) is not None for listener in ("peer", "admin", *services))
-    reserved = RESERVED_FDS + tls_listener_count * MAX_PENDING_HANDSHAKES
-    limit = _raise_fd_limit(frontend_count * requested + reserved)
-    allowed = max(1, max_connections_for(limit, reserved) // frontend_count)
-    if limit == resource.RLIM_INFINITY or requested <= allowed:
-        return config
-    _log.warning(
-        "limits.max_connections = %d is too high: this process may open only %d files, so each service accepts at "
-        "most %d clients; raise the limit to %d (ulimit -n, or LimitNOFILE= in the systemd unit)",
-        requested,
-        limit,
-        allowed,
-        frontend_count * requested + reserved,
-    )
-    limits = dataclasses.replace(config.limits, max_connections=allowed)
-    return dataclasses.replace(config, limits=limits, requested_limits=config.limits)
+    def __init__(self, config: NodeConfig) -> None:
+        self._config = config
+        self._limit = _raise_fd_limit(self._needed_fds(SERVICES))
+        self._warning: asyncio.Handle | None = None
+
+    def client_capacity(self, services: Collection[str]) -> int:
+        """Return how many clients these services may have together, and warn if `limits.max_connections` is higher."""
+        requested = self._config.limits.max_connections
+        if self._limit == resource.RLIM_INFINITY:
+            return requested * len(services)
+        capacity = max_connections_for(self._limit, self._reserved_fds(services))
+        # A node starts several services in one loop iteration, and only the last result is worth a warning.
+        if self._warning is not None:
+            self._warning.cancel()
+        if capacity < requested * len(services):
+            self._warning = asyncio.get_running_loop().call_soon(
+                _log.warning,
+                "limits.max_connections = %d is too high: this process may open only %d files, so each service accepts "
+                "at most %d clients; raise the limit to %d (ulimit -n, or LimitNOFILE= in the systemd unit)",
+                requested,
+                self._limit,
+                max(1, capacity // len(services)),
+                self._needed_fds(services),
+            )
+        return capacity
+
+    def _needed_fds(self, services: Collection[str]) -> int:
+        return len(services) * self._config.limits.max_connections + self._reserved_fds(services)
+
+    def _reserved_fds(self, services: Collection[str]) -> int:
+        tls_count = sum(self._config.tls_for(listener) is not None for listener in ("peer", "admin", *services))
+        return RESERVED_FDS + tls_count * MAX_PENDING_HANDSHAKES
 
 
 def max_connections_for(limit: int, reserved: int = RESERVED_FDS) -> int:

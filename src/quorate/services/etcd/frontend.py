@@ -148,6 +148,7 @@ class EtcdFrontend:
             group, ETCD_VERSION, self._maintenance.active_alarms, self._probe_read, self._metrics.render
         )
         self._server = self._metrics.server = self._build_server(methods, endpoints)
+        config.connections.count_connections = self._server.connection_count
 
     def _build_server(self, methods: Mapping[str, Method], endpoints: HttpEndpoints) -> GrpcServer:
         config, options = self._config, self._options
@@ -161,12 +162,14 @@ class EtcdFrontend:
             response_timeout_s=None,
             drain_timeout_s=HTTP_DRAIN_TIMEOUT_S,
             allow_half_close=False,
+            connections=config.connections,
         )
         return GrpcServer(
             methods,
             ServerOptions(
                 max_message_bytes=max_message_bytes,
                 max_connections=config.limits.max_connections,
+                connections=config.connections,
                 max_streams=MAX_STREAMS,
                 max_unread_bytes=config.limits.max_output_buffer_bytes,
                 drain_timeout_s=DRAIN_TIMEOUT_S,

@@ -67,7 +67,11 @@ class ChangeAssessment(msgspec.Struct, frozen=True):
 
 
 def assess_change(
-    state: ClusterStore, change: Change, reachable: Collection[int], lag: Mapping[int, int | None]
+    state: ClusterStore,
+    change: Change,
+    reachable: Collection[int],
+    lag: Mapping[int, int | None],
+    missing_replicas: Mapping[str, Sequence[int]] | None = None,
 ) -> ChangeAssessment:
     """Assess a membership change or a leadership transfer, without modifying `state`.
 
@@ -77,6 +81,7 @@ def assess_change(
         reachable: The nodes that are reachable, including this one.
         lag: Each node's lag in entries, in the group where it is furthest behind. None or a missing key means that the
             lag is unknown.
+        missing_replicas: For each service, the members that do not know it and therefore hold no replica.
     """
     before = _summarize_quorum(state.voters, _learners(state), reachable)
     if isinstance(change, Transfer):
@@ -96,6 +101,11 @@ def assess_change(
         voters = sorted({change.node, *voters} - {change.replaces})
         learners.remove(change.node)
     after = _summarize_quorum(voters, learners, reachable_after)
+    for service, nodes in (missing_replicas or {}).items():
+        if problem is None and _needs_missing_replica(change, after, reachable_after, nodes):
+            problem = f"this change could not complete, because {_describe_missing_replicas(service, nodes)}"
+        elif problem is not None and state.pending_groups():
+            problem = f"{problem}; {_describe_missing_replicas(service, nodes)}"
     danger = None
     if problem is None:
         danger = _quorum_danger(before, after, reachable_after)
@@ -139,6 +149,22 @@ def _missing_quorum_problem(before: QuorumSummary) -> str | None:
     return (
         f"{_format_nodes(before.unreachable)} cannot be reached, and nothing can be committed without {before.quorum} "
         f"of {len(before.voters)} voters: bring a voter back, or see `quorate recover` if they are permanently lost"
+    )
+
+
+def _needs_missing_replica(
+    change: Change, after: QuorumSummary, reachable: Collection[int], missing: Sequence[int]
+) -> bool:
+    """Return whether a group would wait forever for the nodes in `missing` to catch up, or to complete its quorum."""
+    if isinstance(change, Promote) and change.node in missing:
+        return True
+    return 0 <= after.spare < sum(node in reachable for node in after.voters if node in missing)
+
+
+def _describe_missing_replicas(service: str, nodes: Sequence[int]) -> str:
+    return (
+        f"the service {service} is unknown to {_format_nodes(nodes)} and has no replica there: upgrade or remove "
+        f"{_format_nodes(nodes)}, or disable {service}"
     )
 
 

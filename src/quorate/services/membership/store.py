@@ -514,8 +514,11 @@ class ClusterStore:
     def _check_in_no_replica_set(self, node: int) -> None:
         groups = [group for group, replica_set in self.directory.replica_sets().items() if node in replica_set.nodes]
         if groups:
+            services = ", ".join(sorted({self.directory.groups[group].service for group in groups}))
             raise InvalidChangeError(
-                f"node {node} is in the replica set of groups {_format_ids(groups)}: move those replicas first"
+                f"node {node} is in the explicit replica set of groups {_format_ids(groups)} ({services}): the program "
+                f"that created them must first submit SetReplicas without node {node}, which works while that node is "
+                "down if the group has a quorum; or delete their data with `quorate service disable`"
             )
 
     # --- commands from nodes -----------------------------------------------------------------

@@ -165,7 +165,11 @@ class HttpListener:
         self._config = config
         self._is_loopback_only = config.host in LOOPBACK_HOSTS
         options = HttpOptions(
-            config.limits.max_connections, config.limits.max_request_bytes, KEEP_ALIVE_S, response_timeout_s=None
+            config.limits.max_connections,
+            config.limits.max_request_bytes,
+            KEEP_ALIVE_S,
+            response_timeout_s=None,
+            connections=config.connections,
         )
         self._server = HttpServer(
             with_audit_log(self._handle_request, config.audit, self._principal_of),
@@ -173,6 +177,7 @@ class HttpListener:
             config.scheduler,
             config.memory,
         )
+        config.connections.count_connections = lambda: len(self._server.connections)
         self._pages = load_page("objects")
         """The static pages. Their paths cannot clash with a class, because no class name begins with a dash."""
         self._list_semaphores = {level: asyncio.Semaphore(MAX_CONCURRENT_LISTS) for level in ConsistencyLevel}

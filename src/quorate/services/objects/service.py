@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 from quorate.objects.protocol.worker_api import Worker
@@ -12,6 +13,7 @@ from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.frontend import Listener, ObjectsFrontend
 from quorate.services.objects.http import HttpListener
 from quorate.services.objects.store.store import Store
+from quorate.services.objects.workers.code_check import find_code_problem
 from quorate.services.objects.workers.pool import WorkerPair
 from quorate.services.objects.workers.supervisor import WorkerOptions
 
@@ -19,10 +21,14 @@ from quorate.services.objects.workers.supervisor import WorkerOptions
 def create_service(config: ObjectsConfig, context: ServiceContext) -> Service:
     """Return the objects service for one node, which serves HTTP and runs the user's code in worker processes."""
     assert config.code is not None, "the node checks `missing_settings` first"
-    options = WorkerOptions(
-        config.code, config.call_timeout_ms / 1000, config.max_memory_bytes, context.log, context.node
-    )
-    return make_service(lambda: WorkerPair(options), partial(HttpListener, authenticate=context.authenticate), config)
+    code, time_limit_s = config.code, config.call_timeout_ms / 1000
+
+    def create_worker() -> WorkerPair:
+        # The options cache the code. A service that is enabled again must run the file that was just checked.
+        return WorkerPair(WorkerOptions(code, time_limit_s, config.max_memory_bytes, context.log, context.node))
+
+    service = make_service(create_worker, partial(HttpListener, authenticate=context.authenticate), config)
+    return replace(service, find_problem=partial(find_code_problem, code))
 
 
 def create_store() -> Store:

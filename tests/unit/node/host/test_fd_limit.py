@@ -2,27 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import logging
 import resource
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from quorate.net.server.connection_budget import ConnectionBudget
 from quorate.node.config.address import Address
 from quorate.node.config.config import LimitsConfig, ListenConfig, NodeConfig
 from quorate.node.config.security import TlsConfig
-from quorate.node.host.fd_limit import fit_connections_to_fd_limit, max_connections_for
+from quorate.node.host.fd_limit import FdLimit, max_connections_for
+from quorate.services.registry import SERVICES
 
 CONFIG = NodeConfig(
     "paris",
     0,
     Path("unused"),
     {0: Address("127.0.0.1", 1)},
-    ListenConfig(Address("127.0.0.1", 1), clients={"etcd": Address("0.0.0.0", 2379)}),
+    ListenConfig(Address("127.0.0.1", 1)),
     services=("zookeeper",),
 )
-"""A node on which no other service can be enabled: etcd would be unprotected, and objects have no code."""
 
 
 @pytest.fixture
@@ -41,64 +44,75 @@ def limits(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return fake_limits
 
 
-def with_connections(count: int) -> NodeConfig:
-    return dataclasses.replace(CONFIG, limits=LimitsConfig(max_connections=count))
+def with_connections(count: int, **settings: Any) -> NodeConfig:
+    return dataclasses.replace(CONFIG, limits=LimitsConfig(max_connections=count), **settings)
 
 
-def test_soft_limit_is_raised_until_all_connections_fit(limits: list[int]) -> None:
+def allowed(config: NodeConfig) -> int:
+    """Start the configured services as a node does, and return the connection limit of the first one."""
+
+    async def start() -> int:
+        budget = ConnectionBudget(FdLimit(config).client_capacity)
+        shares = [budget.add(name) for name in config.services]
+        await asyncio.sleep(0)
+        return shares[0].limit(config.limits.max_connections)
+
+    return asyncio.run(start())
+
+
+def test_soft_limit_is_raised_until_the_connections_of_all_services_fit(limits: list[int]) -> None:
     limits[1] = 1 << 20
-    config = with_connections(10_000)
-    assert fit_connections_to_fd_limit(config) is config
-    assert limits == [65_536, 1 << 20]
-    config = with_connections(500_000)
-    assert fit_connections_to_fd_limit(config) is config
-    assert limits == [500_384, 1 << 20]
-    config = with_connections(100)
-    assert fit_connections_to_fd_limit(config) is config
-    assert limits == [500_384, 1 << 20]
+    for count, soft in ((10_000, 65_536), (200_000, 200_000 * len(SERVICES) + 384)):
+        assert allowed(with_connections(count)) == count
+        assert limits == [soft, 1 << 20]
+    assert allowed(with_connections(100)) == 100
+    assert limits == [soft, 1 << 20]
 
 
 @pytest.mark.parametrize("soft", [1024, resource.RLIM_INFINITY])
-def test_unlimited_hard_limit_leaves_the_config_unchanged(limits: list[int], soft: int) -> None:
+def test_unlimited_hard_limit_allows_all_connections(limits: list[int], soft: int) -> None:
     limits[:] = [soft, resource.RLIM_INFINITY]
-    config = with_connections(1_000_000)
-    assert fit_connections_to_fd_limit(config) is config
+    assert allowed(with_connections(1_000_000)) == 1_000_000
 
 
 def test_max_connections_is_lowered_with_a_warning(limits: list[int], caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
-        fitted = fit_connections_to_fd_limit(with_connections(10_000))
+        assert allowed(with_connections(10_000)) == 3712
     assert limits == [4096, 4096]
-    assert fitted == with_connections(3712)
     (line,) = caplog.messages
     for part in ("limits.max_connections = 10000", "4096 files", "3712 clients", "ulimit -n", "LimitNOFILE=", "10384"):
         assert part in line
 
 
 def test_descriptors_are_divided_among_services(limits: list[int], caplog: pytest.LogCaptureFixture) -> None:
-    config = dataclasses.replace(with_connections(10_000), services=("zookeeper", "etcd"))
+    config = with_connections(10_000, services=("zookeeper", "etcd"))
     with caplog.at_level(logging.WARNING):
-        assert fit_connections_to_fd_limit(config).limits.max_connections == 1856
-    assert "20384" in caplog.text
-    limits[1] = 20_384
-    assert fit_connections_to_fd_limit(config) is config
+        assert allowed(config) == 1856
+        limits[1] = 20_384
+        assert allowed(config) == 10_000
+    (line,) = caplog.messages
+    assert "20384" in line
 
 
-def test_service_that_can_be_enabled_later_has_a_share(limits: list[int]) -> None:
-    config = dataclasses.replace(with_connections(10_000), insecure=("etcd",))
-    assert fit_connections_to_fd_limit(config).limits.max_connections == 1856
+def test_service_that_starts_later_gets_only_free_descriptors() -> None:
+    budget = ConnectionBudget(lambda names: 100)
+    first = budget.add("first")
+    assert first.limit(1_000) == 100
+    first.count_connections = lambda: 90
+    second = budget.add("second")
+    assert (first.limit(1_000), second.limit(1_000)) == (50, 10)
+    first.count_connections = lambda: 20
+    assert (first.limit(1_000), second.limit(1_000), second.limit(30)) == (50, 50, 30)
+    budget.remove("second")
+    assert first.limit(1_000) == 100
 
 
 def test_descriptors_are_reserved_for_tls_handshakes(limits: list[int]) -> None:
     """Unauthenticated clients can start 1,000 handshakes per listener, which could leave no descriptors for the WAL."""
     tls = TlsConfig(Path("cert"), Path("key"), ca=Path("ca"))
     limits[1] = 20_000
-    for settings, expected in (
-        ({"tls_overrides": {"peer": tls}}, 20_000 - 1_384),
-        ({"tls": tls}, (20_000 - 4_384) // 2),
-    ):
-        config = dataclasses.replace(with_connections(50_000), **settings)
-        assert fit_connections_to_fd_limit(config).limits.max_connections == expected
+    assert allowed(with_connections(50_000, tls_overrides={"peer": tls})) == 20_000 - 1_384
+    assert allowed(with_connections(50_000, tls=tls)) == 20_000 - 3_384
 
 
 def test_current_limit_is_used_if_it_cannot_be_raised(limits: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,7 +120,7 @@ def test_current_limit_is_used_if_it_cannot_be_raised(limits: list[int], monkeyp
         raise ValueError("current limit exceeds maximum limit")
 
     monkeypatch.setattr(resource, "setrlimit", reject)
-    assert fit_connections_to_fd_limit(with_connections(10_000)) == with_connections(640)
+    assert allowed(with_connections(10_000)) == 640
     assert limits == [1024, 4096]
 
 
@@ -125,5 +139,5 @@ def test_unreported_system_limit_is_found_by_probing(limits: list[int], monkeypa
         original(resource_id, pair)
 
     monkeypatch.setattr(resource, "setrlimit", reject_high_limit)
-    assert fit_connections_to_fd_limit(with_connections(10_000)) == with_connections(8192 - 384)
+    assert allowed(with_connections(10_000)) == 8192 - 384
     assert limits[0] == 8192

@@ -134,7 +134,7 @@ def test_member_in_a_replica_set_cannot_leave_but_can_be_resynced() -> None:
     harness = seeded()
     group = create(harness, (1, 2, 3))
     for command in (Remove(0, 3), Add(0, 4, address(4), replaces=3)):
-        assert "move those replicas first" in harness.apply_rejected(command)
+        assert "must first submit SetReplicas without node 3" in harness.apply_rejected(command)
     harness.apply_ok(Resync(3, incarnation_of(3, 2), address(3), ""))
     assert harness.store.group_configuration(group).learners == {3: incarnation_of(3, 2)}
     harness.apply_ok(SetReplicas(group, (1, 2)))
@@ -147,6 +147,13 @@ def test_membership_change_is_dangerous_while_a_replica_set_has_no_quorum() -> N
     group, change = create(harness, (4, 5)), Add(0, 6, address(6))
     assert f"group {group} has no quorum" in str(assess_change(harness.store, change, [1, 2, 3, 4], {}).danger)
     assert assess_change(harness.store, change, [2, 3, 4, 5], {}).danger is None
+
+
+def test_change_is_refused_if_a_quorum_needs_a_node_that_holds_no_replica() -> None:
+    store, missing = seeded().store, {"journal": [3]}
+    assert "journal is unknown to node 3" in str(assess_change(store, Remove(0, 2), [1, 2, 3], {}, missing).problem)
+    assert assess_change(store, Remove(0, 3), [1, 2, 3], {}, missing).problem is None
+    assert assess_change(store, Add(0, 4, address(4)), [1, 2, 3], {}, missing).problem is None
 
 
 def test_recovery_keeps_the_directory_and_moves_replica_sets_to_the_survivor() -> None:

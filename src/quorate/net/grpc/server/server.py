@@ -212,8 +212,11 @@ class GrpcServer:
         connection.connection_made(transport)
         connection.data_received(initial_data)
 
+    def _connection_limit(self) -> int:
+        return self.options.connections.limit(self.options.max_connections)
+
     def _check_over_capacity(self) -> bool:
-        if self.connection_count() + len(self._sniffer.pending) <= self.options.max_connections:
+        if self.connection_count() + len(self._sniffer.pending) <= self._connection_limit():
             return False
         self.counters.connections_rejected += 1
         return True
@@ -222,7 +225,7 @@ class GrpcServer:
         """Register a connection. Return False if the connection limit is reached or the server is stopping."""
         if self._is_stopping:
             return False
-        if self.connection_count() >= self.options.max_connections:
+        if self.connection_count() >= self._connection_limit():
             self.counters.connections_rejected += 1
             return False
         self.counters.connections += 1

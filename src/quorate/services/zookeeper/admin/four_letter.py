@@ -165,7 +165,7 @@ def _conf(server: ServerView) -> str:
     settings = {
         "clientPort": config.port,
         "clientPortAddress": config.host,
-        "maxClientCnxns": config.limits.max_connections,
+        "maxClientCnxns": config.connections.limit(config.limits.max_connections),
         "minSessionTimeout": server.session_timeouts.min_session_timeout_ms,
         "maxSessionTimeout": server.session_timeouts.max_session_timeout_ms,
         "serverId": server.group.node_id,

@@ -25,6 +25,7 @@ class ConnectionRegistry:
         self._closing: dict[Connection, int] = {}
         """When each closing connection began to close, oldest first."""
         self._all_closed: asyncio.Future[None] | None = None
+        context.config.connections.count_connections = self.__len__
 
     def __iter__(self) -> Iterator[Connection]:
         return iter(self._connections)
@@ -35,7 +36,8 @@ class ConnectionRegistry:
     def add(self, connection: Connection) -> None:
         """Register a new connection, and abort it if it exceeds the connection limit."""
         self._connections[connection] = None
-        limit = self._context.config.limits.max_connections
+        config = self._context.config
+        limit = config.connections.limit(config.limits.max_connections)
         if len(self._connections) > limit:
             connection.fail("connections", f"exceeds the limit of {limit} connections")
             return

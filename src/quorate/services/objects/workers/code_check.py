@@ -1,0 +1,45 @@
+"""Loads the user's code in a temporary process, to reject invalid code before the objects service is enabled."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import sys
+import tempfile
+from pathlib import Path
+from subprocess import DEVNULL
+from typing import Final
+
+LOAD_TIMEOUT_S: Final = 7.0
+"""This is less than the time for which the node that enables a service waits for the other members."""
+MAX_OUTPUT_BYTES: Final = 500
+
+
+async def find_code_problem(code: Path) -> str | None:
+    """Return why a worker could not load the file, or None.
+
+    A file that is still loading after `LOAD_TIMEOUT_S` passes, because it may only have slow imports.
+    """
+    command = (sys.executable, "-P", "-m", "quorate.objects.worker.main", str(code))
+    try:
+        # A pipe would stay open for as long as any process that the code has started.
+        with tempfile.TemporaryFile() as output:
+            process = await asyncio.create_subprocess_exec(
+                *command, stdin=DEVNULL, stdout=DEVNULL, stderr=output, start_new_session=True
+            )
+            try:
+                exit_code = await asyncio.wait_for(process.wait(), LOAD_TIMEOUT_S)
+            except TimeoutError:
+                return None
+            finally:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+                await process.wait()
+            # The reason comes last, after anything that the code has printed.
+            output.seek(max(0, output.seek(0, os.SEEK_END) - MAX_OUTPUT_BYTES))
+            reason = " ".join(output.read().decode(errors="replace").split())
+    except OSError as error:
+        return f"objects.code cannot be checked: {error}"
+    return f"objects.code cannot be loaded: {reason or f'{code} exited with code {exit_code}'}" if exit_code else None
