@@ -21,8 +21,6 @@ import errno
 from dataclasses import dataclass, field
 from random import Random
 
-import msgspec
-
 from quorate.simulation.runtime.machine import Machine, MachineLost
 from quorate.storage.disk.api import DiskFullError
 
@@ -33,11 +31,14 @@ GROW_LATENCY_S = 1e-3
 SYNC_LATENCY_S = (5e-5, 3e-4)
 
 
-class _UnsyncedWrite(msgspec.Struct, gc=False):
+class _UnsyncedWrite:
     """A write to a simulated file that is not yet synced. If `data` is None, the file is resized to `offset`."""
 
-    offset: int
-    data: bytes | None
+    __slots__ = ("data", "offset")
+
+    def __init__(self, offset: int, data: bytes | None) -> None:
+        self.offset = offset
+        self.data = data
 
 
 @dataclass(slots=True)

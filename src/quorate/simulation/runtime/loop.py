@@ -17,22 +17,19 @@ import math
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from heapq import heappop, heappush
-from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
+from typing import Any, Final, TypeVar, TypeVarTuple
 
+from quorate.simulation.runtime.handle import Handle
 from quorate.simulation.runtime.machine import Machine
-from quorate.simulation.runtime.sockets import Address, SimulatedServer, SimulatedTransport, StreamProtocol
-
-if TYPE_CHECKING:  # BaseEventLoop has the same methods, and none of them is abstract.
-    from asyncio import BaseEventLoop as LoopBase
-else:
-    from asyncio import AbstractEventLoop as LoopBase
+from quorate.simulation.runtime.server import SimulatedServer
+from quorate.simulation.runtime.sockets import Address, SimulatedTransport, StreamProtocol
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
-ITERATION_COST_S = 20e-6
+ITERATION_COST_S: Final = 20e-6
 """Fixed cost of an iteration, which models polling the sockets."""
-CALLBACK_COST_S = 4e-6
-MAX_ITERATIONS_PER_STEP = 100
+CALLBACK_COST_S: Final = 4e-6
+MAX_ITERATIONS_PER_STEP: Final = 100
 """Limit on consecutive iterations, so that the scheduler regains control even if code spins."""
 EXECUTOR_DELAY_S = (1e-4, 1e-3)
 SYN_RETRY_S = 1.0
@@ -42,45 +39,7 @@ LOCAL_HOSTS = frozenset({None, "", "0.0.0.0", "127.0.0.1", "localhost", "::", ":
 ExceptionHandler = Callable[[asyncio.AbstractEventLoop, dict[str, Any]], object]
 
 
-class _Handle(asyncio.Handle):
-    """An `asyncio.Handle` without debug mode, which makes it twice as fast to create."""
-
-    __slots__ = ()
-    _repr = _source_traceback = None
-
-    def __init__(
-        self, callback: Callable[..., object], args: tuple[Any, ...], loop: SimulatedLoop, context: contextvars.Context
-    ) -> None:
-        self._callback = callback
-        self._args = args
-        self._loop = loop
-        self._context = context
-        self._cancelled = False
-
-
-class _TimerHandle(asyncio.TimerHandle):
-    """An `asyncio.TimerHandle` without debug mode."""
-
-    __slots__ = ()
-    _repr = _source_traceback = None
-
-    def __init__(
-        self,
-        when: float,
-        callback: Callable[..., object],
-        args: tuple[Any, ...],
-        loop: SimulatedLoop,
-        context: contextvars.Context,
-    ) -> None:
-        self._when = when
-        self._callback = callback
-        self._args = args
-        self._loop = loop
-        self._context = context
-        self._cancelled = False
-
-
-class SimulatedLoop(LoopBase):
+class SimulatedLoop(asyncio.AbstractEventLoop):
     """An asyncio event loop that runs in virtual time on one simulated machine.
 
     `Simulation.boot` creates one for each machine.
@@ -89,8 +48,8 @@ class SimulatedLoop(LoopBase):
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
         self._simulation = machine.simulation
-        self._ready: deque[asyncio.Handle] = deque()
-        self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
+        self._ready: deque[Handle] = deque()
+        self._timers: list[tuple[float, int, Handle]] = []
         self._timer_count = 0
         self._next_iteration_s = math.inf
         """Time of the next iteration. Iterations that were scheduled for any other time are stale."""
@@ -124,7 +83,7 @@ class SimulatedLoop(LoopBase):
                 self._queued_iterations_s.add(due_s)
                 self._simulation.at(due_s, self._on_iteration_due, due_s)
 
-    def wake(self, read: asyncio.Handle) -> None:
+    def wake(self, read: Handle) -> None:
         """Run `read` for a socket that has become readable, immediately if the machine is idle.
 
         Only the scheduler may call this method, not code that runs on a machine.
@@ -146,6 +105,7 @@ class SimulatedLoop(LoopBase):
     def _iterate(self) -> None:
         """Run one iteration (the timers that are due, and the callbacks that are ready), and those that follow it."""
         machine, simulation, ready, timers = self.machine, self._simulation, self._ready, self._timers
+        handle: Handle | None
         if not machine.alive or self._closed:
             return
         self._next_iteration_s = math.inf
@@ -163,16 +123,15 @@ class SimulatedLoop(LoopBase):
                 count = len(ready)
                 while count and machine.alive:
                     count -= 1
-                    handle: Any = ready.popleft()
-                    if handle._cancelled:
+                    handle = ready.popleft()
+                    if handle.is_cancelled:
                         continue
                     machine.spent_s += CALLBACK_COST_S
                     try:
-                        # `Handle._run` is inlined to save one call per callback.
-                        if handle._args:
-                            handle._context.run(handle._callback, *handle._args)
+                        if handle.args:
+                            handle.context.run(handle.callback, *handle.args)
                         else:
-                            handle._context.run(handle._callback)
+                            handle.context.run(handle.callback)
                     except (SystemExit, KeyboardInterrupt):
                         raise
                     except BaseException as error:
@@ -193,8 +152,8 @@ class SimulatedLoop(LoopBase):
             self._in_iteration = False
         self.schedule_iteration()
 
-    def _report_callback_error(self, handle: asyncio.Handle, error: BaseException) -> None:
-        message = f"Exception in callback {handle!r}"
+    def _report_callback_error(self, handle: Handle, error: BaseException) -> None:
+        message = f"Exception in callback {handle.callback!r}"
         self.call_exception_handler({"message": message, "exception": error, "handle": handle})
 
     def run_forever(self) -> None:
@@ -266,8 +225,13 @@ class SimulatedLoop(LoopBase):
 
     def call_soon(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
-    ) -> asyncio.Handle:
-        handle = _Handle(callback, args, self, contextvars.copy_context() if context is None else context)
+    ) -> Any:
+        handle = Handle(callback, args, contextvars.copy_context() if context is None else context)
+        self.add_ready(handle)
+        return handle
+
+    def add_ready(self, handle: Handle) -> None:
+        """Run `handle` in the next iteration."""
         # The code of a dead machine may still be unwinding its stack. Nothing that it schedules will run.
         if self.machine.alive:
             if self._closed:
@@ -275,19 +239,27 @@ class SimulatedLoop(LoopBase):
             self._ready.append(handle)
             if not self._in_iteration:
                 self.schedule_iteration()
-        return handle
 
-    call_soon_threadsafe = call_soon
+    def call_soon_threadsafe(
+        self, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
+    ) -> Any:
+        return self.call_soon(callback, *args, context=context)
 
     def call_later(
         self, delay: float, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
-    ) -> asyncio.TimerHandle:
-        return self.call_at(self.machine.local_s() + delay, callback, *args, context=context)
+    ) -> Any:
+        return self._add_timer(self.machine.local_s() + delay, callback, args, context)
 
     def call_at(
         self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
-    ) -> asyncio.TimerHandle:
-        handle = _TimerHandle(when, callback, args, self, contextvars.copy_context() if context is None else context)
+    ) -> Any:
+        return self._add_timer(when, callback, args, context)
+
+    def _add_timer(
+        self, when: float, callback: Callable[..., object], args: tuple[Any, ...], context: contextvars.Context | None
+    ) -> Handle:
+        """Add a timer to the heap. If it is cancelled, it is skipped when it becomes due."""
+        handle = Handle(callback, args, contextvars.copy_context() if context is None else context, when)
         if self.machine.alive:
             self._check_closed()
             self._timer_count += 1
@@ -295,9 +267,6 @@ class SimulatedLoop(LoopBase):
             if not self._in_iteration:
                 self.schedule_iteration()
         return handle
-
-    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """Ignore asyncio's notification. A cancelled timer is skipped when it becomes due."""
 
     # --- errors ------------------------------------------------------------------------------
 

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from quorate.simulation.runtime.loop import SimulatedLoop
     from quorate.simulation.runtime.scheduler import Simulation
     from quorate.simulation.runtime.sockets import SimulatedTransport
 
-EPOCH_MS = 1_800_000_000_000
+EPOCH_MS: Final = 1_800_000_000_000
 """Unix time at true time 0, in milliseconds."""
-CLOCK_READ_COST_S = 5e-6
+CLOCK_READ_COST_S: Final = 5e-6
 """Cost of reading the precise clock, so that code which polls it within one iteration sees it advance."""
 
 

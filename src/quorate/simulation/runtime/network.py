@@ -11,16 +11,17 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 if TYPE_CHECKING:
     from quorate.simulation.runtime.machine import Machine
     from quorate.simulation.runtime.scheduler import Simulation
-    from quorate.simulation.runtime.sockets import SimulatedServer, SimulatedTransport
+    from quorate.simulation.runtime.server import SimulatedServer
+    from quorate.simulation.runtime.sockets import SimulatedTransport
 
 Address: TypeAlias = tuple[str, int]
 
-DEFAULT_DELAY_S = (1e-4, 1e-3)
+DEFAULT_DELAY_S: Final = (1e-4, 1e-3)
 RETRANSMISSION_TIMEOUT_S = 0.2
 """Linux's minimum retransmission timeout. It doubles with each further loss of the same packet."""
 MAX_LOSSES = 6

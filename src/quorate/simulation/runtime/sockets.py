@@ -1,4 +1,4 @@
-"""In-memory TCP servers and transports for simulated machines, with latency, flow control and resets.
+"""In-memory TCP transports for simulated machines, with latency, flow control and resets.
 
 A connection consists of two `SimulatedTransport` objects. Data that one end writes waits in the other end's
 `_in_flight` queue until it arrives, and then in `_received`, which models the kernel's buffer, until the machine's loop
@@ -15,7 +15,9 @@ import errno
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from quorate.simulation.runtime.handle import Handle
 
 if TYPE_CHECKING:
     from quorate.simulation.runtime.machine import Machine
@@ -24,65 +26,12 @@ Address: TypeAlias = tuple[str, int]
 StreamProtocol: TypeAlias = Any
 """An `asyncio.Protocol` or `asyncio.BufferedProtocol`. The type is checked on each read."""
 
-SOCKET_BUFFER_BYTES = 64 << 10
+SOCKET_BUFFER_BYTES: Final = 64 << 10
 """Capacity of the kernel buffers. Only unread bytes beyond it count toward a transport's write buffer."""
-MAX_READ_BYTES = 256 << 10
+MAX_READ_BYTES: Final = 256 << 10
 """Maximum size of one read, as in asyncio."""
 MAX_PROBE_DELAY_S = 1.0
 """A retransmission reaches a rebooted host within this time."""
-
-
-class _BoundSocket:
-    """A stand-in for a simulated server's listening socket that only reports its address."""
-
-    def __init__(self, address: Address) -> None:
-        self._address = address
-
-    def getsockname(self) -> Address:
-        return self._address
-
-
-class SimulatedServer(asyncio.AbstractServer):
-    """A simulated TCP listener. As in asyncio, closing it leaves its connections open."""
-
-    def __init__(self, machine: Machine, address: Address, protocol_factory: Callable[[], StreamProtocol]) -> None:
-        self.machine = machine
-        self.address = address
-        self.protocol_factory = protocol_factory
-        self.context = contextvars.copy_context()
-        self._network = machine.simulation.network
-        self._serve_forever_future: asyncio.Future[None] | None = None
-        self.sockets: tuple[_BoundSocket, ...] = (_BoundSocket(address),)
-
-    async def start_serving(self) -> None:
-        if self.machine.alive and self._network.listeners.setdefault(self.address, self) is not self:
-            raise OSError(errno.EADDRINUSE, f"{self.address} is in use")
-        if self._network.on_listening is not None:
-            self._network.on_listening(self.address)
-
-    async def serve_forever(self) -> None:
-        await self.start_serving()
-        self._serve_forever_future = self.get_loop().create_future()
-        try:
-            await self._serve_forever_future
-        finally:
-            self.close()
-
-    def is_serving(self) -> bool:
-        return self._network.listeners.get(self.address) is self
-
-    def close(self) -> None:
-        if self.is_serving():
-            del self._network.listeners[self.address]
-        self.sockets = ()
-        if self._serve_forever_future is not None:
-            self._serve_forever_future.cancel()
-
-    async def wait_closed(self) -> None:
-        """Return immediately without waiting for connections, like Python 3.11 and unlike 3.12."""
-
-    def get_loop(self) -> asyncio.AbstractEventLoop:
-        return self.machine.loop
 
 
 class _Signal(enum.Enum):
@@ -96,13 +45,15 @@ def _reset_error() -> ConnectionResetError:
     return ConnectionResetError(errno.ECONNRESET, "Connection reset by peer")
 
 
-class SimulatedTransport(asyncio.Transport):
-    """One end of a simulated TCP connection, as an asyncio transport."""
+class SimulatedTransport:
+    """One end of a simulated TCP connection, with the interface of `asyncio.Transport`.
+
+    Like uvloop's transports, it does not inherit from that class, which mypyc does not support as a base.
+    """
 
     peer: SimulatedTransport
 
     def __init__(self, machine: Machine, context: contextvars.Context, local: Address, remote: Address) -> None:
-        super().__init__({"sockname": local, "peername": remote})
         self.machine = machine
         self.local = local
         self.remote = remote
@@ -117,7 +68,7 @@ class SimulatedTransport(asyncio.Transport):
         self._received: deque[bytes | _Signal] = deque()
         self._unread_bytes = 0
         """Bytes that are in flight or received, and that the protocol has not read yet."""
-        self._read_handle = asyncio.Handle(self._read, (), machine.loop, context)
+        self._read_handle = Handle(self._read, (), context)
         self._read_scheduled = False
         self._opened = False
         self._reading_paused = False
@@ -129,7 +80,7 @@ class SimulatedTransport(asyncio.Transport):
         machine.transports[self] = None
 
     def _call_soon(self, callback: Callable[..., object], *args: object) -> None:
-        self.machine.loop.call_soon(callback, *args, context=self._context)
+        self.machine.loop.add_ready(Handle(callback, args, self._context))
 
     def open(self, protocol_factory: Callable[[], StreamProtocol]) -> None:
         if not self._lost:
@@ -211,7 +162,7 @@ class SimulatedTransport(asyncio.Transport):
     def _read_soon(self) -> None:
         if self._is_readable():
             self._read_scheduled = True
-            self._call_soon(self._read)
+            self.machine.loop.add_ready(self._read_handle)
 
     def _read(self) -> None:
         self._read_scheduled = False
@@ -250,7 +201,10 @@ class SimulatedTransport(asyncio.Transport):
         received = self._received
         if received and isinstance(received[0], bytes):
             parts, size = [data], len(data)
-            while received and isinstance(next_item := received[0], bytes) and size + len(next_item) <= MAX_READ_BYTES:
+            while received:
+                next_item = received[0]
+                if not isinstance(next_item, bytes) or size + len(next_item) > MAX_READ_BYTES:
+                    break
                 parts.append(next_item)
                 size += len(next_item)
                 received.popleft()
@@ -429,6 +383,9 @@ class SimulatedTransport(asyncio.Transport):
         self.machine.transports.pop(self)
         if self._opened:
             self._call_soon(self._protocol.connection_lost, error)
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return {"sockname": self.local, "peername": self.remote}.get(name, default)
 
     def set_protocol(self, protocol: StreamProtocol) -> None:
         self._protocol = protocol
