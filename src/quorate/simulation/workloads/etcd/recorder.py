@@ -102,7 +102,7 @@ class RecordedWatch:
             coverage["leased keys deleted"] += len(leased_deletes)
         elif not response.created:
             coverage["progress notifications"] += 1
-        if response.events or response.canceled:
+        if self._recorder.trace is not None and (response.events or response.canceled):
             record = self.record
             text = f"watch of {format_key_range(record.request.key, record.request.range_end)}"
             self._recorder.note(record.client, "watch", f"{text}: up to revision {self.watch.next_revision - 1}")
@@ -149,7 +149,8 @@ class RecordedClient:
         call = Call(self.name, request, recorder.now_s(), self.process if is_register else "")
         recorder.history.calls.append(call)
         self.call_count += 1
-        recorder.note(self.name, "invoke", format_request(request))
+        if recorder.trace is not None:
+            recorder.note(self.name, "invoke", format_request(request))
         try:
             call.response = await self._send(request)
         except NotExecuted as error:
@@ -196,7 +197,8 @@ class RecordedClient:
         self._on_response()
         kind = type(call.request).__name__.removesuffix("Request")
         self.recorder.coverage[f"{kind} rejected: {text}" if call.error else kind] += 1
-        self.recorder.note(self.name, "return", f"{format_request(call.request)}: {text}")
+        if self.recorder.trace is not None:
+            self.recorder.note(self.name, "return", f"{format_request(call.request)}: {text}")
 
     def _current_connection_id(self) -> int:
         """Return the history's id for the connection on which the latest response arrived."""
