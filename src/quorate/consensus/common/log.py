@@ -6,13 +6,28 @@ Terms never decrease along the log, so conflict hints can be found by binary sea
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from typing import Protocol
 
 from quorate.consensus.api.records import Entry
 
 
 def _entry_term(entry: Entry) -> int:
     return entry.term
+
+
+class MemoryLog(Protocol):
+    """The interface of the part of a replicated log that is kept in memory."""
+
+    base_index: int
+    """The index of the last entry that has been compacted out of memory."""
+    last_index: int
+
+    def term_at(self, index: int) -> int | None: ...
+
+    def between(self, first: int, last: int) -> Sequence[Entry]: ...
+
+    def compact(self, index: int, keep_bytes: int) -> None: ...
 
 
 class Log:

@@ -11,32 +11,19 @@ when it is both committed and durable, and `delivered_index` marks the last such
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
-from typing import Protocol, TypeAlias
+from collections.abc import Callable
+from typing import TypeAlias
 
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.api.quorums import PhasedQuorum
-from quorate.consensus.api.records import CompactedThrough, Entry, RecoveredState
+from quorate.consensus.api.records import CompactedThrough, RecoveredState
 from quorate.consensus.api.replica import Effects, InstallSnapshot, Message, NodeId, ReplicaConfig
 from quorate.consensus.common.config_history import recover_config_history
 from quorate.consensus.common.election_timeout import AdaptiveElectionTimeout
+from quorate.consensus.common.log import MemoryLog
 from quorate.runtime.random_source import RandomSource
 
 QuorumFactory: TypeAlias = Callable[[Configuration], PhasedQuorum]
-
-
-class MemoryLog(Protocol):
-    """The interface of the part of a replicated log that is kept in memory."""
-
-    base_index: int
-    """The index of the last entry that has been compacted out of memory."""
-    last_index: int
-
-    def term_at(self, index: int) -> int | None: ...
-
-    def between(self, first: int, last: int) -> Sequence[Entry]: ...
-
-    def compact(self, index: int, keep_bytes: int) -> None: ...
 
 
 class ReplicaState:

@@ -48,7 +48,6 @@ from quorate.runtime.random_source import RandomSource
 class PaxosReplica(PreVoteReplica[PaxosState]):
     """One server's sans-I/O Multi-Paxos replica for one group, which routes messages and switches between roles."""
 
-    _role: Follower | Candidate | Leader
     _MIN_SNAPSHOT_TERM = 0  # A snapshot can end at a void entry, which has term 0.
 
     def __init__(

@@ -42,8 +42,6 @@ from quorate.runtime.random_source import RandomSource
 class RaftReplica(PreVoteReplica[RaftState]):
     """One server's sans-I/O Raft replica for one group, which routes messages and switches between roles."""
 
-    _role: Follower | Candidate | Leader
-
     def __init__(self, config: ReplicaConfig, recovered: RecoveredState, random: RandomSource, now_ms: int) -> None:
         super().__init__(RaftState(config, recovered, random, now_ms))
 

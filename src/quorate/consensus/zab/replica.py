@@ -50,8 +50,6 @@ from quorate.runtime.random_source import RandomSource
 class ZabReplica(BaseReplica[ZabState]):
     """One server's sans-I/O ZAB replica for one group, which routes messages and switches between roles."""
 
-    _role: Follower | Looking | Discovery | Leader
-
     def __init__(self, config: ReplicaConfig, recovered: RecoveredState, random: RandomSource, now_ms: int) -> None:
         super().__init__(ZabState(config, recovered, random, now_ms))
 
@@ -79,6 +77,7 @@ class ZabReplica(BaseReplica[ZabState]):
             return "discovering"
         if isinstance(role, Leader):
             return "leading"
+        assert isinstance(role, Follower)
         if role.leader is None:
             return "waiting"
         if not role.established:
@@ -183,7 +182,12 @@ class ZabReplica(BaseReplica[ZabState]):
         elif isinstance(role, Discovery):
             if message.looking:
                 self._send_final_vote(sender, role.vote)
-        elif role.leader is None:
+        else:
+            assert isinstance(role, Follower)
+            self._receive_notification_as_follower(role, sender, message)
+
+    def _receive_notification_as_follower(self, role: Follower, sender: NodeId, message: Notification) -> None:
+        if role.leader is None:
             if message.looking:
                 self._join_election(sender, message)
         elif role.leader == sender and self._shows_leader_gave_up(role, message):
@@ -240,7 +244,7 @@ class ZabReplica(BaseReplica[ZabState]):
                 role.receive_follower_info(sender)
         elif isinstance(role, Looking):
             role.send_vote(sender)
-        elif role.leader is not None:
+        elif isinstance(role, Follower) and role.leader is not None:
             vote = role.vote if role.vote is not None else Vote(0, 0, 0, role.leader)
             self._send_final_vote(sender, vote)
 

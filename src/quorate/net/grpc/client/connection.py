@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator
 from typing import Final, cast
 
 from quorate.net.grpc.framing import IDENTITY, MAX_MESSAGE_BYTES, PREFIX_BYTES, MessageDecoder, encode_message
@@ -94,9 +93,14 @@ class ClientStream:
             return None
         raise self._status
 
-    async def __aiter__(self) -> AsyncIterator[bytes]:
-        while (message := await self.receive()) is not None:
-            yield message
+    def __aiter__(self) -> ClientStream:
+        return self
+
+    async def __anext__(self) -> bytes:
+        message = await self.receive()
+        if message is None:
+            raise StopAsyncIteration
+        return message
 
     # --- Called by the connection ------------------------------------------------------------
 
