@@ -69,7 +69,7 @@ for python in $pythons; do
   "$python" -m venv "$venv"
   "$venv/bin/pip" install "$pure[compile]" 'hatchling>=1.27'
   quietly "$venv/bin/quorate" compile
-  QUORATE_COMPILED_MODULES=$("$venv/bin/python" -c 'from quorate.compilation.finder import BUILT; print(BUILT)') \
+  QUORATE_COMPILED_MODULES=$("$venv/bin/python" -c 'from quorate.compilation.finder import BUILD_DIR; print(BUILD_DIR)') \
     build "$venv/bin/python" wheel "$work/source"
   wheel=$(ls "$work"/new/*.whl)
   if [[ $wheel == *-linux_* ]]; then
