@@ -69,6 +69,10 @@ thorough: $(VENV)/.stamp-dev
 compile: $(VENV)/.stamp-dev
 	@$(BIN)/quorate compile || [ $$? -eq 69 ]  # 69: no C compiler
 
+.PHONY: compile-simulator
+compile-simulator: $(VENV)/.stamp-dev
+	@[ "$(COMPILE)" = no ] || $(BIN)/quorate compile --simulator || [ $$? -eq 69 ]
+
 .PHONY: crash
 crash: $(VENV)/.stamp-dev
 	QUORATE_CRASH_SECONDS=$${QUORATE_CRASH_SECONDS:-120} $(BIN)/pytest -s tests/e2e/faults/test_crash.py $(ARGS)
@@ -79,7 +83,7 @@ mutants: $(VENV)/.stamp-dev
 
 # Any code change alters the behavior of every seed, so a campaign's result is valid only for the commit it ran on.
 .PHONY: campaigns
-campaigns: $(VENV)/.stamp-dev
+campaigns: compile-simulator
 	$(BIN)/quorate simulate --seeds 60 --keep-going $(ARGS)
 	$(BIN)/quorate simulate --service all --clients 18 --rate 180 --seeds 40 --keep-going $(ARGS)
 	for protocol in $(SOAK_PROTOCOLS); do for service in zookeeper etcd; do \
@@ -89,7 +93,7 @@ campaigns: $(VENV)/.stamp-dev
 	$(BIN)/quorate simulate --service objects --seeds 30 --keep-going $(ARGS)
 
 .PHONY: soak
-soak: $(VENV)/.stamp-dev
+soak: compile-simulator
 	$(BIN)/quorate simulate --seed $(SOAK_SEED) --seeds $(SOAK_SEEDS) --keep-going $(ARGS)
 	$(BIN)/quorate simulate --nodes 5 --seed $(SOAK_SEED) --seeds $$(( $(SOAK_SEEDS) * 3 / 10 )) --keep-going $(ARGS)
 	$(BIN)/quorate simulate --service etcd --seed $(SOAK_SEED) --seeds $(SOAK_SEEDS) --keep-going $(ARGS)

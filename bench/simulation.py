@@ -1,9 +1,11 @@
 """Measures the speed of the simulator in simulated seconds per CPU second.
 
-    python bench/simulation.py [--duration 60] [--seeds 3] [--rate 100] [--service NAME]
+    python bench/simulation.py [--duration 60] [--seeds 3] [--rate 100] [--service NAME] [--source]
 
 It runs the default campaign (three nodes, ten clients and all faults) for each service. Without `--service`, it then
 varies the ZooKeeper campaign, and finally runs it with one process per core, which includes starting those processes.
+
+Like `quorate simulate`, it uses the modules that `quorate compile --simulator` has built, unless `--source` is given.
 
 Each line ends with a digest of its runs. A pure optimization leaves the digests unchanged. Other changes alter the
 runs, so comparing them takes more seeds. CPU time still rises on a busy machine, so alternate between the two commits.
@@ -16,10 +18,16 @@ from __future__ import annotations
 
 import argparse
 import os
+import sys
 import time
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
+
+from quorate.compilation.finder import loaded_target, use_compiled_for_simulator
+
+if "--source" not in sys.argv:  # This must precede the import of the simulator.
+    use_compiled_for_simulator()
 
 from quorate.simulation.runner.campaign import CampaignTotals, Summary, run_and_summarize, run_campaign
 from quorate.simulation.runner.run import PlanOptions, generate_plan, run
@@ -58,7 +66,9 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3, help="runs per measurement")
     parser.add_argument("--rate", type=float, default=100.0, help="requested operations per simulated second")
     parser.add_argument("--service", help="measure only the default campaign of this service")
+    parser.add_argument("--source", action="store_true", help="do not use compiled modules")
     arguments = parser.parse_args()
+    print(f"compiled modules: {loaded_target() or 'none'}")
     default = PlanOptions(duration_s=arguments.duration, operations_per_s=arguments.rate)
     for service in [arguments.service] if arguments.service else SERVICES:
         measure(service, replace(default, service=service), arguments.seeds)

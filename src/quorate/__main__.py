@@ -1,4 +1,4 @@
-"""Entry point of the `quorate` command and `python -m quorate`. Nodes use compiled modules if available."""
+"""Entry point of the `quorate` command and `python -m quorate`. It loads compiled modules if available."""
 
 import sys
 
@@ -23,6 +23,10 @@ def _run() -> None:
         build_state = use_compiled()
         if build_state in (BuildState.OUTDATED, BuildState.UNUSABLE):
             print(f"This node runs {build_state.value}: quorate compile", file=sys.stderr)
+    elif sys.argv[1:2] == ["simulate"]:
+        from quorate.compilation.finder import use_compiled_for_simulator
+
+        use_compiled_for_simulator()
     from quorate.cli.main import main
 
     main()

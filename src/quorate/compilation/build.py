@@ -13,11 +13,11 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from quorate.compilation.finder import (
-    BUILD_DIR,
     DIGEST_FILE_NAME,
-    EXTENSION_FILES,
+    NODE,
     PACKAGE_DIR,
     BuildState,
+    Target,
     build_state,
     source_digest,
 )
@@ -42,33 +42,34 @@ def check_tools() -> None:
         raise MissingToolsError("Python's header files are missing; on Debian and Ubuntu: apt-get install python3-dev")
 
 
-def build(build_dir: Path = BUILD_DIR, package_dir: Path = PACKAGE_DIR) -> None:
-    """Compile and install the modules unless they are up to date. This takes about half a minute.
+def build(target: Target = NODE, package_dir: Path = PACKAGE_DIR) -> None:
+    """Compile and install the target's modules unless they are up to date.
 
     Raises:
         CompilationError: A tool is missing or failed.
-        OSError: `build_dir` is not writable.
+        OSError: The build directory is not writable.
     """
     check_tools()
+    build_dir = target.build_dir
     build_dir.parent.mkdir(parents=True, exist_ok=True)
     with open(build_dir.parent / "lock", "w") as lock_file:
         fcntl.flock(lock_file, fcntl.LOCK_EX)
-        if build_state(build_dir, package_dir) is not BuildState.CURRENT:
+        if build_state(target, package_dir) is not BuildState.CURRENT:
             # Work outside the package, so that files left by an interrupted build cannot be mistaken for a part of it.
             with tempfile.TemporaryDirectory(prefix="quorate-compile-") as temp_dir:
-                _install(_compile_copy(Path(temp_dir), package_dir), build_dir)
+                _install(_compile_copy(target, Path(temp_dir), package_dir), build_dir)
 
 
-def _compile_copy(temp_dir: Path, package_dir: Path) -> Path:
+def _compile_copy(target: Target, temp_dir: Path, package_dir: Path) -> Path:
     """Compile a copy of the package in `temp_dir`, and return a directory with the files to install."""
     source_dir, output_dir = temp_dir / "copy", temp_dir / "made"
     shutil.copytree(package_dir, source_dir / "quorate", ignore=shutil.ignore_patterns("__pycache__", "built", ".*"))
-    digest = source_digest(source_dir / "quorate")
-    command = [sys.executable, "-m", "quorate.compilation.translation"]
+    digest = source_digest(source_dir / "quorate", target.source_paths)
+    command = [sys.executable, "-m", "quorate.compilation.translation", target.name]
     process = subprocess.run(command, cwd=source_dir, capture_output=True, text=True)
     if process.returncode != 0:
         raise CompilationError(f"mypyc or the C compiler failed:\n{(process.stdout + process.stderr)[-4000:]}")
-    for file in EXTENSION_FILES.values():
+    for file in target.extension_files().values():
         (output_dir / file).parent.mkdir(parents=True, exist_ok=True)
         (source_dir / file).rename(output_dir / file)
     (output_dir / DIGEST_FILE_NAME).write_text(digest, encoding="ascii")

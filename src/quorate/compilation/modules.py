@@ -1,10 +1,9 @@
 """Lists the modules that mypyc compiles, and explains why the others are excluded.
 
-These are excluded although a node spends time in them:
+These are excluded from `MODULE_GROUPS` although a node spends time in them:
 
 - Definitions of `msgspec.Struct`. msgspec reads the annotations when a class is created, and mypyc does not keep them.
-- `consensus`. It works once per entry, and an entry holds hundreds of commands. Also, its subclasses narrow the types
-  of attributes, for which mypyc has no object layout.
+- `consensus`. It works once per entry, and an entry holds hundreds of commands.
 - `net.http2.headers` and `net.grpc.server.request_headers`. They create objects without calling `__init__`, which
   mypyc's classes do not support. A connection decodes each header block only once and caches it.
 - Classes with subclasses in uncompiled modules, such as the services' stores, and `typing` protocols that are used as
@@ -103,4 +102,117 @@ SOURCE_PATHS: Final = (
 )
 """The files and subpackages that the build depends on. They include everything that the compiled modules import,
 because imported constants and types become part of the machine code.
+"""
+
+SIMULATOR_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
+    {
+        "quorate_simulator_runtime": (
+            "quorate.simulation.invariants.common",
+            "quorate.simulation.invariants.durable_log",
+            "quorate.simulation.invariants.elections",
+            "quorate.simulation.invariants.follower_reads",
+            "quorate.simulation.invariants.leader_reads",
+            "quorate.simulation.invariants.observer",
+            "quorate.simulation.invariants.paxos",
+            "quorate.simulation.invariants.paxos_common",
+            "quorate.simulation.invariants.raft",
+            "quorate.simulation.invariants.state_hash",
+            "quorate.simulation.invariants.zab",
+            "quorate.simulation.runtime.cpu_cost",
+            "quorate.simulation.runtime.disk",
+            "quorate.simulation.runtime.handle",
+            "quorate.simulation.runtime.loop",
+            "quorate.simulation.runtime.machine",
+            "quorate.simulation.runtime.network",
+            "quorate.simulation.runtime.scheduler",
+            "quorate.simulation.runtime.sockets",
+        ),
+        "quorate_simulator_consensus": (
+            "quorate.consensus.common.base_follower",
+            "quorate.consensus.common.base_leader",
+            "quorate.consensus.common.base_replica",
+            "quorate.consensus.common.config_history",
+            "quorate.consensus.common.election_timeout",
+            "quorate.consensus.common.log_state",
+            "quorate.consensus.common.pre_vote",
+            "quorate.consensus.common.progress",
+            "quorate.consensus.common.read_index",
+            "quorate.consensus.common.state",
+            "quorate.consensus.paxos.candidate",
+            "quorate.consensus.paxos.follower",
+            "quorate.consensus.paxos.leader",
+            "quorate.consensus.paxos.progress",
+            "quorate.consensus.paxos.replica",
+            "quorate.consensus.paxos.state",
+            "quorate.consensus.raft.candidate",
+            "quorate.consensus.raft.follower",
+            "quorate.consensus.raft.leader",
+            "quorate.consensus.raft.replica",
+            "quorate.consensus.raft.state",
+            "quorate.consensus.zab.discovery",
+            "quorate.consensus.zab.follower",
+            "quorate.consensus.zab.leader",
+            "quorate.consensus.zab.looking",
+            "quorate.consensus.zab.replica",
+            "quorate.consensus.zab.state",
+        ),
+        "quorate_simulator_node": (
+            "quorate.net.peer.connection",
+            "quorate.net.peer.listener",
+            "quorate.node.monitoring.stall_detector",
+            "quorate.node.node",
+            "quorate.node.replication.disk_full",
+            "quorate.node.replication.quiescence",
+            "quorate.storage.snapshots",
+            "quorate.storage.wal.format",
+            "quorate.storage.wal.log",
+            "quorate.storage.wal.retention",
+            "quorate.storage.wal.sync_policy",
+        ),
+        "quorate_simulator_zookeeper": (
+            "quorate.checking.search",
+            "quorate.client.zookeeper.client",
+            "quorate.client.zookeeper.connection",
+            "quorate.services.common.expiry",
+            "quorate.services.zookeeper.frontend",
+            "quorate.services.zookeeper.server.connection",
+            "quorate.services.zookeeper.server.quota",
+            "quorate.services.zookeeper.server.scheduler",
+            "quorate.services.zookeeper.server.stats",
+            "quorate.services.zookeeper.server.watches",
+            "quorate.services.zookeeper.server.write_batcher",
+            "quorate.services.zookeeper.store.store",
+            "quorate.simulation.workloads.zookeeper.observed_store",
+            "quorate.wire.zookeeper.jute",
+        ),
+        "quorate_simulator_etcd": (
+            "quorate.checking.etcd.model",
+            "quorate.checking.etcd.order",
+            "quorate.checking.etcd.revision_bounds",
+            "quorate.checking.etcd.watches",
+            "quorate.net.grpc.client.connection",
+            "quorate.services.etcd.frontend",
+            "quorate.services.etcd.mvcc.compaction",
+            "quorate.services.etcd.mvcc.range",
+            "quorate.services.etcd.store.store",
+            "quorate.services.etcd.store.txn",
+            "quorate.services.etcd.watch.manager",
+            "quorate.services.etcd.watch.range_index",
+            "quorate.services.etcd.watch.sender",
+            "quorate.simulation.workloads.etcd.observed_store",
+        ),
+        "quorate_simulator_objects": (
+            "quorate.services.objects.workers.fair_queue",
+            "quorate.services.objects.workers.pool",
+        ),
+    }
+)
+"""Like `MODULE_GROUPS`, for the further modules that `quorate compile --simulator` compiles. Nodes never load them.
+
+A simulated node has few requests, so its batches are tiny and the code that runs once per entry or message dominates.
+The same restrictions apply. The logs and quorum rules in `consensus` are excluded, because replica states narrow the
+types of those attributes, which mypyc allows only for uncompiled classes.
+
+To judge a change to this list, check that `bench/simulation.py` prints the same digests
+with and without `--source`.
 """

@@ -1,4 +1,4 @@
-"""Runs mypyc and the C compiler on a copy of the source, as `python -m quorate.compilation.translation`.
+"""Runs mypyc and the C compiler on a copy of the source, as `python -m quorate.compilation.translation TARGET`.
 
 This needs its own process, because mypyc derives module names from paths relative to the working directory, and exits
 the process on an error.
@@ -7,20 +7,22 @@ the process on an error.
 from __future__ import annotations
 
 import os
+import sys
 
-from quorate.compilation.modules import MODULE_GROUPS
+from quorate.compilation.finder import TARGETS, Target
 
 OPTIMIZATION_LEVEL = "1"
 """-O1 makes nodes as fast as -O2 does, and compiles in 80% of the time."""
 
 
-def run_mypyc() -> None:
-    """Compile the modules under the working directory, and leave the libraries next to their sources."""
+def run_mypyc(target: Target) -> None:
+    """Compile the target's modules under the working directory, and leave the libraries next to their sources."""
     from mypyc.build import mypycify
     from setuptools import Distribution
 
     groups: list[tuple[list[str], str | None]] = [
-        ([module.replace(".", "/") + ".py" for module in modules], name) for name, modules in MODULE_GROUPS.items()
+        ([module.replace(".", "/") + ".py" for module in modules], name)
+        for name, modules in target.module_groups.items()
     ]
     files = [file for group_files, _ in groups for file in group_files]
     extensions = mypycify(
@@ -39,4 +41,4 @@ def run_mypyc() -> None:
 
 
 if __name__ == "__main__":
-    run_mypyc()
+    run_mypyc(TARGETS[sys.argv[1]])

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
@@ -15,7 +16,7 @@ from click.testing import CliRunner
 from quorate.__main__ import run
 from quorate.cli.main import main
 from quorate.compilation import build
-from quorate.compilation.finder import DIGEST_FILE_NAME, EXTENSION_FILES, BuildState, build_state, source_digest
+from quorate.compilation.finder import DIGEST_FILE_NAME, NODE, SIMULATOR, BuildState, build_state, source_digest
 from quorate.compilation.modules import SOURCE_PATHS
 
 
@@ -31,29 +32,31 @@ def package(tmp_path: Path) -> Path:
 
 def test_source_change_makes_the_build_outdated(package: Path) -> None:
     build_dir = package / "built"
-    assert build_state(build_dir, package) is BuildState.MISSING
+    target = replace(NODE, build_dir=build_dir)
+    assert build_state(target, package) is BuildState.MISSING
     build_dir.mkdir()
     (build_dir / DIGEST_FILE_NAME).write_text(source_digest(package))
-    assert build_state(build_dir, package) is BuildState.CURRENT
+    assert build_state(target, package) is BuildState.CURRENT
     (package / "node" / "module.py").write_text("number = 2\n")
-    assert build_state(build_dir, package) is BuildState.OUTDATED
+    assert build_state(target, package) is BuildState.OUTDATED
     (package / "node" / "module.py").write_text("number = 1\n")
-    assert build_state(build_dir, package) is BuildState.CURRENT
+    assert build_state(target, package) is BuildState.CURRENT
     (package / "node" / ".#module.py").symlink_to("nowhere")  # an Emacs lock file
-    assert build_state(build_dir, package) is BuildState.CURRENT
+    assert build_state(target, package) is BuildState.CURRENT
     (package / "node" / "module.py").rename(package / "node" / "other.py")
-    assert build_state(build_dir, package) is BuildState.OUTDATED
+    assert build_state(target, package) is BuildState.OUTDATED
 
 
 def test_unloadable_libraries_fall_back_to_the_source(package: Path) -> None:
     build_dir = package / "built"
-    for file in EXTENSION_FILES.values():
+    for file in NODE.extension_files().values():
         (build_dir / file).parent.mkdir(parents=True, exist_ok=True)
         (build_dir / file).write_bytes(b"no library of this system")
     (build_dir / DIGEST_FILE_NAME).write_text(source_digest(package))
     script = (
-        "import sys; from pathlib import Path; from quorate.compilation.finder import use_compiled;"
-        "print(use_compiled(Path(sys.argv[1]), Path(sys.argv[2])).name);"
+        "import sys; from pathlib import Path; from quorate.compilation.finder import NODE, use_compiled;"
+        "from dataclasses import replace;"
+        "print(use_compiled(replace(NODE, build_dir=Path(sys.argv[1])), Path(sys.argv[2])).name);"
         "import quorate.node.replication.driver; print(quorate.node.replication.driver.__file__)"
     )
     output = subprocess.run(
@@ -65,11 +68,11 @@ def test_unloadable_libraries_fall_back_to_the_source(package: Path) -> None:
 def test_build_reports_missing_tools(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(build, "find_spec", lambda _: None)
     with pytest.raises(build.MissingToolsError, match=r"pip install 'mypy\[mypyc\]>=2.0'"):
-        build.build(tmp_path / "built" / "here")
+        build.build(replace(NODE, build_dir=tmp_path / "built" / "here"))
     monkeypatch.undo()
     monkeypatch.setenv("CC", "no-such-compiler -O2")
     with pytest.raises(build.MissingToolsError, match=r"no C compiler was found \(no-such-compiler\)"):
-        build.build(tmp_path / "built" / "here")
+        build.build(replace(NODE, build_dir=tmp_path / "built" / "here"))
     assert not list(tmp_path.iterdir())
 
 
@@ -82,10 +85,10 @@ def test_compile_check_reports_the_build_state() -> None:
 SIMULATION_SCRIPT = """
 import json, sys
 if sys.argv[1] == "compiled":
-    from quorate.compilation.finder import use_compiled
-    use_compiled()
+    from quorate.compilation.finder import use_compiled_for_simulator
+    use_compiled_for_simulator()
 from quorate.simulation.runner.run import PlanOptions, run_seed
-outcome = run_seed(5, PlanOptions(service="etcd", duration_s=8.0))
+outcome = run_seed(5, PlanOptions(service="all", duration_s=8.0))
 print(json.dumps([outcome.digest, sys.modules["quorate.node.replication.driver"].__file__]))
 """
 
@@ -109,6 +112,34 @@ def test_compiled_and_source_simulations_have_the_same_digest() -> None:
     )
     assert (Path(source).suffix, Path(library).suffix) == (".py", ".so")
     assert digest == compiled_digest
+
+
+def test_simulate_falls_back_to_the_build_for_nodes() -> None:
+    with (
+        patch("sys.argv", ["quorate", "simulate"]),
+        patch("quorate.compilation.finder.loaded_target", return_value=None),
+        patch("quorate.compilation.finder.use_compiled", return_value=BuildState.MISSING) as use_compiled,
+        patch("quorate.cli.main.main"),
+    ):
+        run()
+    assert [call.args for call in use_compiled.call_args_list] == [(SIMULATOR,), (NODE,)]
+
+
+WORKER_SCRIPT = """
+import sys
+from quorate.compilation.finder import TARGETS, use_compiled
+from quorate.simulation.runner.process_pool import ProcessPool
+use_compiled(TARGETS["simulator"])
+with ProcessPool(1, eval) as pool:
+    pool.submit(0, "__import__('importlib').import_module('quorate.simulation.runtime.loop').__file__", 60)
+    print(pool.wait(60)[0][2])
+"""
+
+
+@pytest.mark.thorough
+@pytest.mark.skipif(build_state(SIMULATOR) is not BuildState.CURRENT, reason="run `quorate compile --simulator`")
+def test_simulator_workers_load_the_compiled_modules_of_their_parent() -> None:
+    assert subprocess.check_output([sys.executable, "-c", WORKER_SCRIPT], text=True).strip().endswith(".so")
 
 
 @pytest.mark.parametrize(

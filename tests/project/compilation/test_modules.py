@@ -7,17 +7,18 @@ from collections.abc import Iterator
 
 import pytest
 
-from quorate.compilation.modules import MODULE_GROUPS, SOURCE_PATHS
+from quorate.compilation.modules import MODULE_GROUPS, SIMULATOR_GROUPS, SOURCE_PATHS
 from tests.project.test_architecture import MODULES, Module, imports_of
 
 COMPILED_MODULES = {module for modules in MODULE_GROUPS.values() for module in modules}
+SIMULATOR_MODULES = {module for modules in SIMULATOR_GROUPS.values() for module in modules}
 
 
 def classes_of(module: Module) -> list[ast.ClassDef]:
     return [node for node in module.tree.body if isinstance(node, ast.ClassDef)]
 
 
-def subclasses_of_compiled_classes(module: Module) -> Iterator[str]:
+def subclasses_of_compiled_classes(module: Module, compiled: set[str] = COMPILED_MODULES) -> Iterator[str]:
     """Yield the classes in `module` that have a compiled base class.
 
     Python can define them but not instantiate them.
@@ -31,7 +32,7 @@ def subclasses_of_compiled_classes(module: Module) -> Iterator[str]:
     for node in classes_of(module):
         for base in node.bases:
             name = ast.unparse(base).partition("[")[0]
-            if imported_from.get(name) in COMPILED_MODULES:
+            if imported_from.get(name) in compiled:
                 yield f"{module.name}.{node.name}({name})"
 
 
@@ -44,13 +45,24 @@ def test_no_interpreted_class_inherits_from_a_compiled_class() -> None:
     ] == []
 
 
+@pytest.mark.thorough
+def test_simulator_modules_have_no_subclasses_outside_their_build() -> None:
+    """The demos are exempt, because `quorate simulate` does not run them."""
+    assert [
+        subclass
+        for name in MODULES.keys() - SIMULATOR_MODULES - COMPILED_MODULES
+        if not name.startswith("quorate.demos")
+        for subclass in subclasses_of_compiled_classes(MODULES[name], SIMULATOR_MODULES)
+    ] == []
+
+
 def test_subclass_of_a_compiled_class_is_detected() -> None:
     text = "from quorate.node.replication.group import ReplicatedGroup\nclass Own(ReplicatedGroup): ..."
     assert list(subclasses_of_compiled_classes(Module("quorate.own", text))) == ["quorate.own.Own(ReplicatedGroup)"]
 
 
 def test_compiled_modules_do_not_call_new_directly() -> None:
-    assert [name for name in COMPILED_MODULES if ".__new__(" in MODULES[name].text] == []
+    assert [name for name in COMPILED_MODULES | SIMULATOR_MODULES if ".__new__(" in MODULES[name].text] == []
 
 
 def test_source_digest_covers_all_imports_of_compiled_modules() -> None:

@@ -8,12 +8,13 @@ import click
 
 from quorate.cli.common.errors import CommandError, UnavailableError
 from quorate.compilation.build import CompilationError, MissingToolsError, build
-from quorate.compilation.finder import BuildState, build_state
+from quorate.compilation.finder import NODE, SIMULATOR, BuildState, build_state
 
 EPILOG = """\b
 Examples:
-  quorate compile            takes about 30 seconds; does nothing if the build is up to date
-  quorate compile --check    show whether nodes will use compiled modules
+  quorate compile              takes about 30 seconds; does nothing if the build is up to date
+  quorate compile --check      show whether nodes will use compiled modules
+  quorate compile --simulator  compile more modules, only for `quorate simulate`; takes a few minutes
 
 \b
 Requires a C compiler, the Python headers and mypy:
@@ -35,20 +36,24 @@ FALLBACK_NOTICE = "Nodes will run the Python source, which is slower but behaves
 
 @click.command("compile", epilog=EPILOG)
 @click.option("--check", is_flag=True, help="Only report whether nodes will use compiled modules.")
-def compile_(check: bool) -> None:
+@click.option("--simulator", is_flag=True, help="Compile for `quorate simulate` instead of for nodes.")
+def compile_(check: bool, simulator: bool) -> None:
     """Compile hot modules for about 50% more throughput."""
-    state = build_state()
+    target = SIMULATOR if simulator else NODE
+    state = build_state(target)
     if check:
-        click.echo(f"nodes run {state.value}")
+        click.echo(f"{'the simulator runs' if simulator else 'nodes run'} {state.value}")
         raise SystemExit(state is not BuildState.CURRENT)
     if state is BuildState.CURRENT:
         return
-    click.echo("Compiling the performance-critical modules, which takes about 30 seconds ...")
+    duration = "a few minutes" if simulator else "about 30 seconds"
+    click.echo(f"Compiling the performance-critical modules, which takes {duration} ...")
+    notice = "Simulations will be slower, but give the same results." if simulator else FALLBACK_NOTICE
     started_s = time.monotonic()
     try:
-        build()
+        build(target)
     except MissingToolsError as error:
-        raise UnavailableError(f"{error}\n{FALLBACK_NOTICE}") from error
+        raise UnavailableError(f"{error}\n{notice}") from error
     except (CompilationError, OSError) as error:
-        raise CommandError(f"{error}\n{FALLBACK_NOTICE}") from error
+        raise CommandError(f"{error}\n{notice}") from error
     click.echo(f"Compiled in {time.monotonic() - started_s:.0f} s.")

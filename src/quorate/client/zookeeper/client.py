@@ -460,7 +460,7 @@ class ZooKeeperClient:
         hosts = _shuffled(self._hosts, self._random)
         loop = asyncio.get_running_loop()
         disconnected_at_s = loop.time()
-        while self.state is SessionState.CONNECTING:
+        while self._is_connecting():
             for host, port in hosts:
                 await self._may_connect.wait()
                 connection = await self._connect(host, port, self._connect_timeout_s(loop.time() - disconnected_at_s))
@@ -469,9 +469,13 @@ class ZooKeeperClient:
                     disconnected_at_s = loop.time()
                 elif connection is not None:
                     connection.abort("the client was suspended while connecting")
-                if self.state is not SessionState.CONNECTING:
+                if not self._is_connecting():
                     return
             await asyncio.sleep((RETRY_DELAY_MS + self._random.randrange(0, RETRY_DELAY_MS)) / 1000)
+
+    def _is_connecting(self) -> bool:
+        # With an inline comparison, mypy would assume that the state cannot change across an `await`.
+        return self.state is SessionState.CONNECTING
 
     def _on_run_done(self, task: asyncio.Task[None]) -> None:
         """Report a crash of the connection loop, and fail the waiting calls so that they do not hang."""

@@ -25,6 +25,7 @@ from dataclasses import astuple, dataclass
 from functools import cache, partial
 from typing import Any, Generic, TypeVar
 
+from quorate.compilation.finder import use_compiled_for_simulator
 from quorate.simulation.runner.code_identity import code_identity
 from quorate.simulation.runner.process_pool import DIED, ProcessPool, TaskFailure
 
@@ -219,11 +220,18 @@ def _end_idle_process(slot: str) -> None:
         entry[0].close()
 
 
+@cache
+def _load_compiled_modules() -> None:
+    """Use this machine's compiled modules, if any. They do not change a run, so workers may differ in that respect."""
+    use_compiled_for_simulator()
+
+
 def _run_in_child(task: tuple[str, bytes]) -> bytes | str:
     """Return the pickled result of a call, or a text that says why this worker must not run it."""
     identity, call = task
     if identity != code_identity():
         return f"runs {code_identity()}, but this command runs {identity}"
+    _load_compiled_modules()
     try:
         function = pickle.loads(call)
     except Exception as error:  # This is a defect of the installation, so it must not count as a violation.

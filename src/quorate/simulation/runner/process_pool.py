@@ -17,6 +17,7 @@ from __future__ import annotations
 import logging
 import multiprocessing
 import os
+import pickle
 import signal
 import threading
 import time
@@ -27,6 +28,8 @@ from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from types import TracebackType
 from typing import Generic, TypeVar, cast
+
+from quorate.compilation.finder import TARGETS, loaded_target, use_compiled
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -74,6 +77,7 @@ class ProcessPool(Generic[T, R]):
 
     Each process is started when it receives its first task. `function` is called in the workers, so it must be a
     module-level function or a `functools.partial` of one. The function, its tasks and its results must be picklable.
+    Workers load the same compiled modules as this process.
     """
 
     def __init__(self, jobs: int, function: Callable[[T], R]) -> None:
@@ -162,7 +166,9 @@ def _start_worker(function: Callable[[T], R]) -> _Worker:
     # Spawn instead of forking, so that no state of this process can affect a run and each worker has its own hash seed.
     context = multiprocessing.get_context("spawn")
     parent_end, child_end = context.Pipe()
-    process = context.Process(target=_worker_main, args=(child_end, function), daemon=True)
+    # Unpickling the function imports its module, which must wait until the worker has chosen the compiled modules.
+    arguments = child_end, loaded_target(), pickle.dumps(function)
+    process = context.Process(target=_worker_main, args=arguments, daemon=True)
     # Ctrl-C signals every process of the terminal. A child that ignores SIGINT from the start prints no traceback.
     is_main = threading.current_thread() is threading.main_thread()
     previous_handler = signal.signal(signal.SIGINT, signal.SIG_IGN) if is_main else None
@@ -175,21 +181,23 @@ def _start_worker(function: Callable[[T], R]) -> _Worker:
     return _Worker(process, parent_end)
 
 
-def _worker_main(connection: Connection, function: Callable[[T], R]) -> None:
+def _worker_main(connection: Connection, compiled_target: str | None, pickled_function: bytes) -> None:
     """Run the main loop of a worker process: receive a task, execute it and send the result."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     logging.getLogger().addHandler(logging.NullHandler())  # suppress the warnings of simulated nodes
     threading.Thread(target=_exit_with_parent, daemon=True).start()
+    if compiled_target is not None:
+        use_compiled(TARGETS[compiled_target])
+    function = pickle.loads(pickled_function)
     watchdog = _CpuWatchdog()
     threading.Thread(target=watchdog.run, daemon=True).start()
     while True:
         watchdog.deadline_s = None
         try:
-            task, limit_s = cast("tuple[T, float]", connection.recv())
+            task, limit_s = connection.recv()
         except EOFError:
             return
         watchdog.deadline_s = time.process_time() + limit_s
-        result: R | TaskFailure
         try:
             result = function(task)
         except Exception as error:

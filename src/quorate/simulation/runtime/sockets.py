@@ -199,7 +199,7 @@ class SimulatedTransport:
     def _coalesce(self, data: bytes) -> bytes:
         """Return the result of one read: `data` and the buffered bytes after it, or sometimes only a prefix."""
         received = self._received
-        if received and isinstance(received[0], bytes):
+        if received:
             parts, size = [data], len(data)
             while received:
                 next_item = received[0]
