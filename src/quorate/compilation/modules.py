@@ -8,6 +8,8 @@ These are excluded from `MODULE_GROUPS` although a node spends time in them:
   mypyc's classes do not support. A connection decodes each header block only once and caches it.
 - Classes with subclasses in uncompiled modules, such as the services' stores, and `typing` protocols that are used as
   base classes, such as those in `net.grpc.api`.
+- Exceptions whose base class is one of our uncompiled exceptions. mypyc 2.5 stores their `__dict__` and their weak
+  references in the same field, which crashes the garbage collector.
 - `net.http1.server`. Values that h11 declares as `bytes` are often a `bytearray`, for which compiled code raises
   `TypeError`. Also, an `await` in a `finally` block re-raised an exception that had been handled long before.
 - The frontend, the HTTP API and most of `workers` in `services.objects`. Compiling them made calls at the leader less

@@ -18,10 +18,10 @@ def classes_of(module: Module) -> list[ast.ClassDef]:
     return [node for node in module.tree.body if isinstance(node, ast.ClassDef)]
 
 
-def subclasses_of_compiled_classes(module: Module, compiled: set[str] = COMPILED_MODULES) -> Iterator[str]:
-    """Yield the classes in `module` that have a compiled base class.
+def subclasses_defined_in(module: Module, base_modules: set[str] = COMPILED_MODULES) -> Iterator[str]:
+    """Yield the classes in `module` that have a base class from `base_modules`.
 
-    Python can define them but not instantiate them.
+    If that base is compiled, Python can define them but not instantiate them.
     """
     imported_from = {
         alias.asname or alias.name: node.module
@@ -32,16 +32,14 @@ def subclasses_of_compiled_classes(module: Module, compiled: set[str] = COMPILED
     for node in classes_of(module):
         for base in node.bases:
             name = ast.unparse(base).partition("[")[0]
-            if imported_from.get(name) in compiled:
+            if imported_from.get(name) in base_modules:
                 yield f"{module.name}.{node.name}({name})"
 
 
 @pytest.mark.thorough
 def test_no_interpreted_class_inherits_from_a_compiled_class() -> None:
     assert [
-        subclass
-        for name in MODULES.keys() - COMPILED_MODULES
-        for subclass in subclasses_of_compiled_classes(MODULES[name])
+        subclass for name in MODULES.keys() - COMPILED_MODULES for subclass in subclasses_defined_in(MODULES[name])
     ] == []
 
 
@@ -52,13 +50,21 @@ def test_simulator_modules_have_no_subclasses_outside_their_build() -> None:
         subclass
         for name in MODULES.keys() - SIMULATOR_MODULES - COMPILED_MODULES
         if not name.startswith("quorate.demos")
-        for subclass in subclasses_of_compiled_classes(MODULES[name], SIMULATOR_MODULES)
+        for subclass in subclasses_defined_in(MODULES[name], SIMULATOR_MODULES)
     ] == []
 
 
 def test_subclass_of_a_compiled_class_is_detected() -> None:
     text = "from quorate.node.replication.group import ReplicatedGroup\nclass Own(ReplicatedGroup): ..."
-    assert list(subclasses_of_compiled_classes(Module("quorate.own", text))) == ["quorate.own.Own(ReplicatedGroup)"]
+    assert list(subclasses_defined_in(Module("quorate.own", text))) == ["quorate.own.Own(ReplicatedGroup)"]
+
+
+def test_no_compiled_exception_inherits_from_an_uncompiled_one() -> None:
+    """Such an exception crashes the garbage collector. See `quorate.compilation.modules`."""
+    for compiled in (COMPILED_MODULES, COMPILED_MODULES | SIMULATOR_MODULES):
+        uncompiled = MODULES.keys() - compiled
+        subclasses = [each for name in compiled for each in subclasses_defined_in(MODULES[name], uncompiled)]
+        assert [subclass for subclass in subclasses if "Error" in subclass] == []
 
 
 def test_compiled_modules_do_not_call_new_directly() -> None:

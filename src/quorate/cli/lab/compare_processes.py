@@ -28,8 +28,8 @@ from quorate.comparison.commits import WRITERS, Latencies, summarize_latencies
 from quorate.comparison.jobs import ComparisonOptions
 from quorate.comparison.profiles import parse_variant
 from quorate.comparison.testbed import put_request, range_request
-from quorate.net.grpc.client.channel import Channel, NotSentError
-from quorate.net.grpc.status import GrpcError
+from quorate.net.grpc.client.channel import Channel
+from quorate.net.grpc.status import GrpcError, NotSentError
 from quorate.node.config.address import Address
 from quorate.node.config.config import make_config
 

@@ -34,8 +34,8 @@ from quorate.client.etcd.errors import (
 )
 from quorate.client.etcd.keepalive import KeepAliveStream
 from quorate.client.etcd.watch import REQUIRE_LEADER, Watch, WatchStream
-from quorate.net.grpc.client.channel import Channel, NotSentError
-from quorate.net.grpc.status import GrpcError
+from quorate.net.grpc.client.channel import Channel
+from quorate.net.grpc.status import GrpcError, NotSentError
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.etcd_pb2 import (
     CompactionRequest,

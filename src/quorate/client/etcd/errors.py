@@ -17,8 +17,7 @@ from types import MappingProxyType
 from typing import Final
 
 from quorate import errors
-from quorate.net.grpc.client.channel import NotSentError
-from quorate.net.grpc.status import Code, GrpcError
+from quorate.net.grpc.status import Code, GrpcError, NotSentError
 from quorate.wire.etcd.errors import EtcdError
 
 

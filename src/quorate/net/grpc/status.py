@@ -37,3 +37,7 @@ class GrpcError(Exception):
         super().__init__(f"{code.name}: {message}")
         self.code = code
         self.message = message
+
+
+class NotSentError(GrpcError):
+    """A gRPC call failed without taking effect, because it was never sent or the server reported it unprocessed."""

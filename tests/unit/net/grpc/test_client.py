@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from quorate.net.grpc.api import Call, Method, ServerOptions, StreamHandler, StreamingMethod, UnaryMethod
-from quorate.net.grpc.client.channel import Channel, NotSentError
+from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.server.connection import ServerConnection
 from quorate.net.grpc.server.server import GrpcServer
-from quorate.net.grpc.status import Code, GrpcError
+from quorate.net.grpc.status import Code, GrpcError, NotSentError
 from quorate.net.http2.connection import Http2Connection, Role
 from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import RequestReceived

@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
-from quorate.net.grpc.client.connection import ClientConnection, ClientStream, NotSentError
+from quorate.net.grpc.client.connection import ClientConnection, ClientStream
 from quorate.net.grpc.headers import CONTENT_TYPE, format_timeout
-from quorate.net.grpc.status import Code, GrpcError
+from quorate.net.grpc.status import Code, GrpcError, NotSentError
 from quorate.net.http2.headers import encode_headers
 
 if TYPE_CHECKING:
@@ -186,4 +186,4 @@ class Channel:
         return block + encode_headers(metadata) if metadata else block
 
 
-__all__ = ["Channel", "ClientStream", "NotSentError"]
+__all__ = ["Channel", "ClientStream"]

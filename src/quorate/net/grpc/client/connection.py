@@ -13,7 +13,7 @@ from typing import Final, cast
 
 from quorate.net.grpc.framing import IDENTITY, MAX_MESSAGE_BYTES, PREFIX_BYTES, MessageDecoder, encode_message
 from quorate.net.grpc.headers import code_from_http_status, decode_status_message, is_grpc_content_type, parse_status
-from quorate.net.grpc.status import Code, GrpcError
+from quorate.net.grpc.status import Code, GrpcError, NotSentError
 from quorate.net.http2.connection import CannotOpenStreamError, Http2Connection, Role
 from quorate.net.http2.errors import ErrorCode
 from quorate.net.http2.events import (
@@ -28,10 +28,6 @@ from quorate.net.http2.events import (
 )
 from quorate.net.http2.headers import Headers
 from quorate.net.http2.limits import Http2Limits
-
-
-class NotSentError(GrpcError):
-    """A gRPC call failed without taking effect, because it was never sent or the server reported it unprocessed."""
 
 
 class ClientStream:
