@@ -94,7 +94,10 @@ print(json.dumps([outcome.digest, sys.modules["quorate.node.replication.driver"]
 
 
 @pytest.mark.thorough
-@pytest.mark.skipif(build_state() is not BuildState.CURRENT, reason="requires compiled modules: run `quorate compile`")
+@pytest.mark.skipif(
+    BuildState.CURRENT not in (build_state(NODE), build_state(SIMULATOR)),
+    reason="requires compiled modules: run `quorate compile`",
+)
 def test_compiled_and_source_simulations_have_the_same_digest() -> None:
     """The same seed gives the same trace in both modes, so the simulator's results also hold for compiled modules."""
     environment = {name: value for name, value in os.environ.items() if name != "QUORATE_COMPILED"}
