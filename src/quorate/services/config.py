@@ -17,8 +17,8 @@ from quorate.runtime.log_config import LogConfig
 class ServiceConfig:
     """The base class of a service's section in the configuration file.
 
-    The field names are the TOML keys, and the field docstrings are the configuration reference. A field is a string
-    with a default, or is declared with `int_setting`, `path_setting` or `internal`.
+    The field names are the TOML keys, and the field docstrings are the configuration reference. A field is a string,
+    a boolean or a tuple of strings with a default, or is declared with `int_setting`, `path_setting` or `internal`.
     """
 
     def problems(self, max_command_bytes: int) -> Iterator[tuple[str, object, str]]:

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -50,7 +50,14 @@ class Cluster:
         ```
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, settings: Mapping[str, Any] | None = None) -> None:
+        """Configure the cluster. Use `with` to run it.
+
+        Args:
+            settings: Configuration values for all nodes by dotted name, such as
+                `{"zookeeper.max_session_timeout_ms": 90_000}`.
+        """
+        self._settings = settings
         self._nodes: list[_NodeProcess] = []
         self._isolated: set[int] = set()
         self._proxy = PartitionProxy()
@@ -203,7 +210,8 @@ class Cluster:
                     "members": {str(member): f"{HOST}:{port}" for member, port in enumerate(proxy_ports)},
                     "listen": {listener: f"{HOST}:{port}" for listener, port in listeners},
                     "storage": {"segment_bytes": 1 << 20, "snapshot_threshold_bytes": 16 << 20},
-                }
+                },
+                self._settings,
             )
 
     def _isolate(self, nodes: set[int]) -> None:

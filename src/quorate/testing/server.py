@@ -6,7 +6,7 @@ import asyncio
 import os
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
@@ -14,7 +14,7 @@ from typing import Any, Final, Self
 from quorate.client.shared.session import mark_expired
 from quorate.errors import CannotStart, NodeStopped
 from quorate.node.config.address import NO_ADDRESS, Address
-from quorate.node.config.config import ListenConfig, NodeConfig, StorageConfig
+from quorate.node.config.config import ConfigError, ListenConfig, NodeConfig, StorageConfig, make_config
 from quorate.node.group_manager import HostedService
 from quorate.node.host.environment import NodeEnvironment
 from quorate.node.main import build_service
@@ -26,6 +26,7 @@ from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.inline import InlineWorker
 from quorate.runtime.format_version import UnknownFormatError
 from quorate.runtime.loop_thread import LoopThread
+from quorate.services.config import ServiceConfig
 from quorate.services.etcd.frontend import EtcdFrontend
 from quorate.services.etcd.store.store import Store as EtcdStore
 from quorate.services.objects.frontend import ObjectsFrontend
@@ -69,6 +70,7 @@ class Server:
         port: int = 0,
         zookeeper_port: int = 0,
         objects: Sequence[object] = (),
+        settings: Mapping[str, Any] | None = None,
     ) -> None:
         """Configure the server. Call `start`, or use `with` or `async with`, to run it.
 
@@ -79,7 +81,13 @@ class Server:
             zookeeper_port: Port for ZooKeeper clients. 0 picks a free port.
             objects: Object classes and transactions to serve, as with `quorate serve`. They run in this process, so a
                 method that never returns blocks the server.
+            settings: Values for the `[etcd]` and `[zookeeper]` sections of the configuration by dotted name, such as
+                `{"zookeeper.max_session_timeout_ms": 90_000}`.
+
+        Raises:
+            ValueError: A setting is invalid.
         """
+        self._service_configs = _read_service_configs(settings or {})
         self._code = UserCode(objects) if objects else None
         self._objects_address = Address(HOST, 0)
         self._data_dir = None if data_dir is None else Path(data_dir).absolute()
@@ -236,7 +244,8 @@ class Server:
         storage = StorageConfig()
         if self._data_dir is None:
             storage = StorageConfig(segment_bytes=1 << 20, snapshot_threshold_bytes=16 << 20)
-        return NodeConfig("quorate", 0, self._data_dir or Path(), {0: _UNUSED_PEER_ADDRESS}, listen, storage=storage)
+        data, members = self._data_dir or Path(), {0: _UNUSED_PEER_ADDRESS}
+        return NodeConfig("quorate", 0, data, members, listen, storage=storage, service_configs=self._service_configs)
 
     async def _expire(self) -> None:
         node = self._node
@@ -271,6 +280,18 @@ class Server:
             self._close_task = None
             if isinstance(self._disk, PosixDisk):
                 self._disk.close()
+
+
+def _read_service_configs(settings: Mapping[str, Any]) -> Mapping[str, ServiceConfig]:
+    """Validate `settings` as a node would, and return the section of each service. Raises ValueError."""
+    for name in settings:
+        if not name.startswith(("etcd.", "zookeeper.")):
+            raise ValueError(f"{name} cannot be set here: expected a setting of [etcd] or [zookeeper]")
+    required = {"cluster": "quorate", "node": 0, "data": ".", "members": {"0": str(_UNUSED_PEER_ADDRESS)}}
+    try:
+        return make_config(required, settings, source="settings").service_configs
+    except ConfigError as error:
+        raise ValueError(str(error)) from None
 
 
 def _bound_address(address: Address) -> str:

@@ -72,6 +72,14 @@ class SettingsReader:
             elif "low" in declared:
                 if type(value) is not int or not declared["low"] <= value <= declared["high"]:
                     self.report_invalid(key, value, f"must be an integer from {declared['low']} to {declared['high']}")
+            elif isinstance(setting.default, bool):
+                if not isinstance(value, bool):
+                    self.report_invalid(key, value, "must be true or false")
+            elif isinstance(setting.default, tuple):
+                if isinstance(value, list | tuple) and all(isinstance(item, str) for item in value):
+                    value = tuple(value)
+                else:
+                    self.report_invalid(key, value, "must be a list of strings")
             elif not isinstance(value, str):
                 self.report_invalid(key, value, "must be a string")
             values[setting.name] = value
