@@ -17,11 +17,14 @@ import msgspec
 from quorate._version import __version__
 
 OLDEST: Final = 3
-NEWEST: Final = 5
+NEWEST: Final = 6
 """The newest supported format. docs/internals/formats.md lists what each format adds."""
 
 DIRECTORY_FORMAT: Final = 5
 """The format that introduced the group directory."""
+
+ZOOKEEPER_ACL_FORMAT: Final = 6
+"""The format from which ZooKeeper's ACLs are enforced, and that added TTL nodes, quotas and reconfiguration."""
 
 UNVERSIONED: Final = 3
 """The format that is assumed for entries, snapshots and peers that do not state one."""
