@@ -177,13 +177,19 @@ def _log_reload_failure(task: asyncio.Task[None]) -> None:
 def build_service(name: str, config: NodeConfig, authorizer: Authorizer | None = None) -> HostedService:
     """Create a registered service with its founding group ID and its listen address.
 
-    Without an `authorizer`, callers need no bearer token. Raises OSError, naming the setting, if the
-    configuration does not allow this node to run the service.
+    Without an `authorizer`, callers need no bearer token and there are no SASL users. Raises OSError, naming the
+    setting, if the configuration does not allow this node to run the service.
     """
     if problem := enable_problem(config, name):
         raise OSError(problem)
     tokens = authorizer.caller_tokens.get(name) if authorizer is not None else None
-    context = ServiceContext(config.node, config.log, tokens.authenticate if tokens is not None else None)
+    passwords = authorizer.passwords.get(name) if authorizer is not None else None
+    context = ServiceContext(
+        config.node,
+        config.log,
+        tokens.authenticate if tokens is not None else None,
+        passwords.find_password if passwords is not None else None,
+    )
     spec = SERVICES[name]
     return HostedService(
         spec.group_id, spec.create_service(config.service_configs[name], context), *config.listen[name]

@@ -44,7 +44,7 @@ from quorate.node.admin.server import AdminListener, AdminRouter, CachedResponse
 from quorate.node.admin.services import ServiceOperations
 from quorate.node.admin.status_stream import StatusStream
 from quorate.node.config.address import NO_ADDRESS, Address
-from quorate.node.config.config import NodeConfig, config_to_dict, listener_protections
+from quorate.node.config.config import NodeConfig, listener_protections, redacted_settings
 from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, commit_quorums
 from quorate.node.data_dir import DataDirectory, open_data_dir, schedule_quarantine
 from quorate.node.group_manager import GroupManager, HostedService, ServiceFinder
@@ -737,7 +737,7 @@ class Node:
     @cached_property
     def _settings(self) -> dict[str, Any]:
         """The configuration for the status. It holds paths of secrets, never secrets."""
-        return config_to_dict(self.config)
+        return redacted_settings(self.config)
 
     def status(self) -> dict[str, Any]:
         """Return the status document that `GET /status` serves (see docs/reference/admin-api.md)."""

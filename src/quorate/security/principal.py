@@ -16,6 +16,10 @@ class AuthMethod(enum.StrEnum):
     CERTIFICATE = "certificate"
     TOKEN = "token"
     PASSWORD = "password"
+    DIGEST = "digest"
+    """ZooKeeper's `digest` scheme. The name is only a claim, because any password is accepted and merely gives another
+    identity.
+    """
     SECRET = "secret"
     """The cluster's shared secret."""
 

@@ -18,7 +18,8 @@ class ServiceConfig:
     """The base class of a service's section in the configuration file.
 
     The field names are the TOML keys, and the field docstrings are the configuration reference. A field is a string,
-    a boolean or a tuple of strings with a default, or is declared with `int_setting`, `path_setting` or `internal`.
+    a boolean or a tuple of strings with a default, or is declared with `int_setting`, `path_setting`,
+    `secret_setting` or `internal`.
     """
 
     def problems(self, max_command_bytes: int) -> Iterator[tuple[str, object, str]]:
@@ -44,6 +45,10 @@ class ServiceConfig:
         """Return the file of bearer tokens that the node loads for `ServiceContext.authenticate`, if there is one."""
         return None
 
+    def password_file(self) -> Path | None:
+        """Return the file of SASL users that the node loads for `ServiceContext.find_password`, if there is one."""
+        return None
+
 
 @dataclass(frozen=True, slots=True)
 class ServiceContext:
@@ -53,3 +58,5 @@ class ServiceContext:
     log: LogConfig = field(default_factory=LogConfig)
     authenticate: Callable[[str], str | None] | None = None
     """Returns the owner of a bearer token, or None for an unknown token. It is None if callers need no token."""
+    find_password: Callable[[str], str | None] | None = None
+    """Returns the password of a SASL user, or None for an unknown user. It is None if there is no file of users."""

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
+
+REDACTED: Final = "(hidden)"
+"""Replaces the value of a secret setting in messages and in the node's status."""
 
 
 def int_setting(default: int, low: int, high: int) -> Any:
@@ -17,6 +20,11 @@ def path_setting(description: str, *, required: str = "") -> Any:
     If `required` is given, the service cannot run without the setting, and the text tells the operator what to set.
     """
     return field(default=None, metadata={"path": description, "required": required})
+
+
+def secret_setting() -> Any:
+    """Declare a string setting that is empty by default, and whose value the node's status does not show."""
+    return field(default="", repr=False, metadata={"is_secret": True})
 
 
 def internal(default: int) -> Any:

@@ -21,6 +21,7 @@ from quorate.node.main import build_service
 from quorate.node.node import Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, start_node
 from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.security.authorizer import Authorizer
 from quorate.objects.model.loader import UserCode
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.inline import InlineWorker
@@ -212,7 +213,8 @@ class Server:
                 owns_loop=True,
             )
             config = self._make_config()
-            services = [*(build_service(name, config) for name in config.services), *self._object_services()]
+            authorizer = Authorizer(config)
+            services = [build_service(name, config, authorizer) for name in config.services] + self._object_services()
             node = await start_node(config, self._disk, lambda settings: Node(settings, environment, services))
         except OSError as error:
             path_suffix = f" ({error.filename})" if error.filename else ""

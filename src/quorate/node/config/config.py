@@ -46,7 +46,7 @@ from quorate.runtime.log_config import LogConfig
 from quorate.runtime.memory import DEFAULT_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE
 from quorate.services.config import ServiceConfig
 from quorate.services.registry import DEFAULT_SERVICES, SERVICES
-from quorate.services.settings import ClientLimits, int_setting
+from quorate.services.settings import REDACTED, ClientLimits, int_setting
 
 SettingValue: TypeAlias = str | int
 
@@ -320,6 +320,16 @@ def listener_protections(config: NodeConfig) -> dict[str, list[str]]:
 def config_to_dict(config: NodeConfig) -> dict[str, Any]:
     """Return the configuration in the shape of the parsed TOML file, with absolute paths."""
     return tomllib.loads(render_config(config))
+
+
+def redacted_settings(config: NodeConfig) -> dict[str, Any]:
+    """Return the result of `config_to_dict` with a placeholder for each secret value."""
+    settings = config_to_dict(config)
+    for name, section in config.service_configs.items():
+        for key in keys_of(section):
+            if key.metadata.get("is_secret") and getattr(section, key.name):
+                settings[name][key.name] = REDACTED
+    return settings
 
 
 def load_config(path: Path, overrides: Mapping[str, SettingValue] | None = None) -> NodeConfig:

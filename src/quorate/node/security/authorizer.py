@@ -24,6 +24,7 @@ from quorate.net.http1.messages import Request, Response, json_response
 from quorate.node.config.config import NodeConfig
 from quorate.node.security.bearer_tokens import TokenFile
 from quorate.node.security.browser_sessions import BrowserSessionSigner
+from quorate.node.security.password_file import PasswordFile
 from quorate.security.certificate_identity import IdentityKind
 from quorate.security.principal import AuthMethod, Principal
 
@@ -73,6 +74,12 @@ class Authorizer:
             if (path := service_config.caller_token_file()) is not None
         }
         """The bearer tokens of the services that require one from their callers."""
+        self.passwords = {
+            name: PasswordFile(f"{name}.sasl_users_file", path)
+            for name, service_config in config.service_configs.items()
+            if (path := service_config.password_file()) is not None
+        }
+        """The users of the services that authenticate their clients with SASL."""
         self._cluster = config.cluster
         self._is_open = not self._tokens and (tls is None or tls.ca is None)
         """True if no authentication is configured, so that every caller is an operator. Such a listener is open to
@@ -92,9 +99,9 @@ class Authorizer:
         }
 
     def refresh(self) -> None:
-        """Reload the token files and the certificate's host names."""
-        for tokens in [*self._tokens.values(), *self.caller_tokens.values()]:
-            tokens.refresh()
+        """Reload the token and password files and the certificate's host names."""
+        for file in [*self._tokens.values(), *self.caller_tokens.values(), *self.passwords.values()]:
+            file.refresh()
         try:
             self._cert_hosts = self._read_cert_hosts()
         except OSError:

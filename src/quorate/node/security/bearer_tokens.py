@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hmac
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
@@ -17,7 +18,42 @@ MIN_TOKEN_BYTES: Final = 16
 """The minimum token length. It also prevents a line with only a name from being accepted as a token."""
 
 
-class TokenFile:
+class CredentialFile(ABC):
+    """A private, reloadable file of names and their secrets. Subclasses define its syntax."""
+
+    def __init__(self, setting: str, path: Path) -> None:
+        """Load the file. Raises OSError, naming `setting`, if the file is unusable."""
+        self._path = path
+        self._setting = setting
+        self._last_error = ""
+        self._entries = self._read()
+
+    def refresh(self) -> None:
+        """Reload the file. If it is unusable, reject all entries, because it may have been removed to revoke them."""
+        error_message = ""
+        try:
+            self._entries = self._read()
+        except OSError as error:
+            error_message = str(error)
+            self._entries = []
+        if error_message and error_message != self._last_error:
+            _log.error("rejecting all entries of this file: %s", error_message)
+        self._last_error = error_message
+
+    def _read(self) -> list[tuple[str, bytes]]:
+        try:
+            content = self._path.read_bytes()
+        except OSError as error:
+            raise OSError(f"{self._setting}: {self._path} cannot be read: {error.strerror}") from error
+        check_file_permissions(self._setting, self._path)
+        return list(self._parse(content))
+
+    @abstractmethod
+    def _parse(self, content: bytes) -> Iterator[tuple[str, bytes]]:
+        """Yield each name with its secret. Raises OSError, without quoting a secret, if the syntax is invalid."""
+
+
+class TokenFile(CredentialFile):
     """A reloadable file of bearer tokens, with `TOKEN` or `NAME TOKEN` on each line."""
 
     def __init__(self, setting: str, default_name: str, path: Path) -> None:
@@ -25,31 +61,11 @@ class TokenFile:
 
         Tokens without a name get `default_name`. Raises OSError, naming `setting`, if the file is unusable.
         """
-        self._path = path
-        self._setting = setting
         self._default_name = default_name
-        self._last_error = ""
-        self._entries = list(self._read())
+        super().__init__(setting, path)
 
-    def refresh(self) -> None:
-        """Reload the file. If it is unusable, reject all tokens, because it may have been removed to revoke them."""
-        error_message = ""
-        try:
-            self._entries = list(self._read())
-        except OSError as error:
-            error_message = str(error)
-            self._entries = []
-        if error_message and error_message != self._last_error:
-            _log.error("rejecting all tokens from this file: %s", error_message)
-        self._last_error = error_message
-
-    def _read(self) -> Iterator[tuple[str, bytes]]:
-        try:
-            lines = self._path.read_bytes().splitlines()
-        except OSError as error:
-            raise OSError(f"{self._setting}: {self._path} cannot be read: {error.strerror}") from error
-        check_file_permissions(self._setting, self._path)
-        for line_number, line in enumerate(lines, 1):
+    def _parse(self, content: bytes) -> Iterator[tuple[str, bytes]]:
+        for line_number, line in enumerate(content.splitlines(), 1):
             match line.partition(b"#")[0].split():
                 case []:
                     continue

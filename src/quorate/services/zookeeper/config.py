@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 from quorate.services.config import ServiceConfig
-from quorate.services.settings import int_setting
+from quorate.services.settings import REDACTED, int_setting, path_setting, secret_setting
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,8 +26,45 @@ class ZooKeeperConfig(ServiceConfig):
     """The maximum session timeout, in milliseconds. A client that requests more gets this value (ZooKeeper's
     `maxSessionTimeout`).
     """
+    super_digest: str = secret_setting()
+    """The `digest` identity that bypasses all ACLs, as `user:base64-sha1` (ZooKeeper's `superDigest`). The hash is
+    that of `user:password`.
+    """
+    superusers: tuple[str, ...] = ()
+    """The SASL users and certificate subjects that bypass all ACLs, such as `["sasl:admin", "x509:CN=ops,O=Example"]`.
+    """
+    require_authentication: tuple[str, ...] = ()
+    """The schemes of which a client needs at least one before its first request: `sasl`, `x509` or `digest`
+    (ZooKeeper's `enforce.auth.schemes`). `digest` keeps no attacker out, because it accepts every password.
+    """
+    sasl_users_file: Path | None = path_setting("file of SASL users")
+    """The users for SASL DIGEST-MD5: a file with `NAME PASSWORD` on each line, or a ZooKeeper server's JAAS file. It is
+    reloaded when it changes.
+    """
+
+    def password_file(self) -> Path | None:
+        return self.sasl_users_file
 
     def problems(self, max_command_bytes: int) -> Iterator[tuple[str, object, str]]:
+        if self.super_digest and not re.fullmatch(r"[^:]*:[A-Za-z0-9+/]{27}=", self.super_digest):
+            yield (
+                "zookeeper.super_digest",
+                REDACTED,
+                "must be USER:HASH, where HASH is the output of "
+                "`printf %s USER:PASSWORD | openssl sha1 -binary | base64`",
+            )
+        if not all(re.fullmatch(r"(sasl|x509):.+", name) for name in self.superusers):
+            yield "zookeeper.superusers", [*self.superusers], "must be a list of sasl:USER and x509:SUBJECT"
+        if not {*self.require_authentication} <= {"sasl", "x509", "digest"}:
+            yield (
+                "zookeeper.require_authentication",
+                [*self.require_authentication],
+                "must list the accepted schemes, out of sasl, x509 and digest",
+            )
+        if self.sasl_users_file is None and (
+            "sasl" in self.require_authentication or any(name.startswith("sasl:") for name in self.superusers)
+        ):
+            yield "zookeeper.sasl_users_file", "", "must be set if require_authentication or superusers refers to sasl"
         if self.max_session_timeout_ms < self.min_session_timeout_ms:
             yield (
                 "zookeeper.max_session_timeout_ms",

@@ -19,7 +19,7 @@ as with ZooKeeper.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final
 
@@ -28,6 +28,7 @@ from quorate.net.listener import Listener
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.zookeeper.admin import four_letter
 from quorate.services.zookeeper.admin.browse import ZnodeBrowser
+from quorate.services.zookeeper.auth.authenticator import AuthPolicy
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.server import quota
 from quorate.services.zookeeper.server.connection import (
@@ -72,18 +73,26 @@ class ZooKeeperFrontend:
     It implements `quorate.services.api.Frontend` for the node, and `ConnectionHost` for the connections.
     """
 
-    def __init__(self, store: Store, group: Group, config: FrontendConfig, session_timeouts: ZooKeeperConfig) -> None:
+    def __init__(
+        self,
+        store: Store,
+        group: Group,
+        config: FrontendConfig,
+        settings: ZooKeeperConfig,
+        find_password: Callable[[str], str | None] | None = None,
+    ) -> None:
         self.store = store
         store.on_events = self._on_events
         self.group = group
         self.config = config
-        self.context: ServerContext[Connection] = ServerContext(store, group, config)
+        auth_policy = AuthPolicy(settings, find_password, group.random)
+        self.context: ServerContext[Connection] = ServerContext(store, group, config, auth_policy)
         self.watches = self.context.watches
         self.counters = self.context.counters
         self.scheduler = ConnectionScheduler(store, config.scheduler, self._submit_pending)
         self.connections = ConnectionRegistry(self.context)
         self._writes = WriteBatcher(self.context)
-        self.sessions = SessionManager(self.context, self.connections, self.scheduler, self._writes, session_timeouts)
+        self.sessions = SessionManager(self.context, self.connections, self.scheduler, self._writes, settings)
         self.expiry = self.sessions.expiry
         self.container_reaper = ContainerReaper()
         self.opened_ms = 0
@@ -135,7 +144,7 @@ class ZooKeeperFrontend:
         }
 
     def data_browser(self) -> ZnodeBrowser:
-        return ZnodeBrowser(self.store, self.watches, self._create_connection, self.config.scheduler)
+        return ZnodeBrowser(self.store, self.watches, self._create_console_connection, self.config.scheduler)
 
     def on_leadership_change(self, leadership: Leadership) -> None:
         self.expiry.on_leadership_change(leadership)
@@ -260,12 +269,15 @@ class ZooKeeperFrontend:
 
     # --- ConnectionHost ------------------------------------------------------------------------
 
-    def _create_connection(self) -> Connection:
-        return Connection(self.context, self.scheduler, self)
+    def _create_console_connection(self) -> Connection:
+        """Return a connection that ACLs do not restrict, because the admin API lets only operators use it."""
+        connection = Connection(self.context, self.scheduler, self)
+        connection.authenticator.trust_as_operator()
+        return connection
 
     def _create_client_connection(self) -> Connection:
         """Return an audited connection. The console's own connections are not, because the admin API logs them."""
-        connection = self._create_connection()
+        connection = Connection(self.context, self.scheduler, self)
         connection.audit = self.config.audit
         return connection
 

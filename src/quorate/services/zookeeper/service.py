@@ -14,7 +14,8 @@ from quorate.services.zookeeper.store.store import Store
 
 def create_service(config: ZooKeeperConfig, context: ServiceContext | None = None) -> Service:
     """Return the ZooKeeper service for one node."""
-    return Service("zookeeper", Store, partial(ZooKeeperFrontend, session_timeouts=config))
+    find_password = context.find_password if context is not None else None
+    return Service("zookeeper", Store, partial(ZooKeeperFrontend, settings=config, find_password=find_password))
 
 
 def create_store() -> Store:

@@ -351,7 +351,7 @@ class AuthPacket(msgspec.Struct, frozen=True):
     """A ZooKeeper request that adds credentials of an authentication scheme to the connection."""
 
     scheme: bytes
-    auth: bytes
+    auth: bytes | None
     auth_type: int = 0
 
     def encode(self) -> bytes:
@@ -360,8 +360,8 @@ class AuthPacket(msgspec.Struct, frozen=True):
     @classmethod
     def decode(cls, reader: JuteReader) -> AuthPacket:
         auth_type = reader.int32("type")
-        scheme = reader.string("scheme")
-        return cls(scheme, reader.buffer("auth") or b"", auth_type)
+        scheme = reader.buffer("scheme") or b""
+        return cls(scheme, reader.buffer("auth"), auth_type)
 
 
 class PathAndMode(msgspec.Struct, frozen=True):

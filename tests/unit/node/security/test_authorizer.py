@@ -227,7 +227,7 @@ def test_token_files_are_reloaded(token_config: NodeConfig, caplog: pytest.LogCa
         and access_level(authorizer, token="token-of-bob-001") == "read"
     )
     assert [record.message for record in caplog.records] == [
-        f"rejecting all tokens from this file: admin.operator_token_file: {file} is accessible to every user of this "
+        f"rejecting all entries of this file: admin.operator_token_file: {file} is accessible to every user of this "
         f"machine: run chmod 600 {file}"
     ]
 

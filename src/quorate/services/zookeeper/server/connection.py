@@ -26,17 +26,19 @@ from typing import Final, Protocol, cast
 
 from quorate.net.server.error_reporting import report_contained_error
 from quorate.runtime.steps import Steps
-from quorate.security.principal import ANONYMOUS, OBSERVER_DENIED_MESSAGE, principal_of
+from quorate.security.principal import ANONYMOUS, OBSERVER_DENIED_MESSAGE
 from quorate.services.api import AuditSink
+from quorate.services.zookeeper.auth.authenticator import AuthenticationError, Authenticator
 from quorate.services.zookeeper.server.audit import AuditedRequest, describe_outcome, describe_request
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, WRITE_OPS, ReplyParts, RequestError
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.store.commands import COMMAND_HEADER
+from quorate.services.zookeeper.store.permissions import NO_IDENTITIES
 from quorate.services.zookeeper.store.tree import StoreBusy
 from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteError, JuteReader
-from quorate.wire.zookeeper.protocol import PING_XID, ConnectRequest, ConnectResponse
+from quorate.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
+from quorate.wire.zookeeper.protocol import PING_XID, AuthPacket, ConnectRequest, ConnectResponse, Op
 
 FRAME_HEADER: Final = Struct(">iii")
 """Length, xid, operation."""
@@ -45,6 +47,7 @@ FRAME_HEADER_AND_PATH_LENGTH: Final = Struct(">iiii")
 REPLY_FRAME_HEADER: Final = Struct(">iiqi")
 """Length, xid, zxid, error."""
 REPLY_HEADER_BYTES: Final = 16
+AUTHENTICATION_OPS: Final = frozenset((int(Op.AUTH), int(Op.SASL)))
 
 MIN_CONNECT_BYTES: Final = 28
 MAX_CONNECT_BYTES: Final = 256
@@ -131,6 +134,7 @@ class Connection(asyncio.Protocol):
 
     __slots__ = (
         "audit",
+        "authenticator",
         "backlog",
         "command_prefix",
         "context",
@@ -200,16 +204,21 @@ class Connection(asyncio.Protocol):
         """Size of a large backlog. This and `unsent_bytes` count against the shared output budget."""
         self.pending_pings = 0
         self.request_count = 0
-        self.identities: dict[tuple[bytes, bytes], None] = {}
-        """(scheme, user) of each auth packet."""
+        self.authenticator = Authenticator(context.auth_policy)
+        self.identities = NO_IDENTITIES
+        """A copy of `authenticator.identities` for the hot path. It changes only while no write is in flight."""
 
     # --- transport callbacks -----------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self.principal = principal_of(transport)
         peer = transport.get_extra_info("peername")
         self.peer = f"{peer[0]}:{peer[1]}" if isinstance(peer, tuple) and len(peer) >= 2 else str(peer)
+        try:
+            self.authenticator.identify(transport)
+        except AuthenticationError as error:
+            self.context.log_throttled("x509", "%s gets no x509 identity: %s", self.peer, error)
+        self.identities, self.principal = self.authenticator.identities, self.authenticator.principal
         self.host.connection_made(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -269,7 +278,7 @@ class Connection(asyncio.Protocol):
 
     def _parse(self, data: bytes) -> None:
         if self.state is ConnectionState.OPEN:
-            offset = self._parse_requests(data)
+            offset = self._parse_requests(data) if self.authenticator.is_admitted else self._parse_credentials(data)
         elif self.state is ConnectionState.HANDSHAKE:
             offset = self._parse_handshake(data)
         elif self.state is ConnectionState.MOVED:
@@ -326,6 +335,28 @@ class Connection(asyncio.Protocol):
         self.pause_reasons |= PauseReason.SYNC_OR_CONNECT
         self.host.open_session(self, request)
         return 4 + length
+
+    def _parse_credentials(self, data: bytes) -> int:
+        """Handle the requests of a client that must authenticate first, and return the number of bytes consumed.
+
+        As in ZooKeeper, any other request ends the connection, even a ping.
+        """
+        offset = self.needed_bytes = 0
+        while not self.pause_reasons:
+            if self.authenticator.is_admitted:
+                return offset + self._parse_requests(data[offset:])
+            length, xid, op = FRAME_HEADER.unpack_from(data, offset) if len(data) - offset >= 12 else (0, 0, 0)
+            end = offset + 4 + length
+            if end > len(data) or not 8 <= length <= self.context.config.limits.max_request_bytes:
+                self._handle_incomplete_frame(data, offset)
+                break
+            if op in AUTHENTICATION_OPS:
+                self._authenticate(xid, op, data[offset + 12 : end])
+            else:
+                reason = "the client sent a request without satisfying zookeeper.require_authentication"
+                self._refuse(xid, ErrorCode.SESSION_CLOSED_REQUIRE_SASL_AUTH, b"", reason)
+            offset = end
+        return offset
 
     def _parse_requests(self, data: bytes) -> int:
         """Handle the requests in `data`, and return the offset of the first unprocessed byte.
@@ -441,6 +472,8 @@ class Connection(asyncio.Protocol):
 
         Return the size of the reply, or 0 if deferred.
         """
+        if op in AUTHENTICATION_OPS:
+            return self._authenticate(xid, op, record)
         code = ErrorCode.OK
         try:
             if (handler := LOCAL_HANDLERS.get(op)) is None:
@@ -512,6 +545,43 @@ class Connection(asyncio.Protocol):
         self.output.append(REPLY_FRAME_HEADER.pack(REPLY_HEADER_BYTES, xid, 0, ErrorCode.SESSION_MOVED))
         self.scheduler.schedule(self)
         self.close()
+
+    # --- authentication ------------------------------------------------------------------
+
+    def _authenticate(self, xid: int, op: int, record: bytes) -> int:
+        """Handle an auth packet or a SASL token, and return the size of the reply."""
+        authenticator, reader, body = self.authenticator, JuteReader(record), b""
+        try:
+            if op == Op.SASL:
+                body = pack_buffer(authenticator.continue_sasl(reader.buffer("token") or b""))
+            else:
+                packet = AuthPacket.decode(reader)
+                authenticator.add_credentials(packet.scheme, packet.auth)
+        except (AuthenticationError, JuteError) as error:
+            code = error.code if isinstance(error, AuthenticationError) else ErrorCode.AUTH_FAILED
+            # The Java client reads a token from every reply during a SASL exchange, even from an error.
+            self._refuse(xid, code, pack_buffer(None) if op == Op.SASL else b"", str(error))
+            return 0
+        self.identities, self.principal = authenticator.identities, authenticator.principal
+        return self._reply_without_zxid(xid, ErrorCode.OK, body)
+
+    def _refuse(self, xid: int, code: int, body: bytes, reason: str) -> None:
+        """Report a failed authentication and close the connection, ignoring any requests that follow."""
+        self.context.log_throttled("auth", "closing %s: authentication failed: %s", self.peer, reason)
+        if self.audit is not None:
+            self.audit.record_denial("zookeeper", self.principal, self.peer, "authenticate", reason)
+        self._reply_without_zxid(xid, code, body)
+        self.pause_reasons |= PauseReason.CLOSING
+        self.close()
+
+    def _reply_without_zxid(self, xid: int, code: int, body: bytes) -> int:
+        """Queue a reply with zxid 0, and return its size in bytes.
+
+        A reconnecting client authenticates before it restores its watches, so it must not advance its last zxid yet.
+        """
+        self.output.append(REPLY_FRAME_HEADER.pack(REPLY_HEADER_BYTES + len(body), xid, 0, code) + body)
+        self.scheduler.schedule(self)
+        return len(self.output[-1])
 
     # --- replies -------------------------------------------------------------------------
 

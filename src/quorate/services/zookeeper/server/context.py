@@ -10,6 +10,7 @@ from quorate.runtime.log_throttle import LogLimiter
 from quorate.runtime.memory import BUFFERS
 from quorate.services.api import FrontendConfig, Group, Waiter
 from quorate.services.common import keepalive_batches
+from quorate.services.zookeeper.auth.authenticator import AuthPolicy
 from quorate.services.zookeeper.server.child_lists import ChildListCache
 from quorate.services.zookeeper.server.stats import ServerStats
 from quorate.services.zookeeper.server.watches import WatchManager
@@ -32,10 +33,11 @@ class ServerContext(Generic[C]):
     `C` is the connection type. It is a parameter so that this module does not import `connection`.
     """
 
-    def __init__(self, store: Store, group: Group, config: FrontendConfig) -> None:
+    def __init__(self, store: Store, group: Group, config: FrontendConfig, auth_policy: AuthPolicy) -> None:
         self.store = store
         self.group = group
         self.config = config
+        self.auth_policy = auth_policy
         self.input_scheduler = InputScheduler(config.scheduler, config.memory)
         self.watches: WatchManager[C] = WatchManager(config.memory)
         self.keepalives = keepalive_batches.KeepAliveBatcher()

@@ -20,6 +20,7 @@ from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.watches import WatchKind
 from quorate.services.zookeeper.store.costs import sort_in_steps
+from quorate.services.zookeeper.store.permissions import Identities
 from quorate.services.zookeeper.store.tree import StoreBusy
 from quorate.services.zookeeper.store.znode import Znode
 from quorate.wire.zookeeper.errors import ErrorCode
@@ -28,7 +29,6 @@ from quorate.wire.zookeeper.protocol import (
     MULTI_END,
     MULTI_HEADER,
     STAT,
-    AuthPacket,
     Op,
     PathAndMode,
     PathAndWatch,
@@ -59,8 +59,6 @@ MIN_SHARED_VALUE_BYTES: Final = 4 << 10
 """A value of this size or more is not copied."""
 NAME_COST_BYTES: Final = 50
 """The fixed cost of encoding one child name, expressed as the number of data bytes that take the same time."""
-MAX_IDENTITIES: Final = 32
-MAX_IDENTITY_BYTES: Final = 1_024
 
 _INT: Final = Struct(">i")
 _EVENT_HEADER: Final = Struct(">iiqi")
@@ -72,16 +70,13 @@ class ClientConnection(Protocol):
     context: ServerContext[Any]
     peer: str
     session: int
-    identities: dict[tuple[bytes, bytes], None]
+    identities: Identities
 
     def reply(self, xid: int, code: int, body: bytes = b"") -> int:
         """Queue a response and return its size in bytes."""
 
     def sync(self, xid: int, body: bytes) -> None:
         """Respond once this node has applied all writes that were committed before the call."""
-
-    def close(self) -> None:
-        """Close the connection after the queued responses are written."""
 
     def fail(self, kind: str, reason: str) -> None:
         """Log the reason and abort the connection."""
@@ -234,31 +229,13 @@ def _sync(connection: ClientConnection, xid: int, reader: JuteReader) -> None:
     connection.sync(xid, pack_buffer(reader.string("path")))
 
 
-def _auth(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes | None:
-    """Record the identity for whoAmI. Credentials are not verified, and ACLs are not enforced yet."""
-    packet = AuthPacket.decode(reader)
-    identities = connection.identities
-    if packet.scheme == b"digest" and b":" in packet.auth[:MAX_IDENTITY_BYTES]:
-        identities[b"digest", packet.auth.partition(b":")[0]] = None
-        if len(identities) <= MAX_IDENTITIES:
-            return b""
-    connection.context.log_throttled(
-        "auth",
-        "closing %s: authentication failed for scheme %r: unsupported scheme, invalid credentials or too many "
-        "identities",
-        connection.peer,
-        packet.scheme[:100],
-    )
-    connection.reply(xid, ErrorCode.AUTH_FAILED)
-    connection.close()
-    return None
-
-
 def _who_am_i(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes:
-    identities = [(b"ip", connection.peer.rpartition(":")[0].encode()), *connection.identities]
-    return _INT.pack(len(identities)) + b"".join(
-        [pack_buffer(scheme) + pack_buffer(user) for scheme, user in identities]
-    )
+    """List the connection's identities. A digest is reduced to its user name."""
+    entries = [
+        pack_buffer(scheme) + pack_buffer(name.partition(b":")[0] if scheme == b"digest" else name)
+        for scheme, name in connection.identities.pairs
+    ]
+    return _INT.pack(len(entries)) + b"".join(entries)
 
 
 def _set_watches(connection: ClientConnection, xid: int, reader: JuteReader) -> Steps[ReplyParts]:
@@ -363,7 +340,6 @@ LOCAL_HANDLERS: Final[Mapping[int, Handler]] = MappingProxyType(
             Op.ADD_WATCH: _add_watch,
             Op.CHECK_WATCHES: _check_watches,
             Op.REMOVE_WATCHES: _remove_watches,
-            Op.AUTH: _auth,
             Op.SET_WATCHES: _set_watches,
             Op.SET_WATCHES2: _set_watches2,
             Op.GET_EPHEMERALS: _get_ephemerals,
@@ -372,5 +348,5 @@ LOCAL_HANDLERS: Final[Mapping[int, Handler]] = MappingProxyType(
     }
 )
 """The handlers of operations that this node serves itself. Ping is not among them, because the leader must confirm
-it.
+it. The connection handles authentication itself.
 """

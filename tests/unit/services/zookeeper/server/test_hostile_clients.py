@@ -9,9 +9,10 @@ import asyncio
 
 import pytest
 
+from quorate.services.zookeeper.auth.authenticator import MAX_IDENTITIES
 from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
 from quorate.services.zookeeper.server.connection import REPLY_BUDGET_BYTES, Connection
-from quorate.services.zookeeper.server.handlers import MAX_IDENTITIES, MAX_MULTI_READ_OPERATIONS
+from quorate.services.zookeeper.server.handlers import MAX_MULTI_READ_OPERATIONS
 from quorate.services.zookeeper.server.session_manager import MAX_EXPIRIES_PER_TICK
 from quorate.wire.zookeeper.jute import JuteReader, pack_buffer, pack_strings
 from quorate.wire.zookeeper.protocol import (
@@ -163,7 +164,7 @@ def test_many_watches_are_restored_and_removed_incrementally() -> None:
     on_simulated_loop(scenario)
 
 
-@pytest.mark.parametrize("users", [[b"u%d:" % number for number in range(MAX_IDENTITIES + 1)], [b"u" * 2_000 + b":"]])
+@pytest.mark.parametrize("users", [[b"u%d:" % number for number in range(MAX_IDENTITIES + 1)], [b"u" * 4_090 + b":"]])
 def test_too_many_or_too_long_identities_are_rejected(users: list[bytes]) -> None:
     async def scenario() -> None:
         async with Cluster() as cluster:
