@@ -41,6 +41,7 @@ from quorate.services.objects.store.commands import (
 from quorate.services.objects.store.store import AbortReason
 from quorate.services.objects.store.store import Store as ObjectsStore
 from quorate.services.zookeeper.store import commands as zookeeper
+from quorate.services.zookeeper.store.permissions import Identities
 from quorate.services.zookeeper.store.store import Store as ZooKeeperStore
 from quorate.statemachine.store import MachineDefinition, StateMachineStore
 from quorate.wire.etcd import etcd_pb2 as pb
@@ -71,7 +72,11 @@ def zookeeper_commands(version: int) -> list[bytes]:
     def write(op: int, body: bytes) -> bytes:
         return zookeeper.write(0x1000, 1, op, body)
 
-    return [
+    def write_as(identities: Identities, request: Create | SetData) -> bytes:
+        return zookeeper.write(0x1000, 1, request.op, request.encode(), identities)
+
+    ann = Identities([(b"ip", b"10.0.0.1"), (b"digest", b"ann:hash")])
+    samples = [
         zookeeper.create_session(0x1000, 4000, password, 1),
         zookeeper.create_session(0x2000, 5000, password, 2),
         zookeeper.create_session(0x3000, 6000, password, 2),
@@ -91,6 +96,14 @@ def zookeeper_commands(version: int) -> list[bytes]:
         zookeeper.close_session(0x2000, 4),
         zookeeper.expire_session(0x3000, 3),
     ]
+    if version >= 6:
+        samples += [
+            write_as(ann, Create(b"/private", b"", (AclEntry(31, b"auth", b""), AclEntry(1, b"sasl", b"bob")))),
+            write_as(ann, SetData(b"/private", b"7")),
+            write_as(Identities([(b"sasl", b"bob")]), SetData(b"/private", b"8")),
+            write(Op.SET_DATA, SetData(b"/private", b"9").encode()),
+        ]
+    return samples
 
 
 def apply_zookeeper(store: ZooKeeperStore, commands: Sequence[bytes]) -> object:

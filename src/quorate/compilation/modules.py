@@ -68,6 +68,7 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.services.etcd.rpc.require_leader",
             "quorate.services.zookeeper.store.bulk_children",
             "quorate.services.zookeeper.store.multi",
+            "quorate.services.zookeeper.store.permissions",
             "quorate.services.zookeeper.store.tree",
             "quorate.wire.etcd.fast_encode",
         ),

@@ -21,8 +21,8 @@ MUTANTS: Final = (
                 "return error_result(ErrorCode.NODE_EXISTS, zxid)\n",
                 """if not flags & EPHEMERAL or _unpack_stat(siblings[name].stat)[7] != session_id:
                 return error_result(ErrorCode.NODE_EXISTS, zxid)
-            self.delete(path, -1, zxid)
-            return self.create(path, data_buffer, acl, flags, session_id, zxid, time_ms, with_stat)
+            self.delete(path, -1, zxid, None)
+            return self.create(path, data_buffer, acl, flags, session_id, zxid, time_ms, with_stat, identities)
 """,
             ),
         ),
@@ -65,17 +65,17 @@ MUTANTS: Final = (
                 _STORE,
                 "yield from delete_ephemerals(self.tree, session_id, paths, zxid)\n",
                 """for path in sorted(self.__dict__.pop(session_id, set()) - set(paths)):
-            self.tree.delete(path, -1, zxid)
+            self.tree.delete(path, -1, zxid, None)
         yield from delete_ephemerals(self.tree, session_id, paths, zxid)
 """,
             ),
             Change(
                 _STORE,
-                'return self.tree.delete(path, reader.int32("version"), zxid)\n',
+                'return self.tree.delete(path, reader.int32("version"), zxid, identities)\n',
                 """for owner, paths in self.tree.ephemerals.items():
             if path in paths:
                 self.__dict__.setdefault(owner, set()).add(path)
-        return self.tree.delete(path, reader.int32("version"), zxid)
+        return self.tree.delete(path, reader.int32("version"), zxid, identities)
 """,
             ),
         ),
@@ -182,13 +182,13 @@ MUTANTS: Final = (
             ),
             Change(
                 _STORE,
-                "Handler = Callable[[bytes, int, int], Result]\n",
+                "Handler = Callable[[bytes, int, Identities | None, int, int], Result]\n",
                 """
 def _is_gone(session: Session | None, op: int) -> bool:
     return session is None and op not in (Op.CREATE, Op.CREATE2)
 
 
-Handler = Callable[[bytes, int, int], Result]
+Handler = Callable[[bytes, int, Identities | None, int, int], Result]
 """,
             ),
         ),
@@ -220,7 +220,7 @@ Handler = Callable[[bytes, int, int], Result]
         (
             Change(
                 _MULTI,
-                "return tree.check(path, run.flags_or_version, zxid)",
+                "return tree.check(path, run.flags_or_version, zxid, identities)",
                 'return (0, zxid, b"", ())',
             ),
         ),

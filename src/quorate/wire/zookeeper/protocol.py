@@ -214,7 +214,8 @@ class AclEntry(msgspec.Struct, frozen=True):
     def decode(cls, reader: JuteReader) -> AclEntry:
         permissions = reader.int32("perms")
         scheme = reader.string("scheme")
-        return cls(permissions, scheme, reader.string("id"))
+        # kazoo encodes an empty string, such as the id of an `auth` entry, as null.
+        return cls(permissions, scheme, reader.buffer("id") or b"")
 
 
 MAX_ACL_ENTRIES: Final = 100
@@ -232,10 +233,15 @@ def read_acl(reader: JuteReader) -> tuple[AclEntry, ...]:
 
     A null vector is read as empty. Raise `JuteError` if it is malformed or too long.
     """
+    return tuple([AclEntry.decode(reader) for _ in range(read_acl_count(reader))])
+
+
+def read_acl_count(reader: JuteReader) -> int:
+    """Read the number of entries that starts an ACL. Raise `JuteError` if it is invalid or too large."""
     count = reader.count("acl", 12)
     if count > MAX_ACL_ENTRIES:
         raise JuteError(f"count of acl: expected at most {MAX_ACL_ENTRIES}, found {count}")
-    return tuple([AclEntry.decode(reader) for _ in range(count)])
+    return count
 
 
 class Create(msgspec.Struct, frozen=True):

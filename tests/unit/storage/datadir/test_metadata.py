@@ -183,7 +183,9 @@ def test_data_dir_of_another_node_or_cluster_is_rejected() -> None:
         Identity.open(disk, "rome", 3, INCARNATION, "raft")
 
 
-@pytest.mark.parametrize(("version", "advice"), [(1, "use an older release first"), (6, "use the newer release again")])
+@pytest.mark.parametrize(
+    ("version", "advice"), [(1, "use an older release first"), (NEWEST + 1, "use the newer release again")]
+)
 def test_unsupported_format_error_names_versions_and_remedy(version: int, advice: str) -> None:
     disk = SimulatedDisk()
     content = b'{"format":%d,"members":[]}' % version
@@ -191,7 +193,7 @@ def test_unsupported_format_error_names_versions_and_remedy(version: int, advice
         0, b'{"crc32c": %d, "identity": %b}' % (value(content), content)
     )
     with pytest.raises(
-        UnknownFormatError, match=rf"format {version}, but Quorate .* reads formats 2, 3, 4 and 5\..*{advice}"
+        UnknownFormatError, match=rf"format {version}, but Quorate .* reads formats 2, 3, 4, 5 and 6\..*{advice}"
     ):
         Identity.load(disk)
 

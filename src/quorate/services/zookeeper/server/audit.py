@@ -90,7 +90,7 @@ def _format_path(path: bytes) -> str:
     return path[:500].decode("utf-8", "backslashreplace")
 
 
-def _multi_error(body: bytes) -> int:
+def multi_error(body: bytes) -> int:
     """Return the first error code in the body of a multi reply, or 0 if it succeeded."""
     size = MULTI_HEADER.size + 4
     for offset in range(0, len(body) - size + 1, size):
@@ -105,5 +105,5 @@ def describe_outcome(request: AuditedRequest, code: int | None, body: bytes) -> 
     if code is None:
         return "unknown: the connection ended"
     if not code and request.operation == "multi":
-        code = _multi_error(body)
+        code = multi_error(body)
     return ErrorCode(code).name.lower().replace("_", " ")

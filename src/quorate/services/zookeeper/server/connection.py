@@ -25,6 +25,7 @@ from struct import Struct
 from typing import Final, Protocol, cast
 
 from quorate.net.server.error_reporting import report_contained_error
+from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.runtime.steps import Steps
 from quorate.security.principal import ANONYMOUS, OBSERVER_DENIED_MESSAGE
 from quorate.services.api import AuditSink
@@ -33,8 +34,8 @@ from quorate.services.zookeeper.server.audit import AuditedRequest, describe_out
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, WRITE_OPS, ReplyParts, RequestError
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
-from quorate.services.zookeeper.store.commands import COMMAND_HEADER
-from quorate.services.zookeeper.store.permissions import NO_IDENTITIES
+from quorate.services.zookeeper.store.commands import write_prefix
+from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Identities
 from quorate.services.zookeeper.store.tree import StoreBusy
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
@@ -96,7 +97,7 @@ class PauseReason:
 class PendingWrite:
     """A ZooKeeper client's write that was submitted to the consensus group and is waiting for its result."""
 
-    __slots__ = ("audited", "connection", "reply", "xid")
+    __slots__ = ("audited", "connection", "has_identities", "reply", "xid")
 
     def __init__(self, connection: Connection, xid: int) -> None:
         self.connection = connection
@@ -105,6 +106,8 @@ class PendingWrite:
         """The encoded reply, if the write was rejected while an earlier write of the connection was still in flight."""
         self.audited: AuditedRequest | None = None
         """Set while the audit log waits for the write's outcome."""
+        self.has_identities = True
+        """Whether the command carries the connection's identities, which it cannot before format 6."""
 
 
 class ConnectionHost(Protocol):
@@ -152,6 +155,7 @@ class Connection(asyncio.Protocol):
         "pause_reasons",
         "peer",
         "pending_pings",
+        "prefix_identities",
         "principal",
         "request_count",
         "scheduler",
@@ -180,7 +184,9 @@ class Connection(asyncio.Protocol):
         self.epoch = 0
         self.timeout_ms = 0
         self.command_prefix = b""
-        """The encoded session id and epoch, which start every command of this connection."""
+        """The encoded session id, epoch and identities, which start every command of this connection."""
+        self.prefix_identities: Identities | None = None
+        """The identities in `command_prefix`, or `None` before format 6."""
         self.in_flight: deque[PendingWrite] = deque()
         self.backlog = bytearray()
         self.needed_bytes = 0
@@ -414,6 +420,8 @@ class Connection(asyncio.Protocol):
                 write = PendingWrite(self, xid)
                 if self.audit is not None:
                     write.audited = describe_request(self.audit, op, data[offset + 12 : end])
+                if self.prefix_identities is not self.identities:
+                    write.has_identities = self._add_identities_to_prefix()
                 in_flight.append(write)
                 context.commands.append(self.command_prefix + data[offset + 8 : end])
                 context.waiters.append(write)
@@ -443,6 +451,14 @@ class Connection(asyncio.Protocol):
         context.counters.requests += count
         self.scheduler.schedule(self)
         return offset
+
+    def _add_identities_to_prefix(self) -> bool:
+        """Put the current identities into `command_prefix`. Return false if the cluster's format does not allow it."""
+        if self.context.group.format() < ZOOKEEPER_ACL_FORMAT:
+            return False
+        self.prefix_identities = self.identities
+        self.command_prefix = write_prefix(self.session, self.epoch, self.identities)
+        return True
 
     def _ping(self) -> None:
         self.pending_pings += 1
@@ -650,7 +666,7 @@ class Connection(asyncio.Protocol):
         self.session = session
         self.epoch = epoch
         self.timeout_ms = timeout_ms
-        self.command_prefix = COMMAND_HEADER.pack(session, epoch, 0)[:16]
+        self.command_prefix, self.prefix_identities = write_prefix(session, epoch, None), None
         self.state = ConnectionState.OPEN
         self._send_connect_response(
             ConnectResponse(timeout_ms, session, password, False if has_read_only_flag else None)

@@ -10,7 +10,7 @@ from struct import error as struct_error
 from typing import Final
 
 from quorate.services.zookeeper.server.connection import PendingWrite
-from quorate.services.zookeeper.store.commands import COMMAND_HEADER
+from quorate.services.zookeeper.store.commands import read_operation
 from quorate.services.zookeeper.store.tree import ZnodeTree
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.protocol import MULTI_HEADER, Op
@@ -34,15 +34,15 @@ def reject_if_growing(command: bytes, write: PendingWrite) -> bool:
 
 def _may_grow_tree(command: bytes) -> bool:
     """Return whether a client's write could make the tree larger. Deleting znodes or closing a session cannot."""
-    op = COMMAND_HEADER.unpack_from(command)[2]
+    op, body_offset = read_operation(command)
     if op == Op.MULTI:
-        return not _only_deletes(command)
+        return not _only_deletes(command, body_offset)
     return op not in (Op.DELETE, Op.CLOSE_SESSION)
 
 
-def _only_deletes(multi: bytes) -> bool:
+def _only_deletes(multi: bytes, offset: int) -> bool:
     """Return whether a multi contains only deletes and checks, each of which consists of a path and a version."""
-    offset, allowed_ops = COMMAND_HEADER.size, (int(Op.DELETE), int(Op.CHECK))
+    allowed_ops = (int(Op.DELETE), int(Op.CHECK))
     try:
         while True:
             op, is_end, _ = MULTI_HEADER.unpack_from(multi, offset)

@@ -14,7 +14,7 @@ from quorate.services.zookeeper.server import quota
 from quorate.services.zookeeper.server.connection import Connection, PauseReason, PendingWrite
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.pending_requests import Waiter
-from quorate.services.zookeeper.store.commands import COMMAND_HEADER
+from quorate.services.zookeeper.store.commands import read_operation
 from quorate.wire.zookeeper.protocol import Op
 
 BYTES_PER_OPERATION: Final = 32
@@ -103,4 +103,5 @@ def _flow_of(waiter: Waiter) -> Connection | None:
 
 
 def _cost_of(command: bytes) -> Cost | None:
-    return Cost(len(command) // BYTES_PER_OPERATION) if COMMAND_HEADER.unpack_from(command)[2] == Op.MULTI else None
+    op, body_offset = read_operation(command)
+    return Cost(max(1, (len(command) - body_offset) // BYTES_PER_OPERATION)) if op == Op.MULTI else None

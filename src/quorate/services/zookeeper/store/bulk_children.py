@@ -3,7 +3,7 @@
 They take an eighth of the time of `ZnodeTree.create` and `ZnodeTree.delete`, because the parent is looked up and
 updated once and new children share equal values. The result is the same as if the operations had been applied one by
 one. Each call stops at the first operation that is unusual or would fail, and leaves it to the methods of `ZnodeTree`,
-which determine the error code.
+which determine the error code. The caller checks the parent's ACL.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ A command consists of a header and a body. The header contains the session id, t
 epoch fences off commands that were still in flight when the session moved to another connection. The body of a client's
 write is the request record exactly as the client sent it, so nothing is decoded twice or encoded again.
 
+From format 6 on, a client's write also carries the identities of its connection. The header's operation is then
+`WITH_IDENTITIES`, and the identities and the real operation precede the body. Use `read_operation` to find the body.
+
 Random values, such as session ids and passwords, are generated before the command is built.
 """
 
@@ -12,6 +15,7 @@ from __future__ import annotations
 from struct import Struct
 from typing import Final
 
+from quorate.services.zookeeper.store.permissions import Identities
 from quorate.wire.zookeeper.jute import pack_buffer
 from quorate.wire.zookeeper.protocol import Op
 
@@ -22,6 +26,8 @@ ATTACH: Final = -100
 """Resumes a session whose client has reconnected, possibly to another node. This is not a ZooKeeper operation."""
 EXPIRE: Final = -101
 """Ends a session that has timed out on the leader. This is not a ZooKeeper operation."""
+WITH_IDENTITIES: Final = -110
+"""Marks a header that is followed by a buffer with `Identities.encoded`, and then by the real operation."""
 
 SESSION_OPENED: Final = 100
 SESSION_ENDED: Final = 101
@@ -33,13 +39,29 @@ update its expiry queue.
 """
 
 _INT: Final = Struct(">i")
+_SIZE: Final = Struct(">I")
 _SESSION_ID: Final = Struct(">q")
 _SESSION_REPLY: Final = Struct(">iq")
 
 
-def write(session_id: int, epoch: int, op: int, body: bytes) -> bytes:
+def write(session_id: int, epoch: int, op: int, body: bytes, identities: Identities | None = None) -> bytes:
     """Encode a client's write request, such as create or multi. `body` is the request's Jute record."""
-    return COMMAND_HEADER.pack(session_id, epoch, op) + body
+    return write_prefix(session_id, epoch, identities) + _INT.pack(op) + body
+
+
+def write_prefix(session_id: int, epoch: int, identities: Identities | None) -> bytes:
+    """Encode the part of a client's write that precedes the operation. `identities` is `None` before format 6."""
+    header = COMMAND_HEADER.pack(session_id, epoch, WITH_IDENTITIES)
+    return header[:-4] if identities is None else header + pack_buffer(identities.encoded)
+
+
+def read_operation(command: bytes) -> tuple[int, int]:
+    """Return a command's operation and the offset of its body. Raise `struct.error` if the command is truncated."""
+    op, offset = COMMAND_HEADER.unpack_from(command)[2], COMMAND_HEADER.size
+    if op != WITH_IDENTITIES:
+        return op, offset
+    offset += 4 + _SIZE.unpack_from(command, offset)[0]
+    return _INT.unpack_from(command, offset)[0], offset + 4
 
 
 def create_session(session_id: int, timeout_ms: int, password: bytes, owner: int) -> bytes:

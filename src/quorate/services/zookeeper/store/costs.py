@@ -16,6 +16,8 @@ WORK_PER_APPLY: Final = 250
 """`Store.apply` returns after about this many work units, or roughly 2 ms."""
 SORT_CHUNK_COST: Final = 100
 """The work units for sorting one chunk of paths in `quorate.runtime.steps`."""
+ACL_BYTES_PER_WORK_UNIT: Final = 100
+"""Checking an ACL costs one work unit for this many bytes."""
 EVENT_BATCH_SIZE: Final = 500
 """Maximum events of one command that are delivered together. Each may have to be sent to hundreds of clients."""
 

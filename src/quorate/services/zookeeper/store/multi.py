@@ -25,6 +25,7 @@ from quorate.services.zookeeper.store.bulk_children import (
     sibling_events,
 )
 from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_STEP
+from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Identities, Permission
 from quorate.services.zookeeper.store.tree import (
     CREATED,
     DELETED,
@@ -38,6 +39,8 @@ from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import JuteError, JuteReader
 from quorate.wire.zookeeper.protocol import MULTI_END, MULTI_HEADER, Op
 
+MAX_MULTI_EXPANSION_BYTES: Final = 1 << 20
+"""Once `auth` entries have added this much to the distinct ACLs of a multi, further ones are invalid."""
 _MIN_BULK_SIBLINGS: Final = 4
 """The bulk path is not worthwhile for fewer siblings than this."""
 _PARSE_BATCH_SIZE: Final = 200
@@ -76,14 +79,17 @@ class OperationRun:
         self.data_buffers: list[bytes] = []
 
 
-def parse_multi(command: bytes, offset: int, acls: AclCache) -> Steps[list[OperationRun]]:
+def parse_multi(
+    command: bytes, offset: int, acls: AclCache, identities: Identities | None
+) -> Steps[list[OperationRun]]:
     """Parse the multi request at `offset` into runs of similar operations. Raise `JuteError` if it is malformed."""
     runs: list[OperationRun] = []
     run = OperationRun(0, None, 0)
     # The fields of the previous operation. The next one usually has the same bytes, which are then not decoded again.
     op, header, data_buffer, tail, raw_acl = 0, b"", b"", b"", b""
     acl: bytes | None = None
-    count = 0
+    distinct_acls: dict[bytes, bytes] = {}
+    count = expansion_bytes = 0
     try:
         while True:
             header_differs = not header or not command.startswith(header, offset)
@@ -108,9 +114,15 @@ def parse_multi(command: bytes, offset: int, acls: AclCache) -> Steps[list[Opera
                 if op in _CREATE_OPS:
                     if not raw_acl or not command.startswith(raw_acl, offset):
                         reader = JuteReader(command, offset)
-                        acl = acls.read(reader)
+                        acl = acls.read(reader, identities)
                         raw_acl = command[offset : reader.offset]
-                        yield len(raw_acl) // 32
+                        growth = 0 if acl is None else max(0, len(acl) - len(raw_acl))
+                        if growth and acl is not None:
+                            expansion_bytes += 0 if acl in distinct_acls else growth
+                            acl = distinct_acls.setdefault(acl, acl)
+                            if expansion_bytes > MAX_MULTI_EXPANSION_BYTES:
+                                identities = NO_IDENTITIES
+                        yield (len(raw_acl) + growth) // 32
                     offset += len(raw_acl)
                 run = OperationRun(op, acl if op in _CREATE_OPS else None, _unpack_int(command, offset)[0])
                 runs.append(run)
@@ -169,7 +181,7 @@ def _read_length(command: bytes, offset: int, minimum: int, field: str) -> int:
 
 
 def apply_multi(
-    tree: ZnodeTree, runs: list[OperationRun], session_id: int, zxid: int, time_ms: int
+    tree: ZnodeTree, runs: list[OperationRun], session_id: int, zxid: int, time_ms: int, identities: Identities | None
 ) -> Steps[tuple[bytes, list[EventBatch]]]:
     """Apply all operations, or roll back if one fails. Return the reply body and the events.
 
@@ -182,6 +194,7 @@ def apply_multi(
     applied = work = op = 0
     header = b""
     tree.start_undo(zxid)
+    tree.acl_work = 0
     for run in runs:
         if run.op != op:
             op = run.op
@@ -194,11 +207,11 @@ def apply_multi(
                 if single_events:
                     events.append((len(single_events), single_events))
                     single_events = []
-                bulk_count = _apply_bulk(tree, run, start, session_id, zxid, time_ms, header, parts, events)
+                bulk_count = _apply_bulk(tree, run, start, session_id, zxid, time_ms, identities, header, parts, events)
                 start += bulk_count
                 work += bulk_count // SIBLINGS_PER_WORK_UNIT + 1
             if not bulk_count:
-                error, _, body, op_events = _apply_single(tree, run, start, session_id, zxid, time_ms)
+                error, _, body, op_events = _apply_single(tree, run, start, session_id, zxid, time_ms, identities)
                 if error:
                     yield from _roll_back(tree)
                     skipped = sum([len(other_run.paths) for other_run in runs]) - applied - start - 1
@@ -211,6 +224,9 @@ def apply_multi(
                     single_events = []
                 start += 1
                 work += 1
+            if tree.acl_work:
+                work += tree.acl_work
+                tree.acl_work = 0
             if bulk_count or work >= WORK_PER_STEP:
                 yield work
                 work = 0
@@ -241,6 +257,7 @@ def _apply_bulk(
     session_id: int,
     zxid: int,
     time_ms: int,
+    identities: Identities | None,
     header: bytes,
     parts: list[bytes],
     events: list[EventBatch],
@@ -252,12 +269,16 @@ def _apply_bulk(
     op, acl = run.op, run.acl
     stop = start + SIBLING_BATCH_SIZE
     if op == _DELETE and run.flags_or_version == -1:
+        if _parent_denies(tree, run.paths[start], identities, Permission.DELETE):
+            return 0
         paths = run.paths[start:stop]
         deleted = delete_siblings(tree, paths, zxid)
         parts.append(header * deleted)
         events.append((2 * deleted, sibling_events(DELETED, paths[:deleted])))
         return deleted
     if acl is None or op not in (_CREATE, _CREATE2) or run.flags_or_version not in (0, EPHEMERAL):
+        return 0
+    if _parent_denies(tree, run.paths[start], identities, Permission.CREATE):
         return 0
     owner, with_stat = session_id if run.flags_or_version else 0, op == _CREATE2
     paths, data_buffers = run.paths[start:stop], run.data_buffers[start:stop]
@@ -268,15 +289,31 @@ def _apply_bulk(
     return len(bodies)
 
 
-def _apply_single(tree: ZnodeTree, run: OperationRun, index: int, session_id: int, zxid: int, time_ms: int) -> Result:
+def _parent_denies(tree: ZnodeTree, path: bytes, identities: Identities | None, permission: int) -> bool:
+    """Check the ACL for a bulk operation, which changes only `path` and its siblings."""
+    parent = tree.get(path[: path.rfind(b"/")])
+    return parent is None or tree.denies(identities, parent, permission)
+
+
+def _apply_single(
+    tree: ZnodeTree,
+    run: OperationRun,
+    index: int,
+    session_id: int,
+    zxid: int,
+    time_ms: int,
+    identities: Identities | None,
+) -> Result:
     op, path = run.op, run.paths[index]
     if op in _CREATE_OPS and op != _CREATE_TTL:
         data_buffer, with_stat = run.data_buffers[index], op != _CREATE
-        return tree.create(path, data_buffer, run.acl, run.flags_or_version, session_id, zxid, time_ms, with_stat)
+        return tree.create(
+            path, data_buffer, run.acl, run.flags_or_version, session_id, zxid, time_ms, with_stat, identities
+        )
     if op == _DELETE:
-        return tree.delete(path, run.flags_or_version, zxid)
+        return tree.delete(path, run.flags_or_version, zxid, identities)
     if op == _SET_DATA:
-        return tree.set_data(path, run.data_buffers[index], run.flags_or_version, zxid, time_ms)
+        return tree.set_data(path, run.data_buffers[index], run.flags_or_version, zxid, time_ms, identities)
     if op == _CHECK:
-        return tree.check(path, run.flags_or_version, zxid)
+        return tree.check(path, run.flags_or_version, zxid, identities)
     return error_result(ErrorCode.UNIMPLEMENTED, zxid)

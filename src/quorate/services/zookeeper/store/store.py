@@ -8,6 +8,9 @@ A session's *owner* is the node that its client is connected to, and its *epoch*
 attached there. A command with any other epoch has no effect and fails with SESSION_MOVED. Once a client has reattached,
 the requests that it sent over its previous connection can therefore no longer take effect.
 
+From format 6 on, ACLs are checked against the identities in the command. A command that was built before the format
+changed has none, so it may do only what `world:anyone` may do.
+
 A multi or the end of a session can change very many znodes, so these commands are applied incrementally, over several
 calls (see `costs`). Until such a command completes, clients read the previous state (`ZnodeTree.read`), and the store's
 zxid remains that of the previous command.
@@ -33,12 +36,15 @@ from quorate.services.zookeeper.store.commands import (
     EXPIRE,
     SESSION_ENDED,
     SESSION_OPENED,
+    WITH_IDENTITIES,
     expire_session,
     pack_session_reply,
+    read_operation,
     session_event,
 )
 from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_APPLY
 from quorate.services.zookeeper.store.multi import EventBatch, apply_multi, parse_multi
+from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Identities
 from quorate.services.zookeeper.store.session import Session
 from quorate.services.zookeeper.store.snapshot import FORMAT_VERSION, LoadedState, SnapshotLoader, SnapshotWriter
 from quorate.services.zookeeper.store.tree import DELETED, EventItem, Result, ZnodeTree, error_result
@@ -49,15 +55,19 @@ from quorate.wire.zookeeper.protocol import PASSWORD_BYTES, Op
 
 _unpack_int: Final = Struct(">i").unpack_from
 _unpack_header: Final = COMMAND_HEADER.unpack_from
-_BODY_OFFSET: Final = COMMAND_HEADER.size
-_PATH_OFFSET: Final = _BODY_OFFSET + 4
+_unpack_size: Final = Struct(">I").unpack_from
+_HEADER_BYTES: Final = COMMAND_HEADER.size
+_MAX_CALLER_CACHE_BYTES: Final = 8 << 20
 _CHECKSUM_PART_ZNODES: Final = 500
 _CHECKSUM_PART_BYTES: Final = 1 << 20
 """A checksum part ends once its znodes have this much data."""
 
-Handler = Callable[[bytes, int, int], Result]
-"""(command, session id, zxid) -> result. The caller has checked that the session exists and has the right epoch."""
-IncrementalHandler = Callable[[bytes, int, int], Steps[Result]]
+Handler = Callable[[bytes, int, Identities | None, int, int], Result]
+"""(command, offset of its body, identities or `None` before format 6, session id, zxid) -> result.
+
+The caller has checked that the session exists and has the right epoch.
+"""
+IncrementalHandler = Callable[[bytes, int, Identities | None, int, int], Steps[Result]]
 
 
 class Store:
@@ -77,6 +87,9 @@ class Store:
         self.time_ms = 0
         """The time of the last applied batch, in Unix milliseconds."""
         self.acls: Final = AclCache()
+        self._callers: Final[dict[bytes, tuple[Identities, int]]] = {}
+        """Caches the identities and the operation that follow a `WITH_IDENTITIES` header, by their encoding."""
+        self._caller_cache_bytes = 0
         self.on_events: Callable[[Iterable[EventItem]], None] = lambda events: None
         """Receives the events of a command that has very many, in batches. Only the last batch is part of the result.
 
@@ -114,17 +127,24 @@ class Store:
         self._budget = self.work_per_apply
         results: list[Result] = []
         handlers = self._handlers
-        sessions = self.sessions
+        sessions, callers = self.sessions, self._callers
+        is_enforced = self.cluster_format >= format_version.ZOOKEEPER_ACL_FORMAT
         for command in commands:
             self.zxid = zxid = self.zxid + 1
             try:
                 session_id, epoch, op = _unpack_header(command)
-            except struct_error:
+                if op == WITH_IDENTITIES:
+                    offset = _unpack_size(command, 20)[0] + 28  # The header, the size and the operation.
+                    caller, op = callers.get(command[20:offset]) or self._read_caller(command, offset)
+                else:
+                    caller, offset = NO_IDENTITIES, _HEADER_BYTES
+            except (struct_error, JuteError):
                 results.append(error_result(ErrorCode.MARSHALLING_ERROR, zxid))
                 continue
+            identities = caller if is_enforced else None
             handler = handlers.get(op)
             if handler is None:
-                result = self._apply_other(command, session_id, epoch, op, zxid)
+                result = self._apply_other(command, offset, identities, session_id, epoch, op, zxid)
                 if result is None:
                     self.zxid = zxid - 1
                     break
@@ -139,11 +159,22 @@ class Store:
                 results.append(error_result(ErrorCode.SESSION_MOVED, 0))
             else:
                 try:
-                    results.append(handler(command, session_id, zxid))
+                    results.append(handler(command, offset, identities, session_id, zxid))
                 except JuteError:
                     # This is raised during decoding, so nothing has been changed.
                     results.append(error_result(ErrorCode.MARSHALLING_ERROR, zxid))
         return results
+
+    def _read_caller(self, command: bytes, body_offset: int) -> tuple[Identities, int]:
+        """Decode and cache the identities and the operation of a `WITH_IDENTITIES` command."""
+        op = _unpack_int(command, body_offset - 4)[0]
+        caller = Identities.decode(command[_HEADER_BYTES + 4 : body_offset - 4]), op
+        if self._caller_cache_bytes > _MAX_CALLER_CACHE_BYTES:
+            self._callers.clear()
+            self._caller_cache_bytes = 0
+        self._callers[command[_HEADER_BYTES:body_offset]] = caller
+        self._caller_cache_bytes += 500 + 4 * body_offset
+        return caller
 
     def check_commands(self, commands: Sequence[bytes]) -> None:
         """Raise ValueError if a command has no header or an unknown operation.
@@ -152,19 +183,30 @@ class Store:
         """
         known_ops = {*self._handlers, *self._incremental_handlers, Op.CREATE_SESSION, ATTACH, Op.DELETE_CONTAINER}
         for command in commands:
-            if len(command) < _BODY_OFFSET:
-                raise ValueError(f"a ZooKeeper command has {len(command)} bytes, expected at least {_BODY_OFFSET}")
-            if (op := _unpack_header(command)[2]) not in known_ops:
+            try:
+                op, _ = read_operation(command)
+            except struct_error:
+                raise ValueError(f"a ZooKeeper command has {len(command)} bytes, too few for its header") from None
+            if op not in known_ops:
                 raise ValueError(f"unknown ZooKeeper operation {op}")
 
-    def _apply_other(self, command: bytes, session_id: int, epoch: int, op: int, zxid: int) -> Result | None:
+    def _apply_other(
+        self,
+        command: bytes,
+        offset: int,
+        identities: Identities | None,
+        session_id: int,
+        epoch: int,
+        op: int,
+        zxid: int,
+    ) -> Result | None:
         """Apply a command that is not a simple write.
 
         Return `None` if the budget ran out and the next call must continue.
         """
         incremental_handler = self._incremental_handlers.get(op)
         if incremental_handler is None:
-            return self._apply_unfenced(command, session_id, op, zxid)
+            return self._apply_unfenced(command, offset, session_id, op, zxid)
         steps, is_resumed = self._in_progress, self._in_progress is not None
         if steps is None:
             session = self.sessions.get(session_id)
@@ -174,7 +216,7 @@ class Store:
                 return error_result(ErrorCode.SESSION_MOVED, 0)
             if self._budget <= 0:
                 return None
-            steps = self._in_progress = incremental_handler(command, session_id, zxid)
+            steps = self._in_progress = incremental_handler(command, offset, identities, session_id, zxid)
         try:
             while self._budget > 0:
                 self._budget -= next(steps)
@@ -193,10 +235,13 @@ class Store:
 
     # --- writes -------------------------------------------------------------------------------
 
-    def _set_data(self, command: bytes, session_id: int, zxid: int) -> Result:
+    def _set_data(
+        self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int
+    ) -> Result:
+        path_start = offset + 4
         try:
-            path_end = _PATH_OFFSET + _unpack_int(command, _BODY_OFFSET)[0]
-            if path_end < _PATH_OFFSET:
+            path_end = path_start + _unpack_int(command, offset)[0]
+            if path_end < path_start:
                 raise JuteError("path: expected a string, found null")
             data_size = _unpack_int(command, path_end)[0]
             if data_size < -1:
@@ -206,19 +251,24 @@ class Store:
         except struct_error as error:
             raise JuteError("setData: the record is truncated") from error
         return self.tree.set_data(
-            command[_PATH_OFFSET:path_end], command[path_end:data_end], version, zxid, self.time_ms
+            command[path_start:path_end], command[path_end:data_end], version, zxid, self.time_ms, identities
         )
 
-    def _create(self, command: bytes, session_id: int, zxid: int) -> Result:
-        return self._create_znode(command, session_id, zxid, False)
+    def _create(self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int) -> Result:
+        return self._create_znode(command, offset, identities, session_id, zxid, False)
 
-    def _create2(self, command: bytes, session_id: int, zxid: int) -> Result:
-        return self._create_znode(command, session_id, zxid, True)
+    def _create2(
+        self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int
+    ) -> Result:
+        return self._create_znode(command, offset, identities, session_id, zxid, True)
 
-    def _create_znode(self, command: bytes, session_id: int, zxid: int, with_stat: bool) -> Result:
+    def _create_znode(
+        self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int, with_stat: bool
+    ) -> Result:
+        path_start = offset + 4
         try:
-            path_end = _PATH_OFFSET + _unpack_int(command, _BODY_OFFSET)[0]
-            if path_end < _PATH_OFFSET:
+            path_end = path_start + _unpack_int(command, offset)[0]
+            if path_end < path_start:
                 raise JuteError("path: expected a string, found null")
             data_size = _unpack_int(command, path_end)[0]
             if data_size < -1:
@@ -227,17 +277,17 @@ class Store:
             raise JuteError("create: the record is truncated") from error
         data_end = path_end + 4 + data_size if data_size > 0 else path_end + 4
         # The bytes between the data and the flags are almost always an ACL that is already cached.
-        acl = self.acls.lookup(command[data_end:-4])
+        acl = self.acls.lookup(command[data_end:-4], identities)
         if acl is not None:
             flags = _unpack_int(command, len(command) - 4)[0]
         else:
             if data_end > len(command):
                 raise JuteError(f"data: expected {data_size} bytes, found fewer")
             reader = JuteReader(command, data_end)
-            acl = self.acls.read(reader)
+            acl = self.acls.read(reader, identities)
             flags = reader.int32("flags")
         return self.tree.create(
-            command[_PATH_OFFSET:path_end],
+            command[path_start:path_end],
             command[path_end:data_end],
             acl,
             flags,
@@ -245,22 +295,27 @@ class Store:
             zxid,
             self.time_ms,
             with_stat,
+            identities,
         )
 
-    def _delete(self, command: bytes, session_id: int, zxid: int) -> Result:
-        reader = JuteReader(command, _BODY_OFFSET)
+    def _delete(self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int) -> Result:
+        reader = JuteReader(command, offset)
         path = reader.string("path")
-        return self.tree.delete(path, reader.int32("version"), zxid)
+        return self.tree.delete(path, reader.int32("version"), zxid, identities)
 
-    def _set_acl(self, command: bytes, session_id: int, zxid: int) -> Result:
-        reader = JuteReader(command, _BODY_OFFSET)
+    def _set_acl(
+        self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int
+    ) -> Result:
+        reader = JuteReader(command, offset)
         path = reader.string("path")
-        acl = self.acls.read(reader)
-        return self.tree.set_acl(path, acl, reader.int32("version"), zxid)
+        acl = self.acls.read(reader, identities)
+        return self.tree.set_acl(path, acl, reader.int32("version"), zxid, identities)
 
-    def _multi(self, command: bytes, session_id: int, zxid: int) -> Steps[Result]:
-        runs = yield from parse_multi(command, _BODY_OFFSET, self.acls)
-        body, events = yield from apply_multi(self.tree, runs, session_id, zxid, self.time_ms)
+    def _multi(
+        self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int
+    ) -> Steps[Result]:
+        runs = yield from parse_multi(command, offset, self.acls, identities)
+        body, events = yield from apply_multi(self.tree, runs, session_id, zxid, self.time_ms, identities)
         return (yield from self._finish_with_events(zxid, body, events))
 
     def _finish_with_events(self, zxid: int, body: bytes, events: list[EventBatch]) -> Steps[Result]:
@@ -284,9 +339,9 @@ class Store:
 
     # --- sessions -----------------------------------------------------------------------------
 
-    def _apply_unfenced(self, command: bytes, session_id: int, op: int, zxid: int) -> Result:
+    def _apply_unfenced(self, command: bytes, offset: int, session_id: int, op: int, zxid: int) -> Result:
         """Apply an operation that needs no epoch check: creating or attaching a session, or deleting a container."""
-        reader = JuteReader(command, _BODY_OFFSET)
+        reader = JuteReader(command, offset)
         try:
             if op == Op.CREATE_SESSION:
                 timeout_ms = reader.int32("timeout")
@@ -320,7 +375,9 @@ class Store:
         self.sessions[session_id] = Session(session_id, timeout_ms, password, owner, zxid)
         return (0, zxid, pack_session_reply(timeout_ms, zxid), (session_event(SESSION_OPENED, session_id),))
 
-    def _end_session(self, command: bytes, session_id: int, zxid: int) -> Steps[Result]:
+    def _end_session(
+        self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int
+    ) -> Steps[Result]:
         """Close or expire a session, and delete its ephemeral znodes."""
         self.tree.start_undo(zxid)
         paths = [*self.tree.ephemerals.pop(session_id, ())]

@@ -16,7 +16,8 @@ Counters. ZooKeeper stores the number of creates under a parent, which numbers s
 number of creates from it, which works below 2**31.
 
 Operations. Each operation takes a zxid from its caller and returns a `Result`. The checks run in the same order as in
-ZooKeeper's `PrepRequestProcessor`, because the order determines which error a client sees.
+ZooKeeper's `PrepRequestProcessor`, because the order determines which error a client sees. `identities` is
+`None` if ACLs are not checked: before format 6, and for the server's own operations.
 
 Preimages. Two records of earlier state can be active during changes: `undo` covers the current command, and `overlay`
 has the first preimages since a snapshot started. A command that changes many znodes can span many event loop
@@ -31,8 +32,10 @@ from collections.abc import Callable, Iterator
 from struct import Struct
 from typing import Final, TypeAlias
 
-from quorate.services.zookeeper.store.acls import OPEN_ACL, READ_ONLY_ACL
+from quorate.services.zookeeper.store.acls import READ_ONLY_ACL
+from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, WORK_PER_STEP
 from quorate.services.zookeeper.store.paths import MAX_PATH_BYTES, is_valid_name, is_valid_path
+from quorate.services.zookeeper.store.permissions import OPEN_ACL, Identities, Permission
 from quorate.services.zookeeper.store.znode import NO_CHILDREN, Preimage, Znode
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.protocol import STAT, EventType
@@ -139,6 +142,7 @@ class ZnodeTree:
         "_overlay_zxid",
         "_sentinel",
         "acl_bytes",
+        "acl_work",
         "containers",
         "data_bytes",
         "ephemerals",
@@ -166,6 +170,8 @@ class ZnodeTree:
         """Total size of all paths and data, counted as ZooKeeper does."""
         self.acl_bytes = sum([len(node.acl) for node in (root, system, quota, config)])
         """Total size of all ACLs. A shared ACL counts once for each znode."""
+        self.acl_work = 0
+        """Work units that checks of long ACLs have cost. A multi resets and reads this counter."""
         self.ephemerals: dict[int, dict[bytes, None]] = {}
         """The paths of ephemeral znodes by session id. No inner dict is empty.
 
@@ -337,6 +343,15 @@ class ZnodeTree:
 
     # --- operations -------------------------------------------------------------------------------------
 
+    def denies(self, identities: Identities | None, node: Znode, permission: int) -> bool:
+        """Return whether the znode's ACL withholds `permission` from a client."""
+        acl = node.acl
+        if identities is None or acl == OPEN_ACL:
+            return False
+        # The cost must be the same on every replica, so it assumes that the ACL is not cached.
+        self.acl_work += min(len(acl) // ACL_BYTES_PER_WORK_UNIT, WORK_PER_STEP)
+        return not identities.allows(acl, permission)
+
     def create(
         self,
         path: bytes,
@@ -347,6 +362,7 @@ class ZnodeTree:
         zxid: int,
         time_ms: int,
         with_stat: bool,
+        identities: Identities | None,
     ) -> Result:
         """Create a znode. The reply body is the created path, followed by the stat if `with_stat` is set (create2).
 
@@ -362,8 +378,12 @@ class ZnodeTree:
                 parent = parent.children[part]
         except KeyError:
             # For `//x`, ZooKeeper takes the root as the parent and then rejects the path as invalid.
+            if parent_path == b"/" and self.denies(identities, self.root, Permission.CREATE):
+                return _no_auth(path, zxid)
             is_invalid = b"\0" in path or parent_path == b"/"
             return error_result(ErrorCode.BAD_ARGUMENTS if is_invalid else ErrorCode.NO_NODE, zxid)
+        if self.denies(identities, parent, Permission.CREATE):
+            return _no_auth(path, zxid)
         czxid, mzxid, ctime, mtime, version, cversion, aversion, owner, size, num_children, _ = _unpack_stat(
             parent.stat
         )
@@ -400,7 +420,7 @@ class ZnodeTree:
         events = ((CREATED, path), (CHILDREN_CHANGED, parent_path))
         return (_OK, zxid, body + stat if with_stat else body, events)
 
-    def delete(self, path: bytes, expected_version: int, zxid: int) -> Result:
+    def delete(self, path: bytes, expected_version: int, zxid: int, identities: Identities | None) -> Result:
         """Delete a znode that has no children. The reply body is empty."""
         slash = path.rfind(b"/")
         if slash < 0 or path in RESERVED_PATHS or len(path) > MAX_PATH_BYTES:
@@ -411,8 +431,12 @@ class ZnodeTree:
         try:
             for part in parent_path.split(b"/"):
                 parent = parent.children[part]
+            if self.denies(identities, parent, Permission.DELETE):
+                return _no_auth(path, zxid)
             node = parent.children[name]
         except KeyError:
+            if parent_path == b"/" and self.denies(identities, self.root, Permission.DELETE):
+                return _no_auth(path, zxid)
             return error_result(ErrorCode.BAD_ARGUMENTS if b"\0" in path else ErrorCode.NO_NODE, zxid)
         _, _, _, _, version, _, _, owner, _, num_children, _ = _unpack_stat(node.stat)
         if expected_version not in (-1, version):
@@ -433,7 +457,7 @@ class ZnodeTree:
         """Delete the znode at `path` only if it is still a container that has lost its last child."""
         if self.emptied_at(path) is None:
             return error_result(ErrorCode.NOT_EMPTY, zxid)
-        return self.delete(path, -1, zxid)
+        return self.delete(path, -1, zxid, None)
 
     def emptied_at(self, path: bytes) -> int | None:
         """Return the zxid at which a container lost its last child.
@@ -446,11 +470,21 @@ class ZnodeTree:
         _, _, _, _, _, cversion, _, _, _, num_children, pzxid = _unpack_stat(node.stat)
         return pzxid if num_children == 0 and cversion != 0 else None
 
-    def set_data(self, path: bytes, data_buffer: bytes, expected_version: int, zxid: int, time_ms: int) -> Result:
+    def set_data(
+        self,
+        path: bytes,
+        data_buffer: bytes,
+        expected_version: int,
+        zxid: int,
+        time_ms: int,
+        identities: Identities | None,
+    ) -> Result:
         """Replace a znode's data. The reply body is the new stat."""
         node = self.get(path)
         if node is None or not path:
             return error_result(_lookup_error(path), zxid)
+        if self.denies(identities, node, Permission.WRITE):
+            return error_result(ErrorCode.NO_AUTH, zxid)
         czxid, _, ctime, _, version, cversion, aversion, owner, old_size, num_children, pzxid = _unpack_stat(node.stat)
         if expected_version != version and expected_version != -1:
             return error_result(ErrorCode.BAD_VERSION, zxid)
@@ -464,7 +498,9 @@ class ZnodeTree:
         self.data_bytes += size - old_size
         return (_OK, zxid, stat, ((_DATA_CHANGED, path),))
 
-    def set_acl(self, path: bytes, acl: bytes | None, expected_version: int, zxid: int) -> Result:
+    def set_acl(
+        self, path: bytes, acl: bytes | None, expected_version: int, zxid: int, identities: Identities | None
+    ) -> Result:
         """Replace a znode's ACL. `acl` is `None` if the request's ACL was invalid. The reply body is the new stat."""
         node = self.get(path)
         if node is None or not path:
@@ -472,6 +508,8 @@ class ZnodeTree:
             return error_result(ErrorCode.INVALID_ACL if acl is None and code is ErrorCode.NO_NODE else code, zxid)
         if acl is None:
             return error_result(ErrorCode.INVALID_ACL, zxid)
+        if self.denies(identities, node, Permission.ADMIN):
+            return error_result(ErrorCode.NO_AUTH, zxid)
         fields = list(_unpack_stat(node.stat))
         aversion = fields[6]
         if expected_version not in (-1, aversion):
@@ -484,11 +522,13 @@ class ZnodeTree:
         node.stat = _pack_stat(*fields)
         return (_OK, zxid, node.stat, _NO_EVENTS)
 
-    def check(self, path: bytes, expected_version: int, zxid: int) -> Result:
+    def check(self, path: bytes, expected_version: int, zxid: int, identities: Identities | None) -> Result:
         """Check that a znode exists and has the expected version. The reply body is empty."""
         node = self.get(path)
         if node is None or not path:
             return error_result(_lookup_error(path), zxid)
+        if self.denies(identities, node, Permission.READ):
+            return error_result(ErrorCode.NO_AUTH, zxid)
         if expected_version not in (-1, _unpack_stat(node.stat)[4]):
             return error_result(ErrorCode.BAD_VERSION, zxid)
         return (_OK, zxid, b"", _NO_EVENTS)
@@ -541,6 +581,11 @@ def record_child_deletions(parent: Znode, deletions: int, zxid: int) -> None:
 
 def _lookup_error(path: bytes) -> ErrorCode:
     return ErrorCode.NO_NODE if is_valid_path(path) else ErrorCode.BAD_ARGUMENTS
+
+
+def _no_auth(path: bytes, zxid: int) -> Result:
+    """Return the result of a create or delete that the parent's ACL forbids. A null byte is reported first."""
+    return error_result(ErrorCode.BAD_ARGUMENTS if b"\0" in path else ErrorCode.NO_AUTH, zxid)
 
 
 def _create_error(path: bytes, flags: int, acl: bytes | None, zxid: int) -> Result:

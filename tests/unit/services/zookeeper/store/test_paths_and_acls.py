@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.services.zookeeper.store.acls import OPEN_ACL, AclCache
+from quorate.services.zookeeper.store.acls import AclCache
 from quorate.services.zookeeper.store.paths import is_valid_path
+from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, OPEN_ACL
 from quorate.wire.zookeeper.jute import NULL, JuteReader
 from quorate.wire.zookeeper.protocol import OPEN_ACL_UNSAFE, AclEntry, pack_acl
 
@@ -54,7 +55,14 @@ def test_characters_forbidden_by_zookeeper_are_rejected(character: str) -> None:
     [
         (b"world", b"anyone", True),
         (b"world", b"someone", False),
-        (b"auth", b"", True),
+        (b"auth", b"", False),
+        (b"super", b"", False),
+        (b"sasl", b"bob", True),
+        (b"sasl", b"zk/host@REALM", True),
+        (b"sasl", b"a@b@c", False),
+        (b"x509", b"CN=a\\, b,OU=x+O=y, 1.2.840=z", True),
+        (b"x509", b"bob", False),
+        (b"x509", b"CN=a,", False),
         (b"digest", b"user:hash", True),
         (b"digest", b":hash", True),
         (b"digest", b"user:", False),
@@ -69,28 +77,28 @@ def test_characters_forbidden_by_zookeeper_are_rejected(character: str) -> None:
 )
 def test_acl_identity_is_validated_per_scheme(scheme: bytes, identity: bytes, valid: bool) -> None:
     encoded = pack_acl((AclEntry(1, scheme, identity),))
-    assert AclCache().read(JuteReader(encoded)) == (encoded if valid else None)
+    assert AclCache().read(JuteReader(encoded), NO_IDENTITIES) == (encoded if valid else None)
 
 
 def test_empty_and_null_acls_are_invalid() -> None:
-    assert AclCache().read(JuteReader(bytes(4))) is None
-    assert AclCache().read(JuteReader(NULL)) is None
+    assert AclCache().read(JuteReader(bytes(4)), NO_IDENTITIES) is None
+    assert AclCache().read(JuteReader(NULL), NO_IDENTITIES) is None
 
 
 def test_duplicate_entries_are_dropped_and_equal_acls_are_interned() -> None:
     acls = AclCache()
-    first = acls.read(JuteReader(pack_acl(OPEN_ACL_UNSAFE)))
+    first = acls.read(JuteReader(pack_acl(OPEN_ACL_UNSAFE)), NO_IDENTITIES)
     duplicated = pack_acl(OPEN_ACL_UNSAFE + OPEN_ACL_UNSAFE)
     assert first == OPEN_ACL
-    assert acls.read(JuteReader(duplicated)) is first
-    assert acls.lookup(duplicated) is first
+    assert acls.read(JuteReader(duplicated), NO_IDENTITIES) is first
+    assert acls.lookup(duplicated, NO_IDENTITIES) is first
 
 
 def test_acl_cache_is_bounded() -> None:
     acls = AclCache()
     for number in range(10_000):
-        acls.read(JuteReader(pack_acl((AclEntry(1, b"digest", b"user:%d" % number),))))
-    assert len(acls._cache) <= 4098
+        acls.read(JuteReader(pack_acl((AclEntry(1, b"digest", b"user:%d" % number),))), NO_IDENTITIES)
+    assert len(acls._requested) <= 4096 and len(acls._shared) <= 4096
     long_acl = pack_acl((AclEntry(1, b"digest", b"user:" + b"x" * 2000),))
-    assert acls.read(JuteReader(long_acl)) == long_acl
-    assert acls.lookup(long_acl) is None
+    assert acls.read(JuteReader(long_acl), NO_IDENTITIES) == long_acl
+    assert acls.lookup(long_acl, NO_IDENTITIES) is None
