@@ -71,13 +71,16 @@ def find_endpoint(cluster: Cluster, target: str) -> str:
     raise BenchmarkError(f"{cluster.name} has no {target}")
 
 
-def run_case(cluster: Cluster, generator: ZkLoadGenerator, case: Case, target: str, **times: float) -> ZkLoadResult:
+def run_case(
+    cluster: Cluster, generator: ZkLoadGenerator, case: Case, target: str, acl: str, **times: float
+) -> ZkLoadResult:
     return generator.run(
         [find_endpoint(cluster, target)],
         op=case.operation,
         connections=case.connections,
         window=case.window,
         size=VALUE_BYTES,
+        acl=acl,
         prefix=f"/zkload-{case}{'-warm-up' if 'warmup' not in times else ''}",
         **times,
     )
@@ -88,6 +91,7 @@ def measure(
     generator: ZkLoadGenerator,
     cases: Sequence[Case],
     target: str,
+    acl: str,
     seconds: float,
     warmup_seconds: float,
 ) -> dict[Case, ZkLoadResult]:
@@ -97,10 +101,10 @@ def measure(
     """
     results = {}
     for operation in dict.fromkeys(case.operation for case in cases):
-        run_case(cluster, generator, Case(operation, *HEAVIEST_LOAD), target, seconds=warmup_seconds)
+        run_case(cluster, generator, Case(operation, *HEAVIEST_LOAD), target, acl, seconds=warmup_seconds)
         for case in [case for case in cases if case.operation == operation]:
             os.sync()
-            load = run_case(cluster, generator, case, target, seconds=seconds, warmup=CASE_WARMUP_SECONDS)
+            load = run_case(cluster, generator, case, target, acl, seconds=seconds, warmup=CASE_WARMUP_SECONDS)
             print(f"{cluster.name:>9}  {case!s:<14} {format_result(load)}", flush=True)
             results[case] = load
     return results
@@ -153,6 +157,9 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--only", metavar="WORDS", help="cases whose name contains a word: setData,getData-64x8")
     parser.add_argument("--quick", action="store_true", help="only the cases that have a target")
     parser.add_argument("--target", choices=("leader", "follower"), default="leader", help="node to load")
+    parser.add_argument(
+        "--acl", choices=("open", "digest"), default="open", help="digest: only the authenticated clients have access"
+    )
     parser.add_argument("--nodes", type=int, default=3, help="nodes per cluster (default 3)")
     parser.add_argument(
         "--data", type=Path, help="parent of the data directories, to choose the disk (default: temporary)"
@@ -181,7 +188,7 @@ def main() -> None:
         for build in builders:
             with build(directory, arguments.nodes) as cluster:
                 results[cluster.name] = measure(
-                    cluster, generator, cases, arguments.target, arguments.seconds, arguments.warmup
+                    cluster, generator, cases, arguments.target, arguments.acl, arguments.seconds, arguments.warmup
                 )
     if len(results) == 2:
         print(f"\n{format_table(results['ZooKeeper'], results['Quorate'], arguments.target)}")

@@ -12,6 +12,9 @@
  * (80 % getData), create (new persistent nodes, one parent per connection), tree (`parents` parents with
  * `children` children each; needs no count).
  *
+ * With `--acl digest`, each connection authenticates as one digest user, and only that user has access to
+ * the nodes.  Use another prefix than for runs with the open ACL, because existing nodes keep their ACL.
+ *
  * Exit code: 0 if the run completed, even with request errors; 1 if it could not run; 2 for bad usage.
  * The protocol is that of ZooKeeper 3.8: zookeeper.jute, frames of a 4-byte length and big-endian fields.
  */
@@ -34,8 +37,8 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { OP_CREATE = 1, OP_GET_DATA = 4, OP_SET_DATA = 5, OP_PING = 11, OP_CLOSE = -11 };
-enum { XID_WATCH = -1, XID_PING = -2 };
+enum { OP_CREATE = 1, OP_GET_DATA = 4, OP_SET_DATA = 5, OP_PING = 11, OP_AUTH = 100, OP_CLOSE = -11 };
+enum { XID_WATCH = -1, XID_PING = -2, XID_AUTH = -4 };
 enum { ERROR_NODE_EXISTS = -110 };
 enum { SESSION_TIMEOUT_MS = 30000, PING_AFTER_MS = 5000, SETUP_WINDOW = 64, STALL_SECONDS = 60 };
 
@@ -49,6 +52,10 @@ static int connections = 1, window = 1, value_size = 100, nodes = 0, parents = 1
 static double seconds = 5, warmup_seconds = 0;
 static long count = 0; /* 0: run for `seconds` */
 static const char *prefix = "/zkload";
+static int digest_acl = 0;
+
+static const char DIGEST_CREDENTIALS[] = "zkload:password";
+static const char DIGEST_ID[] = "zkload:R6q6svUapSvTXfxze2ZkNE6kjyk="; /* base64 of the SHA-1 of the credentials */
 
 static void die(const char *format, ...) {
     va_list arguments;
@@ -278,8 +285,8 @@ static void request_create(connection *c, const char *path, int64_t now) {
     put_value(c);
     put_int(&c->out, 1);  /* one ACL entry: */
     put_int(&c->out, 31); /* all permissions */
-    put_string(&c->out, "world");
-    put_string(&c->out, "anyone");
+    put_string(&c->out, digest_acl ? "digest" : "world");
+    put_string(&c->out, digest_acl ? DIGEST_ID : "anyone");
     put_int(&c->out, 0); /* persistent */
     end_request(c, offset);
 }
@@ -297,6 +304,15 @@ static void request_get_or_set(connection *c, int type, int64_t now) {
         put(&c->out, "", 1); /* no watch */
     }
     end_request(c, offset);
+}
+
+static void request_auth(connection *c) {
+    put_int(&c->out, (int32_t)(20 + strlen("digest") + strlen(DIGEST_CREDENTIALS)));
+    put_int(&c->out, XID_AUTH);
+    put_int(&c->out, OP_AUTH);
+    put_int(&c->out, 0); /* type: unused */
+    put_string(&c->out, "digest");
+    put_string(&c->out, DIGEST_CREDENTIALS);
 }
 
 static void request_ping(connection *c, int64_t now) {
@@ -403,12 +419,14 @@ static void on_reply(connection *c, const char *frame, int32_t size, int64_t now
         if (get_int(frame + 4) <= 0) die("connection %d: the session was refused", c->index);
         c->established = 1;
         established_connections++;
+        if (digest_acl) request_auth(c);
         return;
     }
     if (size < 16) die("connection %d: reply of %d bytes", c->index, size);
     int32_t xid = get_int(frame), error = get_int(frame + 12);
     last_reply_ns = now;
-    if (xid == XID_PING || xid == XID_WATCH) return;
+    if (xid == XID_AUTH && error) die("connection %d: authentication failed: error %d", c->index, error);
+    if (xid == XID_PING || xid == XID_WATCH || xid == XID_AUTH) return;
     if (c->outstanding == 0 || c->sent[c->oldest].xid != xid) die("connection %d: unexpected reply xid %d", c->index, xid);
     int64_t latency_ns = now - c->sent[c->oldest].at_ns;
     c->oldest = (c->oldest + 1) % ring_size;
@@ -531,7 +549,7 @@ static void print_result(void) {
 static void usage(void) {
     fputs("usage: zkload [--op setData|getData|mixed|create|tree] [--connections N] [--window N] [--seconds S | --count N]\n"
           "              [--warmup S] [--size BYTES] [--prefix /PATH] [--nodes N] [--parents N] [--children N]\n"
-          "              HOST:PORT...\n",
+          "              [--acl open|digest] HOST:PORT...\n",
           stderr);
     exit(2);
 }
@@ -540,7 +558,8 @@ static void parse_arguments(int argc, char **argv) {
     static const struct option options[] = {
         {"op", 1, 0, 'o'},     {"connections", 1, 0, 'c'}, {"window", 1, 0, 'w'}, {"seconds", 1, 0, 's'},
         {"count", 1, 0, 'n'},  {"warmup", 1, 0, 'u'},      {"size", 1, 0, 'v'},   {"prefix", 1, 0, 'p'},
-        {"nodes", 1, 0, 'k'},  {"parents", 1, 0, 'P'},     {"children", 1, 0, 'C'}, {0, 0, 0, 0}};
+        {"nodes", 1, 0, 'k'},  {"parents", 1, 0, 'P'},     {"children", 1, 0, 'C'}, {"acl", 1, 0, 'a'},
+        {0, 0, 0, 0}};
     for (int o; (o = getopt_long(argc, argv, "", options, NULL)) != -1;) {
         switch (o) {
         case 'o':
@@ -557,6 +576,10 @@ static void parse_arguments(int argc, char **argv) {
         case 'k': nodes = atoi(optarg); break;
         case 'P': parents = atoi(optarg); break;
         case 'C': children = atoi(optarg); break;
+        case 'a':
+            digest_acl = !strcmp(optarg, "digest");
+            if (!digest_acl && strcmp(optarg, "open")) usage();
+            break;
         default: usage();
         }
     }
