@@ -1,0 +1,95 @@
+"""Runs Debian's ZooKeeper 3.8 as a reference, with the features enabled that Quorate has by default."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import socket
+import subprocess
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+from kazoo.security import make_digest_acl_credential
+
+from tests.support.e2e.cluster import PortReservation, eventually
+
+JAR = Path("/usr/share/java/zookeeper.jar")
+SUPER_CREDENTIALS = "super:super-password"
+SUPER_DIGEST: str = make_digest_acl_credential(*SUPER_CREDENTIALS.split(":"))
+SASL_USER, SASL_PASSWORD = "carol", "carol-password"
+JAAS_CONFIG = f"""Server {{
+    org.apache.zookeeper.server.auth.DigestLoginModule required
+    user_{SASL_USER}="{SASL_PASSWORD}";
+}};
+"""
+"""The SASL users of the server."""
+
+_PROPERTIES = {
+    "zookeeper.DigestAuthenticationProvider.superDigest": SUPER_DIGEST,
+    "zookeeper.authProvider.sasl": "org.apache.zookeeper.server.auth.SASLAuthenticationProvider",
+    "zookeeper.authProvider.x509": "org.apache.zookeeper.server.auth.X509AuthenticationProvider",
+    "zookeeper.extendedTypesEnabled": "true",
+    "zookeeper.enforceQuota": "true",
+    "zookeeper.forceSync": "no",
+    # The response cache returns outdated quota usage, because an update of the usage does not change the znode's stat.
+    "zookeeper.maxResponseCacheSize": "0",
+    # Deleting an empty container would take a zxid at an unpredictable time.
+    "znode.container.checkIntervalMs": "86400000",
+}
+
+
+@contextlib.contextmanager
+def reference_servers(directory: Path, count: int = 1) -> Iterator[list[str]]:
+    """Start a standalone server, or an ensemble whose IDs start at 0, and provide the client endpoints.
+
+    Skip the test if ZooKeeper is not installed.
+    """
+    java = shutil.which("java")
+    if java is None or not JAR.exists():
+        pytest.skip("NOT COMPARED WITH ZOOKEEPER: install Debian's package zookeeper to run this test")
+    with contextlib.ExitStack() as stack:
+        reservation = PortReservation()
+        stack.callback(reservation.release)
+        ports = [reservation.take(3) for _ in range(count)]
+        endpoints = [f"127.0.0.1:{client}" for client, _, _ in ports]
+        members = [
+            f"server.{server}=127.0.0.1:{peer}:{election}:participant;127.0.0.1:{client}"
+            for server, (client, peer, election) in enumerate(ports)
+        ]
+        standalone = [f"clientPort={ports[0][0]}", "clientPortAddress=127.0.0.1"]
+        settings = standalone if count == 1 else ["initLimit=30", "syncLimit=15", "reconfigEnabled=true", *members]
+        processes = []
+        for server in range(count):
+            processes.append(_start_server(java, directory / f"server-{server}", server, settings))
+            stack.callback(processes[-1].wait)
+            stack.callback(processes[-1].kill)
+        for endpoint, process in zip(endpoints, processes, strict=True):
+            eventually(partial(_is_serving, endpoint, process), f"ZooKeeper serves {endpoint}", 120, every_s=0.1)
+        yield endpoints
+
+
+def _start_server(java: str, directory: Path, server: int, settings: list[str]) -> subprocess.Popen[bytes]:
+    directory.mkdir(parents=True)
+    (directory / "myid").write_text(str(server))
+    (directory / "jaas.conf").write_text(JAAS_CONFIG)
+    common = ["tickTime=2000", f"dataDir={directory}", "admin.enableServer=false", "4lw.commands.whitelist=*"]
+    (directory / "zoo.cfg").write_text("\n".join([*common, *settings, ""]))
+    properties = {**_PROPERTIES, "java.security.auth.login.config": str(directory / "jaas.conf")}
+    command = [java, "-XX:TieredStopAtLevel=1", *(f"-D{name}={value}" for name, value in properties.items())]
+    command += ["-cp", str(JAR), "org.apache.zookeeper.server.quorum.QuorumPeerMain", str(directory / "zoo.cfg")]
+    with (directory / "console.log").open("wb") as console:
+        return subprocess.Popen(command, stdout=console, stderr=subprocess.STDOUT)
+
+
+def _is_serving(endpoint: str, process: subprocess.Popen[bytes]) -> bool:
+    assert process.poll() is None, "ZooKeeper did not start"
+    host, port = endpoint.split(":")
+    try:
+        # ZooKeeper may never respond to a command that it receives during startup.
+        with socket.create_connection((host, int(port)), timeout=2) as connection:
+            connection.sendall(b"srvr")
+            return b"Mode: " in b"".join(iter(partial(connection.recv, 4096), b""))
+    except OSError:
+        return False
