@@ -78,7 +78,7 @@ class FakeGroup(FakeGroupBase):
 
     def describe(self) -> dict[str, Any]:
         others = [node for node in self.cluster.nodes if node != self.node_id]
-        return {"voters": [self.node_id, *others], "learners": [], "caught_up": others}
+        return {"voters": [self.node_id, *others], "learners": [], "caught_up": others, "snapshot_bytes": 0}
 
 
 class Node:

@@ -6,16 +6,22 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from quorate.services.config import ServiceConfig
 from quorate.services.settings import REDACTED, int_setting, path_setting, secret_setting
+
+FOUR_LETTER_COMMANDS: Final = (
+    *("conf", "cons", "crst", "dirs", "dump", "envi", "gtmk", "hash", "isro"),
+    *("mntr", "ruok", "srst", "srvr", "stat", "stmk", "wchc", "wchp", "wchs"),
+)
 
 
 @dataclass(frozen=True, slots=True)
 class ZooKeeperConfig(ServiceConfig):
     """The `[zookeeper]` section: settings of the ZooKeeper service. Use the same values on every node.
 
-    The defaults match ZooKeeper's.
+    The default timeouts match ZooKeeper's.
     """
 
     min_session_timeout_ms: int = int_setting(4_000, 100, 86_400_000)
@@ -41,6 +47,11 @@ class ZooKeeperConfig(ServiceConfig):
     """The users for SASL DIGEST-MD5: a file with `NAME PASSWORD` on each line, or a ZooKeeper server's JAAS file. It is
     reloaded when it changes.
     """
+    four_letter_commands: tuple[str, ...] = ("*",)
+    """The four-letter commands that any client may run, or `*` for all (ZooKeeper's `4lw.commands.whitelist`). `srvr`
+    and `isro` are always allowed. Without `conf`, the `quorate` command cannot find the admin listener through the
+    ZooKeeper port.
+    """
 
     def password_file(self) -> Path | None:
         return self.sasl_users_file
@@ -65,6 +76,9 @@ class ZooKeeperConfig(ServiceConfig):
             "sasl" in self.require_authentication or any(name.startswith("sasl:") for name in self.superusers)
         ):
             yield "zookeeper.sasl_users_file", "", "must be set if require_authentication or superusers refers to sasl"
+        for word in self.four_letter_commands:
+            if word != "*" and word not in FOUR_LETTER_COMMANDS:
+                yield "zookeeper.four_letter_commands", word, f"must be * or one of {', '.join(FOUR_LETTER_COMMANDS)}"
         if self.max_session_timeout_ms < self.min_session_timeout_ms:
             yield (
                 "zookeeper.max_session_timeout_ms",

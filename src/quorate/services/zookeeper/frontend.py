@@ -7,6 +7,7 @@ The frontend connects these parts:
 - `WriteBatcher` submits writes to the replication group.
 - `ConnectionRegistry` tracks the open connections.
 - `SessionManager` opens sessions, and its `ExpiryManager` keeps them alive and expires them.
+- `ReadOnlyMode` opens local sessions while the node has no quorum.
 
 `on_applied` delivers the watch events and responses of a batch, result by result, before any later read is answered. A
 client is therefore notified of a change before it can read it. This requires the group to call `on_applied` in the same
@@ -19,7 +20,7 @@ as with ZooKeeper.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final
 
@@ -31,6 +32,7 @@ from quorate.services.zookeeper.admin import four_letter
 from quorate.services.zookeeper.admin.browse import ZnodeBrowser
 from quorate.services.zookeeper.auth.authenticator import AuthPolicy
 from quorate.services.zookeeper.config import ZooKeeperConfig
+from quorate.services.zookeeper.read_only import ReadOnlyMode
 from quorate.services.zookeeper.server import quota
 from quorate.services.zookeeper.server.audit import multi_error
 from quorate.services.zookeeper.server.connection import (
@@ -96,6 +98,7 @@ class ZooKeeperFrontend:
         self._writes = WriteBatcher(self.context)
         self.sessions = SessionManager(self.context, self.connections, self.scheduler, self._writes, settings)
         self.expiry = self.sessions.expiry
+        self.read_only = ReadOnlyMode(self.context, self.connections, settings)
         self.container_reaper = ContainerReaper()
         self.opened_ms = 0
         """When the frontend began to accept connections."""
@@ -125,6 +128,7 @@ class ZooKeeperFrontend:
             self._reap_containers(now_ms)
         self.connections.abort_overdue(now_ms)
         self.sessions.check_limits(now_ms)
+        self.read_only.tick(now_ms)
 
     def _reap_containers(self, now_ms: int) -> None:
         """Propose the deletion of empty containers. If a proposal is lost, the next scan finds the container again."""
@@ -150,6 +154,8 @@ class ZooKeeperFrontend:
 
     def on_leadership_change(self, leadership: Leadership) -> None:
         self.expiry.on_leadership_change(leadership)
+        if leadership.leader is not None:
+            self.read_only.on_leader_found()
 
     def on_message(self, sender: NodeId, message: bytes) -> None:
         self.expiry.on_message(sender, message)
@@ -300,17 +306,17 @@ class ZooKeeperFrontend:
         self.context.output_budget.update(connection, 0)
         self.scheduler.start_task(self.watches.remove_watcher(connection))
         self.sessions.connection_lost(connection)
+        self.read_only.connection_lost(connection)
         self.connections.remove(connection)
 
     def connection_closing(self, connection: Connection) -> None:
         self.connections.start_close_timeout(connection)
 
     def open_session(self, connection: Connection, request: ConnectRequest) -> None:
-        self.sessions.open_session(connection, request)
+        if not self.read_only.handle_connect(connection, request):
+            self.sessions.open_session(connection, request)
 
-    def run_four_letter_command(self, word: bytes) -> bytes | None:
-        if word not in four_letter.COMMANDS:
-            return None
+    def run_four_letter_command(self, request: bytes) -> Iterator[bytes] | None:
         server = four_letter.ServerView(
             store=self.store,
             group=self.group,
@@ -318,7 +324,8 @@ class ZooKeeperFrontend:
             watches=self.watches,
             counters=self.counters,
             connections=self.connections,
-            session_timeouts=self.sessions.timeouts,
+            read_only=self.read_only,
+            settings=self.sessions.timeouts,
             opened_ms=self.opened_ms,
         )
-        return four_letter.run_command(word, server).encode()
+        return four_letter.run_command(request, server)

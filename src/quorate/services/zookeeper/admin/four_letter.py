@@ -2,27 +2,33 @@
 
 An operator or load balancer sends four letters in place of a connect request. The server responds with text and closes
 the connection. Every line that also exists in ZooKeeper 3.8 has the same format, so existing scripts and exporters can
-parse it.
+parse it. Figures that Quorate does not measure are omitted.
 
-Any client can send these commands, and a long list would delay all other clients. Lists are therefore truncated after
-`MAX_LIST_ENTRIES` entries, with a final line that says so. The totals above them count all entries.
+Any client can send these commands. Their output is therefore produced in chunks, between which other clients are
+served, and lists are truncated after `MAX_LIST_ENTRIES` entries, with a final line that says so. The totals above them
+count all entries.
 
 Source: the `server/command` package, `ServerStats` and `ZooKeeperServer` of ZooKeeper 3.8.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import resource
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain, islice
 from types import MappingProxyType
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from quorate._version import __version__
+from quorate.net.listener import BACKLOG
+from quorate.runtime.steps import TURN_WORK
 from quorate.services.api import FrontendConfig, Group
 from quorate.services.zookeeper.config import ZooKeeperConfig
+from quorate.services.zookeeper.read_only import ReadOnlyMode
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.services.zookeeper.server.connection_registry import ConnectionRegistry
 from quorate.services.zookeeper.server.stats import ServerStats
@@ -35,6 +41,12 @@ FULL_VERSION: Final = f"{PROTOCOL_VERSION}-quorate-{__version__}, built on 1970-
 """Scripts expect a build date. A fixed date keeps builds reproducible."""
 MAX_LIST_ENTRIES: Final = 10_000
 MAX_LIST_CHARACTERS: Final = 4 << 20
+CHUNK_CHARACTERS: Final = 64 << 10
+ALWAYS_ALLOWED: Final = ("srvr", "isro")
+"""As in ZooKeeper: `zkServer.sh status` needs `srvr`, and read-only clients find a quorum with `isro`."""
+
+K = TypeVar("K")
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,50 +59,76 @@ class ServerView:
     watches: WatchManager[Connection]
     counters: ServerStats
     connections: ConnectionRegistry
-    session_timeouts: ZooKeeperConfig
+    read_only: ReadOnlyMode
+    settings: ZooKeeperConfig
     opened_ms: int
     """When the frontend began to accept connections."""
 
-    def packets_sent(self) -> int:
-        """Return the number of responses and watch events that were sent to clients."""
-        return self.counters.requests - self.connections.outstanding() + self.counters.events
+    def is_serving(self) -> bool:
+        return self.group.leadership.leader is not None or self.read_only.is_active
+
+    def packets(self) -> tuple[int, int]:
+        """Return the requests received, and the responses and watch events sent, since the last `srst`."""
+        counters = self.counters
+        received_before, sent_before = counters.packets_at_reset
+        sent = counters.requests - self.connections.outstanding() + counters.events
+        return counters.requests - received_before, max(0, sent - sent_before)
 
 
-def run_command(word: bytes, server: ServerView) -> str:
-    """Return the output of `word`, which must be one of `COMMANDS`."""
-    if word in _ALWAYS_AVAILABLE:
-        return _ALWAYS_AVAILABLE[word](server)
-    if not _mode(server):
-        return "This ZooKeeper instance is not currently serving requests\n"
-    return _REQUIRES_LEADER[word](server)
+def run_command(request: bytes, server: ServerView) -> Iterator[bytes] | None:
+    """Return the output of the command that starts `request` in chunks, or None if its argument is incomplete.
+
+    Each chunk is computed when it is requested, so a long output does not describe a single moment.
+    """
+    word, allowed = request[:4].decode(), server.settings.four_letter_commands
+    lines: Iterable[str]
+    if word not in allowed and "*" not in allowed and word not in ALWAYS_ALLOWED:
+        lines = [f"{word} is not executed because it is not in the whitelist.\n"]
+    elif word == "stmk":
+        if len(request) < 12:
+            return None
+        server.counters.trace_mask = int.from_bytes(request[4:12], "big", signed=True)
+        lines = [str(server.counters.trace_mask)]
+    elif word in _ALWAYS_AVAILABLE:
+        lines = _ALWAYS_AVAILABLE[word](server)
+    elif server.is_serving():
+        lines = _WHILE_SERVING[word](server)
+    else:
+        lines = ["This ZooKeeper instance is not currently serving requests\n"]
+    return _encode_in_chunks(lines)
 
 
-def _mode(server: ServerView) -> str:
-    """Return "leader", "follower" or "standalone", or "" if no leader is known and the server is not serving."""
-    leader = server.group.leadership.leader
-    if leader is None:
-        return ""
-    if len(server.group.describe().get("voters", ())) == 1:
-        return "standalone"
-    return "leader" if leader == server.group.node_id else "follower"
-
-
-def _join_limited(lines: Iterable[str]) -> str:
-    """Join the lines, truncating the list at `MAX_LIST_ENTRIES` lines or `MAX_LIST_CHARACTERS` characters."""
-    listed: list[str] = []
-    remaining = MAX_LIST_CHARACTERS
+def _encode_in_chunks(lines: Iterable[str]) -> Iterator[bytes]:
+    chunk: list[str] = []
+    characters = 0
     for line in lines:
+        chunk.append(line)
+        characters += len(line)
+        if len(chunk) == TURN_WORK or characters >= CHUNK_CHARACTERS:
+            yield "".join(chunk).encode(errors="replace")
+            chunk, characters = [], 0
+    yield "".join(chunk).encode(errors="replace")
+
+
+def _copy(items: Iterable[T]) -> list[T]:
+    """Copy as many items as a list can show, and one more, because a collection may change between two chunks."""
+    return [*islice(items, MAX_LIST_ENTRIES + 1)]
+
+
+def _truncate(lines: Iterable[str]) -> Iterator[str]:
+    """End a list after `MAX_LIST_ENTRIES` lines or `MAX_LIST_CHARACTERS` characters."""
+    remaining = MAX_LIST_CHARACTERS
+    for count, line in enumerate(lines):
         remaining -= len(line)
-        if len(listed) == MAX_LIST_ENTRIES or remaining < 0:
-            listed.append("... and more\n")
-            break
-        listed.append(line)
-    return "".join(listed)
+        if count == MAX_LIST_ENTRIES or remaining < 0:
+            yield "... and more\n"
+            return
+        yield line
 
 
-def _format_groups(groups: Iterable[tuple[str, Iterable[str]]]) -> str:
+def _format_groups(groups: Iterable[tuple[str, Iterable[str]]]) -> Iterator[str]:
     """Format each heading, followed by its indented members."""
-    return _join_limited(
+    return _truncate(
         chain.from_iterable(
             chain([f"{heading}\n"], (f"\t{member}\n" for member in members)) for heading, members in groups
         )
@@ -100,40 +138,57 @@ def _format_groups(groups: Iterable[tuple[str, Iterable[str]]]) -> str:
 # --- server status ----------------------------------------------------------------------------------------
 
 
-def _srvr(server: ServerView) -> str:
-    return f"Zookeeper version: {FULL_VERSION}\n{_statistics(server)}"
+def _mode(server: ServerView, status: Mapping[str, Any]) -> str:
+    """Return ZooKeeper's name for the role of this node. `status` is the result of `Group.describe`."""
+    if server.read_only.is_active:
+        return "read-only"
+    if server.group.leadership.leader == server.group.node_id:
+        return "standalone" if len(status["voters"]) == 1 and not status["learners"] else "leader"
+    return "follower" if server.group.node_id in status["voters"] else "observer"
 
 
-def _stat(server: ServerView) -> str:
-    clients = _join_limited(f" {_describe_connection(client)})\n" for client in server.connections)
-    return f"Zookeeper version: {FULL_VERSION}\nClients:\n{clients}\n{_statistics(server)}"
+def _isro(server: ServerView) -> Iterator[str]:
+    yield "ro" if server.read_only.is_active else "rw" if server.is_serving() else "null"
 
 
-def _statistics(server: ServerView) -> str:
-    counters, totals = server.counters, server.store.stats()
+def _srvr(server: ServerView, *, lists_clients: bool = False) -> Iterator[str]:
+    yield f"Zookeeper version: {FULL_VERSION}\n"
+    if server.read_only.is_active:
+        yield "READ-ONLY mode; serving only read-only clients\n"
+    if lists_clients:
+        yield "Clients:\n"
+        yield from _truncate(f" {_describe_connection(client)})\n" for client in _copy(server.connections))
+        yield "\n"
+    counters, (received, sent) = server.counters, server.packets()
     latency = f"{counters.latency_min_ms}/{counters.latency_average_ms():.4f}/{counters.latency_max_ms}"
-    return (
+    yield (
         f"Latency min/avg/max: {latency}\n"
-        f"Received: {counters.requests}\n"
-        f"Sent: {server.packets_sent()}\n"
+        f"Received: {received}\n"
+        f"Sent: {sent}\n"
         f"Connections: {len(server.connections)}\n"
         f"Outstanding: {server.connections.outstanding()}\n"
-        f"Zxid: 0x{totals['zxid']:x}\n"
-        f"Mode: {_mode(server)}\n"
-        f"Node count: {totals['znodes']}\n"
+        f"Zxid: 0x{server.store.zxid:x}\n"
+        f"Mode: {_mode(server, server.group.describe())}\n"
+        f"Node count: {server.store.tree.node_count}\n"
     )
 
 
-def _mntr(server: ServerView) -> str:
-    mode, counters, totals = _mode(server), server.counters, server.store.stats()
+def _srst(server: ServerView) -> Iterator[str]:
+    server.counters.reset()
+    yield "Server stats reset.\n"
+
+
+def _mntr(server: ServerView) -> Iterator[str]:
+    status, counters, totals = server.group.describe(), server.counters, server.store.stats()
+    mode, (received, sent) = _mode(server, status), server.packets()
     metrics: dict[str, object] = {
         "version": FULL_VERSION,
         "server_state": mode,
         "avg_latency": f"{counters.latency_average_ms():.4f}",
         "max_latency": counters.latency_max_ms,
         "min_latency": counters.latency_min_ms,
-        "packets_received": counters.requests,
-        "packets_sent": server.packets_sent(),
+        "packets_received": received,
+        "packets_sent": sent,
         "num_alive_connections": len(server.connections),
         "outstanding_requests": server.connections.outstanding(),
         "uptime": server.group.now_ms() - server.opened_ms,
@@ -142,118 +197,172 @@ def _mntr(server: ServerView) -> str:
         "ephemerals_count": totals["ephemerals"],
         "approximate_data_size": totals["data_bytes"],
         "global_sessions": totals["sessions"],
-        # ZooKeeper's local sessions are not supported. All sessions are global.
-        "local_sessions": 0,
+        "local_sessions": server.read_only.session_count(),
         "last_zxid": totals["zxid"],
         # Exclude the descriptor that `listdir` itself opens.
         "open_file_descriptor_count": len(os.listdir("/dev/fd")) - 1,
         "max_file_descriptor_count": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
     }
+    if mode in ("leader", "follower", "observer"):
+        metrics["quorum_size"] = len(status["voters"])
     if mode == "leader":
-        group = server.group.describe()
-        metrics["synced_followers"] = len({*group["caught_up"]} & {*group["voters"]})
-        metrics["synced_non_voting_followers"] = len({*group["caught_up"]} & {*group["learners"]})
-    return "".join(f"zk_{name}\t{value}\n" for name, value in metrics.items())
+        metrics["synced_followers"] = len({*status["caught_up"]} & {*status["voters"]})
+        metrics["synced_observers"] = len({*status["caught_up"]} & {*status["learners"]})
+    return (f"zk_{name}\t{value}\n" for name, value in metrics.items())
 
 
-def _envi(server: ServerView) -> str:
-    return f"Environment:\nzookeeper.version={FULL_VERSION}\nhost.name={server.config.host}\n"
+def _envi(server: ServerView) -> Iterator[str]:
+    system = os.uname()
+    yield (
+        f"Environment:\nzookeeper.version={FULL_VERSION}\nhost.name={system.nodename}\n"
+        f"os.name={system.sysname}\nos.arch={system.machine}\nos.version={system.release}\n"
+    )
 
 
-def _conf(server: ServerView) -> str:
-    config = server.config
+def _dirs(server: ServerView) -> Iterator[str]:
+    yield f"datadir_size: {server.group.describe()['snapshot_bytes']}\n"
+    yield f"logdir_size: {server.config.storage.wal_size_bytes()}\n"
+
+
+def _conf(server: ServerView) -> Iterator[str]:
+    config, node, status = server.config, server.group.node_id, server.group.describe()
+    members = config.cluster.members() if config.cluster is not None else ()
+    peer_port = next((member.address.rpartition(":")[2] for member in members if member.node == node), "")
     settings = {
-        "clientPort": config.port,
-        "clientPortAddress": config.host,
+        "clientPort": config.port if config.credentials is None else -1,
+        "secureClientPort": -1 if config.credentials is None else config.port,
+        "dataDir": config.storage.data_dir,
+        "dataDirSize": status["snapshot_bytes"],
+        "dataLogDir": config.storage.data_dir,
+        "dataLogSize": config.storage.wal_size_bytes(),
+        "tickTime": config.heartbeat_interval_ms,
         "maxClientCnxns": config.connections.limit(config.limits.max_connections),
-        "minSessionTimeout": server.session_timeouts.min_session_timeout_ms,
-        "maxSessionTimeout": server.session_timeouts.max_session_timeout_ms,
-        "serverId": server.group.node_id,
+        "minSessionTimeout": server.settings.min_session_timeout_ms,
+        "maxSessionTimeout": server.settings.max_session_timeout_ms,
+        "clientPortListenBacklog": BACKLOG,
+        "serverId": node,
+        "syncLimit": math.ceil(config.election_timeout_ms / config.heartbeat_interval_ms),
+        "electionPort": peer_port,
+        "quorumPort": peer_port,
+        "peerType": int(node in status["learners"]),
+        "clientPortAddress": config.host,
         "adminEndpoint": config.admin_address,
         "jute.maxbuffer": config.limits.max_request_bytes,
         "maxRequestsInFlight": config.limits.max_requests_in_flight,
         "maxUnreadBytes": config.limits.max_output_buffer_bytes,
     }
-    return "".join(f"{name}={value}\n" for name, value in settings.items())
+    # Solr's admin UI reports a key without a value as an error.
+    yield from (f"{name}={value}\n" for name, value in settings.items() if value != "")
+    znode = server.store.tree.get(b"/zookeeper/config")
+    if znode is not None and (membership := znode.data_buffer[4:]).startswith(b"server."):
+        yield f"membership: \n{membership.decode(errors='replace')}"
 
 
 # --- connections, sessions and watches ----------------------------------------------------------------------
 
 
+def _session_of(client: Connection) -> str:
+    return f"0x{(client.session or client.local_session) % (1 << 64):x}"
+
+
 def _describe_connection(client: Connection) -> str:
     """Describe a connection in ZooKeeper's format. The caller adds the closing parenthesis."""
-    queued = len(client.in_flight)
-    return f"/{client.peer}[1](queued={queued},recved={client.request_count},sent={client.request_count - queued}"
+    queued, received = len(client.in_flight), client.request_count
+    return f"/{client.peer}[{client.is_reading:d}](queued={queued},recved={received},sent={received - queued}"
 
 
-def _cons(server: ServerView) -> str:
-    return _join_limited(
+def _cons(server: ServerView) -> Iterator[str]:
+    yield from _truncate(
         f" {_describe_connection(client)}"
-        + (f",sid=0x{client.session:x},to={client.timeout_ms})\n" if client.session else ")\n")
-        for client in server.connections
+        + (
+            f",sid={_session_of(client)},est={client.established_ms},to={client.timeout_ms})\n"
+            if client.session or client.local_session
+            else ")\n"
+        )
+        for client in _copy(server.connections)
+    )
+    yield "\n"
+
+
+def _crst(server: ServerView) -> Iterator[str]:
+    for client in server.connections:
+        client.request_count = len(client.in_flight)
+    yield "Connection stats reset.\n"
+
+
+def _dump(server: ServerView) -> Iterator[str]:
+    sessions = server.store.sessions
+    yield f"SessionTracker dump:\nGlobal Sessions({len(sessions)}):\n"
+    yield from _truncate(f"0x{session.session_id:x}\t{session.timeout_ms}ms\n" for session in _copy(sessions.values()))
+    ephemerals = server.store.tree.ephemerals
+    yield f"ephemeral nodes dump:\nSessions with Ephemerals ({len(ephemerals)}):\n"
+    yield from _format_groups(
+        (f"0x{session:x}:", (path.decode() for path in sorted(_copy(ephemerals.get(session, ())))))
+        for session in _copy(ephemerals)
+    )
+    yield f"Connections dump:\nConnections ({len(server.connections)}):\n"
+    yield from _truncate(
+        f"\tip: /{client.peer} sessionId: {_session_of(client)}\n" for client in _copy(server.connections)
     )
 
 
-def _dump(server: ServerView) -> str:
-    sessions, ephemerals = server.store.sessions, server.store.tree.ephemerals
-    paths_by_session = (
-        (f"0x{session:x}:", (path.decode() for path in sorted(islice(paths, MAX_LIST_ENTRIES))))
-        for session, paths in ephemerals.items()
-    )
-    return (
-        f"SessionTracker dump:\nGlobal Sessions({len(sessions)}):\n"
-        + _join_limited(f"0x{session.session_id:x}\t{session.timeout_ms}ms\n" for session in sessions.values())
-        + f"ephemeral nodes dump:\nSessions with Ephemerals ({len(ephemerals)}):\n"
-        + _format_groups(paths_by_session)
-        + f"Connections dump:\nConnections ({len(server.connections)}):\n"
-        + _join_limited(f"\tip: /{client.peer} sessionId: 0x{client.session:x}\n" for client in server.connections)
-    )
-
-
-def _wchs(server: ServerView) -> str:
+def _wchs(server: ServerView) -> Iterator[str]:
     """Summarize the watches. A path is counted once for each kind of watch on it."""
-    tables = server.watches.tables
-    watchers = dict.fromkeys(watcher for table in tables for watcher in table.by_watcher)
+    tables = server.watches.data_tables()
+    watchers = {watcher for table in tables for watcher in table.by_watcher}
     paths = sum(len(table.by_path) for table in tables)
-    return f"{len(watchers)} connections watching {paths} paths\nTotal watches:{server.watches.count()}\n"
+    total = sum(sum(map(len, table.by_watcher.values())) for table in tables)
+    yield f"{len(watchers)} connections watching {paths} paths\nTotal watches:{total}\n"
 
 
-def _wchc(server: ServerView) -> str:
-    return _format_groups(
-        (f"0x{client.session:x}", (path.decode(errors="replace") for path in paths))
-        for table in server.watches.tables
-        for client, paths in table.by_watcher.items()
+def _merge(indexes: Sequence[Mapping[K, Iterable[T]]]) -> Iterator[tuple[K, Iterable[T]]]:
+    """Yield each key of several watch indexes once, with its distinct values in all of them."""
+    for key in dict.fromkeys(_copy(chain.from_iterable(indexes))):
+        yield key, dict.fromkeys(_copy(chain.from_iterable(index.get(key, ()) for index in indexes)))
+
+
+def _wchc(server: ServerView) -> Iterator[str]:
+    yield from _format_groups(
+        (_session_of(client), (path.decode(errors="replace") for path in paths))
+        for client, paths in _merge([table.by_watcher for table in server.watches.data_tables()])
     )
+    yield "\n"
 
 
-def _wchp(server: ServerView) -> str:
-    return _format_groups(
-        (path.decode(errors="replace"), (f"0x{client.session:x}" for client in clients))
-        for table in server.watches.tables
-        for path, clients in table.by_path.items()
+def _wchp(server: ServerView) -> Iterator[str]:
+    yield from _format_groups(
+        (path.decode(errors="replace"), map(_session_of, clients))
+        for path, clients in _merge([table.by_path for table in server.watches.data_tables()])
     )
+    yield "\n"
 
 
-_Command = Callable[[ServerView], str]
+_Command = Callable[[ServerView], Iterable[str]]
 
-_ALWAYS_AVAILABLE: Final[Mapping[bytes, _Command]] = MappingProxyType(
+_ALWAYS_AVAILABLE: Final[Mapping[str, _Command]] = MappingProxyType(
     {
-        b"ruok": lambda server: "imok",
-        b"isro": lambda server: "rw" if _mode(server) else "null",
-        b"envi": _envi,
-        b"conf": _conf,
+        "ruok": lambda server: ["imok"],
+        "isro": _isro,
+        "envi": _envi,
+        "gtmk": lambda server: [str(server.counters.trace_mask)],
+        # Unlike in ZooKeeper, because the `quorate` command must find the admin listener during an outage.
+        "conf": _conf,
     }
 )
-_REQUIRES_LEADER: Final[Mapping[bytes, _Command]] = MappingProxyType(
+_WHILE_SERVING: Final[Mapping[str, _Command]] = MappingProxyType(
     {
-        b"srvr": _srvr,
-        b"stat": _stat,
-        b"mntr": _mntr,
-        b"cons": _cons,
-        b"dump": _dump,
-        b"wchs": _wchs,
-        b"wchc": _wchc,
-        b"wchp": _wchp,
+        "srvr": _srvr,
+        "stat": partial(_srvr, lists_clients=True),
+        "srst": _srst,
+        "mntr": _mntr,
+        "dirs": _dirs,
+        # Replicas are compared by `CorruptionChecker`, which keeps no history of digests of the whole tree.
+        "hash": lambda server: [],
+        "cons": _cons,
+        "crst": _crst,
+        "dump": _dump,
+        "wchs": _wchs,
+        "wchc": _wchc,
+        "wchp": _wchp,
     }
 )
-COMMANDS: Final = _ALWAYS_AVAILABLE.keys() | _REQUIRES_LEADER.keys()

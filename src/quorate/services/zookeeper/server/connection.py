@@ -20,16 +20,18 @@ from __future__ import annotations
 import asyncio
 import enum
 from collections import deque
+from collections.abc import Iterator
 from functools import partial
 from struct import Struct
 from typing import Final, Protocol, cast
 
 from quorate.net.server.error_reporting import report_contained_error
 from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
-from quorate.runtime.steps import Steps
+from quorate.runtime.steps import TURN_WORK, Steps
 from quorate.security.principal import ANONYMOUS, OBSERVER_DENIED_MESSAGE
 from quorate.services.api import AuditSink
 from quorate.services.zookeeper.auth.authenticator import AuthenticationError, Authenticator
+from quorate.services.zookeeper.config import FOUR_LETTER_COMMANDS
 from quorate.services.zookeeper.server.audit import AuditedRequest, describe_outcome, describe_request
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, WRITE_OPS, ReplyParts, RequestError
@@ -57,12 +59,15 @@ LARGE_REPLY_BYTES: Final = 16 << 10
 """Replies of at least this size are passed to the transport separately, to avoid copying them."""
 REPLY_BUDGET_BYTES: Final = 256 << 10
 """After producing this many reply bytes in one pass, parsing pauses until they are flushed."""
+QUORUM_OPS: Final = WRITE_OPS | {Op.SYNC, Op.CHECK, Op.RECONFIG, Op.CREATE_TTL, Op.DELETE_CONTAINER}
+"""The operations that a local session of read-only mode cannot pass on to the group."""
 
 
 class ConnectionState(enum.Enum):
     """The lifecycle state of a ZooKeeper client connection, from the handshake until it is closed."""
 
     HANDSHAKE = "waiting for the connect request"
+    COMMAND = "writing the output of a four-letter command"
     OPENING = "waiting for the session"
     OPEN = "serving"
     MOVED = "waiting for a request to refuse, since the session is elsewhere"
@@ -125,8 +130,8 @@ class ConnectionHost(Protocol):
     def open_session(self, connection: Connection, request: ConnectRequest) -> None:
         """Create or attach the session named in a connect request."""
 
-    def run_four_letter_command(self, word: bytes) -> bytes | None:
-        """Return the response to a four-letter command, or None if `word` is not one."""
+    def run_four_letter_command(self, request: bytes) -> Iterator[bytes] | None:
+        """Return the chunks of a four-letter command's output, or None if its argument has not arrived yet."""
 
 
 class Connection(asyncio.Protocol):
@@ -142,6 +147,7 @@ class Connection(asyncio.Protocol):
         "command_prefix",
         "context",
         "epoch",
+        "established_ms",
         "has_large_reply",
         "has_queued_input",
         "held_input_bytes",
@@ -150,6 +156,7 @@ class Connection(asyncio.Protocol):
         "in_flight",
         "is_flush_scheduled",
         "is_reading",
+        "local_session",
         "needed_bytes",
         "output",
         "pause_reasons",
@@ -178,9 +185,12 @@ class Connection(asyncio.Protocol):
         self.scheduler = scheduler
         self.host = host
         self.state = ConnectionState.HANDSHAKE
+        self.established_ms = context.group.wall_ms()
         self.peer = ""
         self.principal = ANONYMOUS
         self.session = 0
+        self.local_session = 0
+        """The id that the client was given in read-only mode. If it is set, `session` stays 0."""
         self.epoch = 0
         self.timeout_ms = 0
         self.command_prefix = b""
@@ -239,6 +249,8 @@ class Connection(asyncio.Protocol):
             self.host.connection_lost(self)
 
     def eof_received(self) -> bool:
+        if self.state is ConnectionState.COMMAND:
+            return True  # netcat closes its side as soon as it has sent the command.
         return self.context.input_scheduler.close_soon(self.transport)
 
     def pause_writing(self) -> None:
@@ -306,10 +318,12 @@ class Connection(asyncio.Protocol):
         if len(data) < 4:
             return 0
         word = data[:4]
-        if (response := self.host.run_four_letter_command(word)) is not None:
-            self.output.append(response)
-            self.close()
-            return 4
+        if word.decode("latin-1") in FOUR_LETTER_COMMANDS:
+            if (chunks := self.host.run_four_letter_command(data)) is None:
+                return 0
+            self.state = ConnectionState.COMMAND
+            self.scheduler.start_task(self._write_command_output(chunks))
+            return len(data)
         if self.principal.is_observer:
             if (audit := self.context.config.audit) is not None:
                 audit.record_denial("zookeeper", self.principal, self.peer, "connect", OBSERVER_DENIED_MESSAGE)
@@ -341,6 +355,17 @@ class Connection(asyncio.Protocol):
         self.pause_reasons |= PauseReason.SYNC_OR_CONNECT
         self.host.open_session(self, request)
         return 4 + length
+
+    def _write_command_output(self, chunks: Iterator[bytes]) -> Steps[None]:
+        """Send one chunk per step, and then close the connection. Unread output counts against the output budget."""
+        for number, chunk in enumerate(chunks):
+            if number:
+                yield TURN_WORK
+            if not self.is_active():
+                return
+            self.output.append(chunk)
+            self.scheduler.schedule(self)
+        self.close()
 
     def _parse_credentials(self, data: bytes) -> int:
         """Handle the requests of a client that must authenticate first, and return the number of bytes consumed.
@@ -413,7 +438,7 @@ class Connection(asyncio.Protocol):
                         append_output(data_buffer)
                         append_output(znode.stat)
                         produced_bytes += reply_bytes
-            elif op in WRITE_OPS:
+            elif op in WRITE_OPS and not self.local_session:
                 if len(in_flight) >= context.min_in_flight and not context.has_write_capacity(len(in_flight)):
                     self.pause_reasons |= PauseReason.PENDING_WRITES
                     break
@@ -461,6 +486,9 @@ class Connection(asyncio.Protocol):
         return True
 
     def _ping(self) -> None:
+        if self.local_session:
+            self.reply(PING_XID, ErrorCode.OK)
+            return
         self.pending_pings += 1
         self.context.keepalives.record_ping(self.session)
         if self.pending_pings > self.context.config.limits.max_requests_in_flight:
@@ -490,6 +518,8 @@ class Connection(asyncio.Protocol):
         """
         if op in AUTHENTICATION_OPS:
             return self._authenticate(xid, op, record)
+        if self.local_session and op in QUORUM_OPS:
+            return self._handle_read_only(xid, op, record)
         code = ErrorCode.OK
         try:
             if (handler := LOCAL_HANDLERS.get(op)) is None:
@@ -519,6 +549,17 @@ class Connection(asyncio.Protocol):
                 # The reply was completed in the first step, for example from a cached child list.
                 return sum(map(len, self.output[output_index:]))
         return 0
+
+    def _handle_read_only(self, xid: int, op: int, record: bytes) -> int:
+        """Close a local session on request, or reject an operation that needs a quorum. Return the reply's size."""
+        code = ErrorCode.NOT_READ_ONLY
+        if op == Op.CLOSE_SESSION:
+            code = ErrorCode.OK
+            self.pause_reasons |= PauseReason.CLOSING
+            self.close()
+        if self.audit is not None:
+            self._audit(describe_request(self.audit, op, record), code)
+        return self.reply(xid, code)
 
     def _reply_in_steps(self, xid: int, zxid: int, output_index: int, steps: Steps[ReplyParts]) -> Steps[None]:
         """Build a reply and put it in its reserved slot in `output`, ahead of any later replies and events."""
@@ -671,6 +712,14 @@ class Connection(asyncio.Protocol):
         self._send_connect_response(
             ConnectResponse(timeout_ms, session, password, False if has_read_only_flag else None)
         )
+        self.unpause(PauseReason.SYNC_OR_CONNECT)
+
+    def open_read_only(self, local_session: int, timeout_ms: int, password: bytes) -> None:
+        """Bind the connection to a local session, send the connect response and resume parsing."""
+        self.local_session = local_session
+        self.timeout_ms = timeout_ms
+        self.state = ConnectionState.OPEN
+        self._send_connect_response(ConnectResponse(timeout_ms, local_session, password, True))
         self.unpause(PauseReason.SYNC_OR_CONNECT)
 
     def reject_session(self, has_read_only_flag: bool) -> None:

@@ -20,6 +20,12 @@ class ServerStats:
     latency_max_ms: int = 0
     latency_sum_ms: int = 0
     latency_samples: int = 0
+    packets_at_reset: tuple[int, int] = (0, 0)
+    """The packets received and sent before the last `srst`. The counts themselves are metrics, which never decrease."""
+    trace_mask: int = 306
+    """The value of the `gtmk` and `stmk` commands, which starts at ZooKeeper's default. It has no effect, as in a
+    ZooKeeper server that does not log at the trace level.
+    """
     _submitted: int = 0
     _completed: int = 0
     _sample_sequence: int = 0
@@ -42,6 +48,11 @@ class ServerStats:
             self.latency_max_ms = max(latency_ms, self.latency_max_ms)
             self.latency_sum_ms += latency_ms
             self.latency_samples += 1
+
+    def reset(self) -> None:
+        """Start the packet counts and latencies that the four-letter commands report from zero."""
+        self.packets_at_reset = self.requests, self.requests + self.events
+        self.latency_min_ms = self.latency_max_ms = self.latency_sum_ms = self.latency_samples = 0
 
     def outstanding_commands(self) -> int:
         return self._submitted - self._completed

@@ -132,6 +132,10 @@ class WatchManager(Generic[W]):
     def is_empty(self) -> bool:
         return not any(table.by_path for table in self.tables)
 
+    def data_tables(self) -> tuple[WatchTable[W], ...]:
+        """Return the tables of the watches that fire when data changes, which ZooKeeper's `wch*` commands report."""
+        return self._data, self._persistent, self._recursive
+
     def count(self) -> int:
         """Return the number of (path, watcher) pairs in all tables."""
         return sum([len(paths) for table in self.tables for paths in table.by_watcher.values()])

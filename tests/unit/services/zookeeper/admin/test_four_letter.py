@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import re
+from dataclasses import replace
 
 import pytest
 
 from quorate.services.zookeeper.admin import four_letter
+from quorate.services.zookeeper.config import FOUR_LETTER_COMMANDS, ZooKeeperConfig
 from quorate.wire.zookeeper.protocol import Create, Op, PathAndMode, PathAndWatch
+from tests.support.zookeeper import frontend_cluster
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 
@@ -137,16 +140,10 @@ def test_watches_are_counted_and_listed_by_connection_and_by_path() -> None:
             )
             _, session = await open_client_with_lock_and_watches(cluster)
             assert (
-                await send_command(cluster.endpoints[0], b"wchs") == "1 connections watching 3 paths\nTotal watches:3\n"
+                await send_command(cluster.endpoints[0], b"wchs") == "1 connections watching 2 paths\nTotal watches:2\n"
             )
-            assert (
-                await send_command(cluster.endpoints[0], b"wchc")
-                == f"{session}\n\t/lock\n{session}\n\t/\n{session}\n\t/\n"
-            )
-            assert (
-                await send_command(cluster.endpoints[0], b"wchp")
-                == f"/lock\n\t{session}\n/\n\t{session}\n/\n\t{session}\n"
-            )
+            assert await send_command(cluster.endpoints[0], b"wchc") == f"{session}\n\t/lock\n\t/\n\n"
+            assert await send_command(cluster.endpoints[0], b"wchp") == f"/lock\n\t{session}\n/\n\t{session}\n\n"
 
     on_simulated_loop(work)
 
@@ -155,8 +152,8 @@ def test_cons_reports_session_and_timeout_of_each_connection() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
             _, session = await open_client_with_lock_and_watches(cluster)
-            client, command_connection = (await send_command(cluster.endpoints[0], b"cons")).splitlines()
-            assert client.endswith(f"[1](queued=0,recved=4,sent=4,sid={session},to=10000)")
+            client, command_connection, _ = (await send_command(cluster.endpoints[0], b"cons")).splitlines()
+            assert re.search(rf"\[1\]\(queued=0,recved=4,sent=4,sid={session},est=\d{{13}},to=10000\)$", client)
             assert command_connection.endswith("[1](queued=0,recved=0,sent=0)")
 
     on_simulated_loop(work)
@@ -195,3 +192,76 @@ def test_conf_reports_admin_endpoint_and_limits() -> None:
             assert values["maxClientCnxns"] == "77"
 
     on_simulated_loop(work)
+
+
+def test_srst_and_crst_reset_the_reported_counts_but_not_the_metrics() -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            endpoint = cluster.endpoints[0]
+            raw, _ = await open_client_with_lock_and_watches(cluster)
+            assert await send_command(endpoint, b"srst") == "Server stats reset.\n"
+            assert "Received: 0\nSent: 0\n" in await send_command(endpoint, b"srvr")
+            assert await send_command(endpoint, b"crst") == "Connection stats reset.\n"
+            await raw.call(5, Op.EXISTS, PathAndWatch(b"/", False).encode())
+            stat = await send_command(endpoint, b"stat")
+            assert "Received: 1\nSent: 1\n" in stat
+            assert "recved=1,sent=1" in stat
+            assert cluster.nodes[1].frontend.stats()["requests"] == 5
+
+    on_simulated_loop(work)
+
+
+def test_stmk_waits_for_its_mask_and_gtmk_returns_it() -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            assert await send_command(cluster.endpoints[0], b"gtmk") == "306"
+            raw = await RawClient.dial(cluster.endpoints[0])
+            raw.send_bytes(b"stmk\0\0")
+            assert await raw.is_silent()
+            raw.send_bytes((18).to_bytes(6, "big"))
+            assert await raw.reader.read(-1) == b"18"
+            assert await send_command(cluster.endpoints[0], b"gtmk") == "18"
+
+    on_simulated_loop(work)
+
+
+@pytest.mark.parametrize("allowed", [("*",), ("ruok",), ()])
+def test_allow_list_refuses_other_commands(allowed: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+    settings = replace(frontend_cluster.SESSION_TIMEOUTS, four_letter_commands=allowed)
+    monkeypatch.setattr(frontend_cluster, "SESSION_TIMEOUTS", settings)
+
+    async def work() -> None:
+        async with Cluster() as cluster:
+            for word in FOUR_LETTER_COMMANDS:
+                output = await send_command(cluster.endpoints[0], word.encode() + bytes(8))
+                is_refused = output == f"{word} is not executed because it is not in the whitelist.\n"
+                assert is_refused == (allowed != ("*",) and word not in (*allowed, "srvr", "isro")), word
+
+    on_simulated_loop(work)
+
+
+def test_unknown_command_in_the_allow_list_is_a_configuration_error() -> None:
+    [(key, value, _)] = ZooKeeperConfig(four_letter_commands=("ruok", "kill")).problems(1 << 20)
+    assert (key, value) == ("zookeeper.four_letter_commands", "kill")
+
+
+def test_long_output_is_sent_in_chunks_to_a_client_that_has_closed_its_side() -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            await RawClient.open(cluster.endpoints[0])
+            frontend = cluster.nodes[1].frontend
+            [watcher] = frontend.connections
+            for number in range(20_000):
+                frontend.watches.watch_data(b"/%d" % number, watcher)
+            raw = await RawClient.dial(cluster.endpoints[0])
+            raw.send_bytes(b"wchp\n")
+            raw.writer.write_eof()
+            assert (await raw.reader.read(-1)).endswith(b"... and more\n\n")
+
+            chunks = frontend.run_four_letter_command(b"wchc")
+            assert chunks is not None
+            assert next(chunks).count(b"\n") < 1_000
+            frontend.watches.fire(3, b"/5000")  # The tables may change between two chunks.
+            assert b"".join(chunks).endswith(b"... and more\n\n")
+
+    asyncio.run(work())

@@ -1,0 +1,176 @@
+"""Tests for ZooKeeper's read-only mode. Time is simulated."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.services.api import RejectReason
+from quorate.wire.zookeeper.errors import ErrorCode
+from quorate.wire.zookeeper.protocol import PING_XID, ConnectRequest, Create, Op, PathAndWatch
+from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.raw_client import RawClient, data_of
+from tests.unit.services.zookeeper.admin.test_four_letter import send_command
+
+NEW_SESSION = ConnectRequest(0, 4_000, 0, bytes(16), read_only=True)
+
+
+async def lose_quorum(cluster: Cluster, seconds: float = 4) -> RawClient:
+    """Create the ephemeral znode `/lock`, disconnect its owner and remove the leader. Return the owner."""
+    cluster.nodes[1].store.cluster_format = ZOOKEEPER_ACL_FORMAT
+    owner = await RawClient.open(cluster.endpoints[0])
+    await owner.call(1, Op.CREATE, Create(b"/lock", b"held", flags=1).encode())
+    owner.close()
+    await asyncio.sleep(0.2)
+    cluster.set_leader(None)
+    cluster.hold()
+    await asyncio.sleep(seconds)
+    return owner
+
+
+def regain_quorum(cluster: Cluster) -> None:
+    cluster.set_leader(1)
+    cluster.release()
+
+
+async def connect(cluster: Cluster, request: ConnectRequest = NEW_SESSION) -> RawClient:
+    raw = await RawClient.dial(cluster.endpoints[0])
+    response = await raw.handshake(request)
+    assert response.read_only and response.session_id and response.timeout_ms == request.timeout_ms
+    return raw
+
+
+async def is_refused(cluster: Cluster, request: ConnectRequest) -> bool:
+    """Return whether the connection is closed without a response, once queued commands are rejected."""
+    raw = await RawClient.dial(cluster.endpoints[0])
+    raw.send_frame(request.encode())
+    await asyncio.sleep(0.1)
+    cluster.reject_pending(RejectReason.NO_LEADER)
+    try:
+        await raw.frame()
+    except (asyncio.IncompleteReadError, ConnectionResetError):
+        return True
+    return False
+
+
+def test_local_session_reads_and_pings_but_never_reaches_the_group() -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            await lose_quorum(cluster)
+            node = cluster.nodes[1]
+            submissions = node.group.submissions
+            raw = await connect(cluster)
+            for op in (1, 2, 5, 7, 9, 13, 14, 15, 16, 19, 20, 21):
+                assert await raw.call(1, op, Create(b"/new", b"").encode()) == (ErrorCode.NOT_READ_ONLY, b"")
+            _, record = await raw.call(2, Op.GET_DATA, PathAndWatch(b"/lock", True).encode())
+            assert data_of(record) == b"held"
+            assert await raw.call(PING_XID, Op.PING) == (0, b"")
+            assert not node.frontend.context.keepalives.has_pending()
+            assert await send_command(node.endpoint, b"isro") == "ro"
+            assert "Mode: read-only" in await send_command(node.endpoint, b"srvr")
+            assert "zk_local_sessions\t1\n" in await send_command(node.endpoint, b"mntr")
+            assert await raw.call(3, Op.CLOSE_SESSION) == (0, b"")
+            assert await raw.is_closed(1)
+            assert node.group.submissions == submissions
+
+    on_simulated_loop(work)
+
+
+def test_replicated_session_is_refused_without_expiry_and_resumes_later() -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            owner = await lose_quorum(cluster)
+            request = ConnectRequest(0, 10_000, owner.session, owner.password, read_only=True)
+            assert await is_refused(cluster, request)
+            regain_quorum(cluster)
+            response = await (await RawClient.dial(cluster.endpoints[0])).handshake(request)
+            assert (response.session_id, response.read_only) == (owner.session, False)
+
+    on_simulated_loop(work)
+
+
+def test_local_session_with_the_id_of_a_replicated_one_does_not_act_for_it() -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            owner = await lose_quorum(cluster)
+            password = (await connect(cluster)).password
+            raw = await connect(cluster, ConnectRequest(0, 4_000, owner.session, password, read_only=True))
+            await raw.call(PING_XID, Op.PING)
+            assert not cluster.nodes[1].frontend.context.keepalives.has_pending()
+            assert await raw.call(1, Op.GET_EPHEMERALS, bytes(4)) == (0, bytes(4))
+
+    on_simulated_loop(work)
+
+
+def test_clients_without_the_flag_or_with_a_later_zxid_are_refused() -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            await lose_quorum(cluster)
+            zxid = cluster.nodes[1].store.zxid
+            assert await is_refused(cluster, ConnectRequest(0, 4_000, 0, bytes(16)))
+            assert await is_refused(cluster, ConnectRequest(zxid + 1, 4_000, 0, bytes(16), read_only=True))
+            await connect(cluster, ConnectRequest(zxid, 4_000, 0, bytes(16), read_only=True))
+
+    on_simulated_loop(work)
+
+
+def test_short_elections_do_not_start_the_mode() -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            await lose_quorum(cluster, 0)
+            for _ in range(4):
+                await asyncio.sleep(1.5)
+                assert await is_refused(cluster, NEW_SESSION)
+                cluster.set_leader(1)
+                cluster.set_leader(None)
+
+    on_simulated_loop(work)
+
+
+@pytest.mark.parametrize("state", [{"zxid": 0}, {"cluster_format": ZOOKEEPER_ACL_FORMAT - 1}])
+def test_store_that_is_empty_or_does_not_enforce_acls_is_not_served(state: dict[str, int]) -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            await lose_quorum(cluster, 0)
+            for name, value in state.items():
+                setattr(cluster.nodes[1].store, name, value)
+            await asyncio.sleep(4)
+            assert await is_refused(cluster, NEW_SESSION)
+
+    on_simulated_loop(work)
+
+
+def test_local_session_resumes_until_the_quorum_returns() -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            await lose_quorum(cluster)
+            first = await connect(cluster)
+            first.close()
+            request = ConnectRequest(0, 4_000, first.session, first.password, read_only=True)
+            second = await connect(cluster, request)
+            assert second.session == first.session
+            regain_quorum(cluster)
+            assert await second.is_closed(0.1)
+            submissions = cluster.nodes[1].group.submissions
+            response = await (await RawClient.dial(cluster.endpoints[0])).handshake(request)
+            assert response.timeout_ms == 0
+            assert cluster.nodes[1].group.submissions == submissions
+
+    on_simulated_loop(work)
+
+
+def test_local_sessions_are_limited_and_time_out_without_pings() -> None:
+    async def work() -> None:
+        async with Cluster(max_connections=2) as cluster:
+            await lose_quorum(cluster)
+            silent, pinging = await connect(cluster), await connect(cluster)
+            assert await is_refused(cluster, NEW_SESSION)
+            for _ in range(12):
+                await asyncio.sleep(1)
+                await pinging.call(PING_XID, Op.PING)
+            assert await silent.is_closed(0.1)
+            assert cluster.nodes[1].frontend.read_only.session_count() == 1
+
+    on_simulated_loop(work)
