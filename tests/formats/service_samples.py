@@ -107,7 +107,11 @@ def zookeeper_commands(version: int) -> list[bytes]:
 
 
 def apply_zookeeper(store: ZooKeeperStore, commands: Sequence[bytes]) -> object:
-    return [(int(error), zxid, body, events) for error, zxid, body, events in store.apply(commands, NOW_MS)]
+    # The ACL of an event is neither stored nor sent.
+    return [
+        (int(error), zxid, body, tuple(event[:2] for event in events))
+        for error, zxid, body, events in store.apply(commands, NOW_MS)
+    ]
 
 
 def describe_zookeeper(store: ZooKeeperStore) -> object:

@@ -143,9 +143,8 @@ MUTANTS: Final = (
         (
             Change(
                 _STORE,
-                'return (0, zxid, b"", (*sibling_events(DELETED, sorted(paths)), session_event(SESSION_ENDED, se'
-                "ssion_id)))",
-                'return (0, zxid, b"", (*sibling_events(DELETED, []), session_event(SESSION_ENDED, session_id)))',
+                "*ephemeral_events(self.tree, sorted(paths))",
+                "*ephemeral_events(self.tree, [])",
             ),
         ),
     ),
@@ -236,8 +235,8 @@ Handler = Callable[[bytes, int, Identities | None, int, int], Result]
         (
             Change(
                 _TREE,
-                'return (_OK, zxid, b"", ((DELETED, path), (CHILDREN_CHANGED, parent_path)))',
-                'return (_OK, zxid, b"", ((DELETED, path),))',
+                'return (_OK, zxid, b"", ((DELETED, path, node.acl), (CHILDREN_CHANGED, parent_path, parent.acl)))',
+                'return (_OK, zxid, b"", ((DELETED, path, node.acl),))',
             ),
         ),
     ),

@@ -51,6 +51,7 @@ from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.server.session_manager import SessionManager
 from quorate.services.zookeeper.server.write_batcher import WriteBatcher
 from quorate.services.zookeeper.store import commands
+from quorate.services.zookeeper.store.permissions import OPEN_ACL, Permission
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.tree import EventItem, Result
 from quorate.wire.zookeeper.errors import ErrorCode
@@ -270,14 +271,17 @@ class ZooKeeperFrontend:
             self._publish(0, events)
 
     def _publish(self, zxid: int, events: Iterable[EventItem]) -> None:
-        """Send watch events to their watchers, and pass session events to the session manager."""
-        for event_type, path in events:
+        """Send watch events to the watchers that may read the znode, and pass session events to the session manager."""
+        for event_type, path, acl in events:
             if event_type == commands.SESSION_OPENED:
                 self.sessions.session_opened(commands.read_session_event(path), zxid)
             elif event_type == commands.SESSION_ENDED:
                 self.sessions.session_ended(commands.read_session_event(path))
             else:
                 watchers = self.watches.fire(event_type, path)
+                if watchers and acl != OPEN_ACL and self.context.enforces_acls():
+                    # As in ZooKeeper, a one-time watch is used up even if its event is withheld.
+                    watchers = [watcher for watcher in watchers if watcher.identities.allows(acl, Permission.READ)]
                 if watchers:
                     frame = encode_event(event_type, path)
                     for connection in watchers:

@@ -37,6 +37,7 @@ from quorate.services.common.browse import (
 from quorate.services.zookeeper.admin.delete import close_session, delete
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.services.zookeeper.server.watches import WatchManager
+from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Permission
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.znode import Znode
 from quorate.wire.zookeeper.protocol import STAT
@@ -189,7 +190,9 @@ class ZnodeBrowser:
         for _, _, claim_path in claims[:MAX_CLAIMS_PER_QUEUE]:
             if (znode := self._store.tree.get(claim_path)) is not None:
                 zxid, _, created_ms, _, _, _, _, owner, _, _, _ = STAT.unpack(znode.stat)
-                description = as_text(_data(znode)[:200])
+                # Observers see this view too, so it shows only data that every ZooKeeper client may read.
+                is_public = NO_IDENTITIES.allows(znode.acl, Permission.READ)
+                description = as_text(_data(znode)[:200]) if is_public else ""
                 listed_claims.append(
                     ClaimView(description, as_text(claim_path), zxid, _format_session_id(owner), created_ms)
                 )

@@ -37,7 +37,7 @@ from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, WRITE_OPS, ReplyParts, RequestError
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.store.commands import write_prefix
-from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Identities
+from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, OPEN_ACL, Identities, Permission
 from quorate.services.zookeeper.store.tree import StoreBusy
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
@@ -61,6 +61,9 @@ REPLY_BUDGET_BYTES: Final = 256 << 10
 """After producing this many reply bytes in one pass, parsing pauses until they are flushed."""
 QUORUM_OPS: Final = WRITE_OPS | {Op.SYNC, Op.CHECK, Op.RECONFIG, Op.CREATE_TTL, Op.DELETE_CONTAINER}
 """The operations that a local session of read-only mode cannot pass on to the group."""
+MIN_LONG_ACL_BYTES: Final = 256
+ACL_BUDGET_BYTES: Final = 16 << 10
+"""After checking this many bytes of long ACLs, parsing pauses too, because an ACL that is not cached must be parsed."""
 
 
 class ConnectionState(enum.Enum):
@@ -144,6 +147,7 @@ class Connection(asyncio.Protocol):
         "audit",
         "authenticator",
         "backlog",
+        "checked_acl_bytes",
         "command_prefix",
         "context",
         "epoch",
@@ -220,6 +224,8 @@ class Connection(asyncio.Protocol):
         """Size of a large backlog. This and `unsent_bytes` count against the shared output budget."""
         self.pending_pings = 0
         self.request_count = 0
+        self.checked_acl_bytes = 0
+        """The size of the long ACLs that were checked since parsing last paused because of them."""
         self.authenticator = Authenticator(context.auth_policy)
         self.identities = NO_IDENTITIES
         """A copy of `authenticator.identities` for the hot path. It changes only while no write is in flight."""
@@ -428,6 +434,8 @@ class Connection(asyncio.Protocol):
                 if znode is None:
                     append_output(REPLY_FRAME_HEADER.pack(16, xid, zxid, -101))
                     produced_bytes += 20
+                elif znode.acl != OPEN_ACL and not self.has_permission(znode.acl, Permission.READ):
+                    produced_bytes += self._handle_local(xid, op, data[offset + 12 : end])
                 else:
                     if data[end - 1] and not context.watches.watch_data(data[offset + 16 : end - 1], self):
                         self.reply(xid, ErrorCode.THROTTLED_OP)
@@ -603,7 +611,18 @@ class Connection(asyncio.Protocol):
         self.scheduler.schedule(self)
         self.close()
 
-    # --- authentication ------------------------------------------------------------------
+    # --- authentication and authorization ------------------------------------------------
+
+    def has_permission(self, acl: bytes, permission: int) -> bool:
+        """Return whether the current request may proceed, which needs one of the bits in `permission` from `acl`."""
+        if acl == OPEN_ACL:
+            return True
+        if len(acl) >= MIN_LONG_ACL_BYTES:
+            self.checked_acl_bytes += len(acl)
+            if self.checked_acl_bytes > ACL_BUDGET_BYTES:
+                self.checked_acl_bytes = 0
+                self.pause_reasons |= PauseReason.BUDGET_EXHAUSTED
+        return self.identities.allows(acl, permission) or not self.context.enforces_acls()
 
     def _authenticate(self, xid: int, op: int, record: bytes) -> int:
         """Handle an auth packet or a SASL token, and return the size of the reply."""

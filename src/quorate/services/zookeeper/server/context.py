@@ -6,6 +6,7 @@ import logging
 from typing import Final, Generic, TypeVar
 
 from quorate.net.server.input_scheduler import InputScheduler
+from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.runtime.log_throttle import LogLimiter
 from quorate.runtime.memory import BUFFERS
 from quorate.services.api import FrontendConfig, Group, Waiter
@@ -52,6 +53,10 @@ class ServerContext(Generic[C]):
         self.output_budget = config.memory.for_use(BUFFERS)
         self.child_lists = ChildListCache()
         self._log_limiter = LogLimiter()
+
+    def enforces_acls(self) -> bool:
+        """Return whether reads and watch events are subject to ACLs. They are from the same point on as writes."""
+        return self.store.cluster_format >= ZOOKEEPER_ACL_FORMAT
 
     def has_write_capacity(self, in_flight: int) -> bool:
         """Return whether a connection with `in_flight` writes may add another beyond `min_in_flight`."""

@@ -15,12 +15,14 @@ from struct import Struct
 from types import MappingProxyType
 from typing import Any, Final, Protocol, TypeAlias
 
+from msgspec.structs import replace
+
 from quorate.runtime.steps import Steps
 from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.watches import WatchKind
 from quorate.services.zookeeper.store.costs import sort_in_steps
-from quorate.services.zookeeper.store.permissions import Identities
+from quorate.services.zookeeper.store.permissions import OPEN_ACL, Identities, Permission
 from quorate.services.zookeeper.store.tree import StoreBusy
 from quorate.services.zookeeper.store.znode import Znode
 from quorate.wire.zookeeper.errors import ErrorCode
@@ -29,11 +31,13 @@ from quorate.wire.zookeeper.protocol import (
     MULTI_END,
     MULTI_HEADER,
     STAT,
+    AclEntry,
     Op,
     PathAndMode,
     PathAndWatch,
     SetWatches,
     WatcherEvent,
+    pack_acl,
 )
 
 WRITE_OPS: Final = frozenset(
@@ -59,6 +63,8 @@ MIN_SHARED_VALUE_BYTES: Final = 4 << 10
 """A value of this size or more is not copied."""
 NAME_COST_BYTES: Final = 50
 """The fixed cost of encoding one child name, expressed as the number of data bytes that take the same time."""
+ACL_BYTE_COST_BYTES: Final = 7
+"""The cost of checking one byte of an ACL, in the same unit. A multiRead can check any ACL of the default 1 MiB."""
 
 _INT: Final = Struct(">i")
 _EVENT_HEADER: Final = Struct(">iiqi")
@@ -74,6 +80,9 @@ class ClientConnection(Protocol):
 
     def reply(self, xid: int, code: int, body: bytes = b"") -> int:
         """Queue a response and return its size in bytes."""
+
+    def has_permission(self, acl: bytes, permission: int) -> bool:
+        """Return whether `acl` grants the client one of the bits in `permission`."""
 
     def sync(self, xid: int, body: bytes) -> None:
         """Respond once this node has applied all writes that were committed before the call."""
@@ -159,16 +168,32 @@ def _with_stat(packing: Steps[bytes], stat: bytes) -> Steps[ReplyParts]:
     return (b"", (yield from packing), stat)
 
 
-def _require_znode(connection: ClientConnection, path: bytes) -> Znode:
+def _require_znode(connection: ClientConnection, path: bytes, permission: int = Permission.READ) -> Znode:
+    """Return the znode at `path`, if it exists and the client has one of the bits in `permission`."""
     znode = connection.context.store.tree.read(path)
     if znode is None:
         raise RequestError(ErrorCode.NO_NODE)
+    if not connection.has_permission(znode.acl, permission):
+        raise RequestError(ErrorCode.NO_AUTH)
     return znode
 
 
 def _get_acl(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes:
-    znode = _require_znode(connection, reader.string("path"))
-    return znode.acl + znode.stat
+    """Return a znode's ACL. Without ADMIN, the client gets no password hashes, which it could attack offline."""
+    znode = _require_znode(connection, reader.string("path"), Permission.READ | Permission.ADMIN)
+    if connection.has_permission(znode.acl, Permission.ADMIN):
+        return znode.acl + znode.stat
+    return _mask_digests(znode.acl) + znode.stat
+
+
+def _mask_digests(acl: bytes) -> bytes:
+    """Replace the hash in each `digest` entry of a stored ACL by `x`. `auth` expansion may exceed a request's limit."""
+    reader = JuteReader(acl)
+    entries = [AclEntry.decode(reader) for _ in range(reader.count("acl", 12))]
+    for index, entry in enumerate(entries):
+        if entry.scheme == b"digest":
+            entries[index] = replace(entry, identity=entry.identity.partition(b":")[0] + b":x")
+    return pack_acl(tuple(entries))
 
 
 def _multi_read(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes | Steps[ReplyParts]:
@@ -180,6 +205,7 @@ def _multi_read(connection: ClientConnection, xid: int, reader: JuteReader) -> b
     copied: list[bytes] = []
     """The bytes since the last shared part."""
     parts: list[bytes | Steps[bytes]] = []
+    is_readable = {OPEN_ACL: True}
     copied_bytes = shared_bytes = 0
     for _ in range(MAX_MULTI_READ_OPERATIONS + 1):
         op = reader.int32("type")
@@ -193,8 +219,11 @@ def _multi_read(connection: ClientConnection, xid: int, reader: JuteReader) -> b
             raise RequestError(ErrorCode.MARSHALLING_ERROR)
         znode = tree.read(request.path)
         header = MULTI_HEADER.pack(op, False, 0)
-        if znode is None:
-            code = int(ErrorCode.NO_NODE)
+        if znode is not None and znode.acl not in is_readable:
+            is_readable[znode.acl] = connection.has_permission(znode.acl, Permission.READ)
+            copied_bytes += ACL_BYTE_COST_BYTES * len(znode.acl)
+        if znode is None or not is_readable[znode.acl]:
+            code = int(ErrorCode.NO_NODE if znode is None else ErrorCode.NO_AUTH)
             copied.append(MULTI_HEADER.pack(Op.ERROR, False, code) + _INT.pack(code))
         elif op == Op.GET_DATA and len(znode.data_buffer) < MIN_SHARED_VALUE_BYTES:
             copied.append(header + znode.data_buffer + znode.stat)
@@ -252,6 +281,10 @@ def _restore_watches(connection: ClientConnection, request: SetWatches) -> Steps
     """Restore a reconnected client's watches, and send the events that it missed before the reply.
 
     Clients do not check this reply for errors, so the connection is closed if the watches exceed the limit.
+
+    Unlike in ZooKeeper 3.8.4, a missed event needs READ as any other does. Otherwise, a client could find out when a
+    protected znode last changed by trying different zxids. A deleted znode has no ACL left, and a read shows its
+    absence too.
     """
     watches = connection.context.watches
     tree = connection.context.store.tree
@@ -263,10 +296,15 @@ def _restore_watches(connection: ClientConnection, request: SetWatches) -> Steps
         all_added = watches.watch_recursive(path, connection) and all_added
         yield 1
 
+    enforces_acls = connection.context.enforces_acls()
+    unreadable: set[bytes] = set()
+
     def get_zxids(path: bytes) -> tuple[int, int] | None:
         znode = tree.read(path)
         if znode is None:
             return None
+        if enforces_acls and not connection.identities.allows(znode.acl, Permission.READ):
+            unreadable.add(path)
         fields = STAT.unpack(znode.stat)
         return fields[1], fields[10]
 
@@ -276,7 +314,7 @@ def _restore_watches(connection: ClientConnection, request: SetWatches) -> Steps
     if missed is None or not all_added:
         connection.fail("watches", "tried to restore more watches than the limit allows")
         return ()
-    return (b"".join([encode_event(event_type, path) for event_type, path in missed]),)
+    return (b"".join([encode_event(event_type, path) for event_type, path in missed if path not in unreadable]),)
 
 
 def _add_watch(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes:

@@ -17,6 +17,8 @@ from quorate.services.zookeeper.store.costs import sort_in_steps
 from quorate.services.zookeeper.store.paths import is_valid_name
 from quorate.services.zookeeper.store.tree import (
     CHILDREN_CHANGED,
+    CREATED,
+    DELETED,
     INT32_MAX,
     MAX_CREATE_PATH_BYTES,
     RESERVED_PATHS,
@@ -213,11 +215,44 @@ def delete_ephemerals(tree: ZnodeTree, owner: int, paths: list[bytes], zxid: int
         record_child_deletions(parent, len(siblings), zxid)
 
 
-def sibling_events(event_type: int, paths: list[bytes]) -> Iterator[EventItem]:
-    """Yield the watch events for creating or deleting `paths` in order. They are only built if they are consumed."""
+def last_sibling_events(tree: ZnodeTree) -> Iterator[EventItem]:
+    """Return the watch events of the latest `create_siblings` or `delete_siblings`, which must have changed a znode.
+
+    Call this before the next operation. The events are only built if they are consumed.
+    """
+    assert tree.undo is not None
+    paths, deleted, parent, _ = tree.undo.edge_changes[-1]
+    assert isinstance(paths, list) and not isinstance(deleted, Znode)
+    if deleted is not None:
+        return _sibling_events(DELETED, paths, [node.acl for node in deleted], parent.acl)
+    acl = parent.children[paths[0][paths[0].rfind(b"/") + 1 :]].acl
+    return _sibling_events(CREATED, paths, [acl] * len(paths), parent.acl)
+
+
+def _sibling_events(event_type: int, paths: list[bytes], acls: list[bytes], parent_acl: bytes) -> Iterator[EventItem]:
+    parent_path = paths[0][: paths[0].rfind(b"/")] or b"/"
+    for index, path in enumerate(paths):
+        yield event_type, path, acls[index]
+        yield CHILDREN_CHANGED, parent_path, parent_acl
+
+
+def ephemeral_events(tree: ZnodeTree, paths: list[bytes]) -> Iterator[EventItem]:
+    """Yield the watch events for `paths`, which `delete_ephemerals` has deleted. The undo log must still be active."""
+    undo = tree.undo
+    assert undo is not None
+    parent_path, parent = b"", tree.root
     for path in paths:
-        yield event_type, path
-        yield CHILDREN_CHANGED, path[: path.rfind(b"/")] or b"/"
+        slash = path.rfind(b"/")
+        if path[:slash] != parent_path:
+            parent_path = path[:slash]
+            found = tree.get(parent_path)
+            assert found is not None, f"ephemeral {path!r} had no parent"
+            parent = found
+        node = undo.deleted.get(path)
+        if node is None:
+            node = undo.replaced_children[parent_path][path[slash + 1 :]]
+        yield DELETED, path, node.acl
+        yield CHILDREN_CHANGED, parent_path or b"/", parent.acl
 
 
 def _group_by_parent(paths: list[bytes], by_parent: dict[bytes, list[bytes]]) -> None:

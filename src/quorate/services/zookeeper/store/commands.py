@@ -115,9 +115,9 @@ def read_session_reply(body: bytes) -> tuple[int, int]:
     return timeout_ms, epoch
 
 
-def session_event(event_type: int, session_id: int) -> tuple[int, bytes]:
+def session_event(event_type: int, session_id: int) -> tuple[int, bytes, bytes]:
     """Return a `SESSION_OPENED` or `SESSION_ENDED` event for a result's list of events."""
-    return (event_type, _SESSION_ID.pack(session_id))
+    return (event_type, _SESSION_ID.pack(session_id), b"")
 
 
 def read_session_event(payload: bytes) -> int:

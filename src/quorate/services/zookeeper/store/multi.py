@@ -22,13 +22,11 @@ from quorate.services.zookeeper.store.bulk_children import (
     SIBLINGS_PER_WORK_UNIT,
     create_siblings,
     delete_siblings,
-    sibling_events,
+    last_sibling_events,
 )
 from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_STEP
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Identities, Permission
 from quorate.services.zookeeper.store.tree import (
-    CREATED,
-    DELETED,
     EPHEMERAL,
     EventItem,
     Result,
@@ -274,7 +272,8 @@ def _apply_bulk(
         paths = run.paths[start:stop]
         deleted = delete_siblings(tree, paths, zxid)
         parts.append(header * deleted)
-        events.append((2 * deleted, sibling_events(DELETED, paths[:deleted])))
+        if deleted:
+            events.append((2 * deleted, last_sibling_events(tree)))
         return deleted
     if acl is None or op not in (_CREATE, _CREATE2) or run.flags_or_version not in (0, EPHEMERAL):
         return 0
@@ -285,7 +284,7 @@ def _apply_bulk(
     bodies = create_siblings(tree, paths, data_buffers, acl, owner, zxid, time_ms, with_stat)
     if bodies:
         parts += (header, header.join(bodies))
-        events.append((2 * len(bodies), sibling_events(CREATED, paths[: len(bodies)])))
+        events.append((2 * len(bodies), last_sibling_events(tree)))
     return len(bodies)
 
 

@@ -29,7 +29,7 @@ from zlib import crc32
 from quorate.runtime import format_version
 from quorate.runtime.steps import Steps
 from quorate.services.zookeeper.store.acls import AclCache
-from quorate.services.zookeeper.store.bulk_children import delete_ephemerals, sibling_events
+from quorate.services.zookeeper.store.bulk_children import delete_ephemerals, ephemeral_events
 from quorate.services.zookeeper.store.commands import (
     ATTACH,
     COMMAND_HEADER,
@@ -47,7 +47,7 @@ from quorate.services.zookeeper.store.multi import EventBatch, apply_multi, pars
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Identities
 from quorate.services.zookeeper.store.session import Session
 from quorate.services.zookeeper.store.snapshot import FORMAT_VERSION, LoadedState, SnapshotLoader, SnapshotWriter
-from quorate.services.zookeeper.store.tree import DELETED, EventItem, Result, ZnodeTree, error_result
+from quorate.services.zookeeper.store.tree import EventItem, Result, ZnodeTree, error_result
 from quorate.services.zookeeper.store.znode import Znode
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import JuteError, JuteReader
@@ -386,10 +386,10 @@ class Store:
             # The order is unspecified, as in ZooKeeper. The result is still deterministic, because it contains none of
             # these events.
             for start in range(0, len(paths), EVENT_BATCH_SIZE // 2):
-                yield from self._emit_events(sibling_events(DELETED, paths[start : start + EVENT_BATCH_SIZE // 2]))
+                yield from self._emit_events(ephemeral_events(self.tree, paths[start : start + EVENT_BATCH_SIZE // 2]))
             paths = []
         del self.sessions[session_id]
-        return (0, zxid, b"", (*sibling_events(DELETED, sorted(paths)), session_event(SESSION_ENDED, session_id)))
+        return (0, zxid, b"", (*ephemeral_events(self.tree, sorted(paths)), session_event(SESSION_ENDED, session_id)))
 
     # --- snapshots and checksums ------------------------------------------------------------------------
 

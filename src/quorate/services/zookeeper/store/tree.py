@@ -40,8 +40,10 @@ from quorate.services.zookeeper.store.znode import NO_CHILDREN, Preimage, Znode
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.protocol import STAT, EventType
 
-EventItem: TypeAlias = tuple[int, bytes]
-"""(EventType, path)."""
+EventItem: TypeAlias = tuple[int, bytes, bytes]
+"""(EventType, path, the znode's ACL at the time of the event). The ACL decides which watchers are notified, and it may
+have changed or be gone when the event is delivered.
+"""
 Result: TypeAlias = tuple[int, int, bytes, tuple[EventItem, ...]]
 """(error code, zxid, encoded reply body, events in the order in which ZooKeeper triggers watches).
 
@@ -417,7 +419,7 @@ class ZnodeTree:
             self.containers[path] = None
         parent.stat = parent_stat
         body = _INT.pack(len(path)) + path
-        events = ((CREATED, path), (CHILDREN_CHANGED, parent_path))
+        events = ((CREATED, path, acl), (CHILDREN_CHANGED, parent_path, parent.acl))
         return (_OK, zxid, body + stat if with_stat else body, events)
 
     def delete(self, path: bytes, expected_version: int, zxid: int, identities: Identities | None) -> Result:
@@ -451,7 +453,7 @@ class ZnodeTree:
                 self.undo.edge_changes.append((path, node, parent, path in self.containers))
         self._detach(parent, name, path, owner)
         record_child_deletions(parent, 1, zxid)
-        return (_OK, zxid, b"", ((DELETED, path), (CHILDREN_CHANGED, parent_path)))
+        return (_OK, zxid, b"", ((DELETED, path, node.acl), (CHILDREN_CHANGED, parent_path, parent.acl)))
 
     def delete_container(self, path: bytes, zxid: int) -> Result:
         """Delete the znode at `path` only if it is still a container that has lost its last child."""
@@ -496,7 +498,7 @@ class ZnodeTree:
         node.data_buffer = data_buffer
         node.stat = stat
         self.data_bytes += size - old_size
-        return (_OK, zxid, stat, ((_DATA_CHANGED, path),))
+        return (_OK, zxid, stat, ((_DATA_CHANGED, path, node.acl),))
 
     def set_acl(
         self, path: bytes, acl: bytes | None, expected_version: int, zxid: int, identities: Identities | None

@@ -10,11 +10,12 @@ from quorate.services.zookeeper.store.bulk_children import (
     create_siblings,
     delete_ephemerals,
     delete_siblings,
-    sibling_events,
+    ephemeral_events,
+    last_sibling_events,
 )
 from quorate.services.zookeeper.store.permissions import OPEN_ACL
 from quorate.services.zookeeper.store.store import Store
-from quorate.services.zookeeper.store.tree import CREATED, DELETED, EventItem, StoreBusy
+from quorate.services.zookeeper.store.tree import EventItem, StoreBusy
 from quorate.wire.zookeeper.jute import pack_buffer
 from quorate.wire.zookeeper.protocol import Check, Create, Delete, MultiItem, Op, pack_multi
 from tests.support.zookeeper.store_helpers import SESSION, Writer
@@ -43,11 +44,12 @@ def test_bulk_create_matches_sequential_creates(owner: int, with_stat: bool) -> 
     data = [pack_buffer(b"x" * (number % 3 // 2)) for number in range(len(PATHS))]
     events: list[EventItem] = []
     bodies: list[bytes] = []
+    bulk.tree.start_undo(ZXID)
     offset = 0
     while offset < len(PATHS):
         rest = [*PATHS[offset:]]
         created = create_siblings(bulk.tree, rest, data[offset:], OPEN_ACL, owner, ZXID, TIME_MS, with_stat)
-        events += sibling_events(CREATED, rest[: len(created)])
+        events += last_sibling_events(bulk.tree) if created else ()
         bodies += created
         # If the bulk operation cannot create a path, a regular create rejects it too.
         offset += len(created) or 1
@@ -74,7 +76,7 @@ def test_bulk_delete_matches_sequential_deletes() -> None:
     offset = 0
     while offset < len(order):
         deleted = delete_siblings(tree, order[offset:], ZXID)
-        events += sibling_events(DELETED, order[offset : offset + deleted])
+        events += last_sibling_events(tree) if deleted else ()
         offset += deleted
         if not deleted:
             skipped.append(order[offset])
@@ -150,10 +152,9 @@ def test_bulk_ephemeral_deletion_matches_sequential_deletes() -> None:
         with pytest.raises(StoreBusy):
             tree.read(path)
     assert tree.read(b"/most/0") is not None and tree.read(b"/most/new") is None
+    events = [*ephemeral_events(tree, paths)]
     tree.stop_undo()
-    assert [*sibling_events(DELETED, paths)] == [
-        event for path in paths for event in reference.store.tree.delete(path, -1, ZXID, None)[3]
-    ]
+    assert events == [event for path in paths for event in reference.store.tree.delete(path, -1, ZXID, None)[3]]
     assert store.digest() == reference.store.digest() and tree.node_count == reference.store.tree.node_count
     restored = Store()
     loader = restored.restore()

@@ -124,7 +124,7 @@ def test_session_expiry_deletes_ephemerals_incrementally() -> None:
             assert (tree.read(b"/0") is None) == bool(results)
     assert calls > ZNODE_COUNT // WORK_PER_APPLY
     assert results[0][:3] == (0, ZNODE_COUNT + 2, b"")
-    deleted = [path for event_type, path in [*emitted, *results[0][3]] if event_type == 2]
+    deleted = [path for event_type, path, _ in [*emitted, *results[0][3]] if event_type == 2]
     assert sorted(deleted) == sorted(b"/%d" % number for number in range(ZNODE_COUNT))
     assert results[0][3][-1] == commands.session_event(commands.SESSION_ENDED, SESSION)
     assert writer.store.tree.node_count == 4 and not writer.store.sessions

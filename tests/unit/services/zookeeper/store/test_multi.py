@@ -49,7 +49,8 @@ def test_all_operations_share_one_zxid() -> None:
     assert [item.op for item in results] == [Op.CREATE, Op.CREATE2, Op.CHECK, Op.SET_DATA, Op.DELETE]
     assert [item.path for item in results] == [b"/a", b"/a/b", None, None, None]
     assert results[3].stat is not None and results[3].stat.version == 1
-    assert result[3] == ((1, b"/a"), (4, b"/"), (1, b"/a/b"), (4, b"/a"), (3, b"/a"), (2, b"/a/b"), (4, b"/a"))
+    events = [event[:2] for event in result[3]]
+    assert events == [(1, b"/a"), (4, b"/"), (1, b"/a/b"), (4, b"/a"), (3, b"/a"), (2, b"/a/b"), (4, b"/a")]
     stat = writer.stat(b"/a")
     assert (stat.czxid, stat.mzxid, stat.pzxid, stat.cversion) == (2, 2, 2, 2)
 

@@ -6,6 +6,7 @@ import pytest
 
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.commands import SESSION_ENDED, SESSION_OPENED, session_event
+from quorate.services.zookeeper.store.permissions import OPEN_ACL
 from quorate.services.zookeeper.store.store import Store
 from quorate.wire.zookeeper.protocol import Create, Op
 from tests.support.zookeeper.store_helpers import PASSWORD, SESSION, Writer
@@ -74,12 +75,12 @@ def test_ending_a_session_deletes_its_ephemerals_in_one_zxid(end: object) -> Non
         8,
         b"",
         (
-            (2, b"/e"),
-            (4, b"/"),
-            (2, b"/p/a"),
-            (4, b"/p"),
-            (2, b"/p/b"),
-            (4, b"/p"),
+            (2, b"/e", OPEN_ACL),
+            (4, b"/", OPEN_ACL),
+            (2, b"/p/a", OPEN_ACL),
+            (4, b"/p", OPEN_ACL),
+            (2, b"/p/b", OPEN_ACL),
+            (4, b"/p", OPEN_ACL),
             session_event(SESSION_ENDED, SESSION),
         ),
     )

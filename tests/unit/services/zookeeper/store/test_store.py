@@ -49,12 +49,12 @@ def test_new_store_matches_a_fresh_zookeeper_server(writer: Writer) -> None:
 
 
 def test_create_sets_stats_and_emits_events(writer: Writer) -> None:
-    assert writer.create(b"/a", b"data") == (0, 2, pack_buffer(b"/a"), ((1, b"/a"), (4, b"/")))
+    assert writer.create(b"/a", b"data") == (0, 2, pack_buffer(b"/a"), ((1, b"/a", OPEN_ACL), (4, b"/", OPEN_ACL)))
     assert writer.stat(b"/a") == Stat(2, 2, 2, 2, 0, 0, 0, 0, 4, 0, 2)
     assert writer.stat(b"/") == Stat(0, 0, 0, 0, 0, 0, 0, 0, 0, 2, 2)
     node = writer.store.tree.get(b"/a")
     assert node is not None and node.data_buffer == pack_buffer(b"data") and node.acl == pack_acl(OPEN_ACL_UNSAFE)
-    assert writer.create(b"/a/b")[3] == ((1, b"/a/b"), (4, b"/a"))
+    assert writer.create(b"/a/b")[3] == ((1, b"/a/b", OPEN_ACL), (4, b"/a", OPEN_ACL))
 
 
 def test_create2_also_returns_the_stat(writer: Writer) -> None:
@@ -168,7 +168,7 @@ def test_delete_checks_children_and_version_and_updates_parent(writer: Writer) -
     writer.create(b"/a/b")
     assert writer.delete(b"/a")[0] == NOT_EMPTY
     assert writer.delete(b"/a/b", 1)[0] == BAD_VERSION
-    assert writer.delete(b"/a/b", 0) == (0, 6, b"", ((2, b"/a/b"), (4, b"/a")))
+    assert writer.delete(b"/a/b", 0) == (0, 6, b"", ((2, b"/a/b", OPEN_ACL), (4, b"/a", OPEN_ACL)))
     assert writer.store.tree.get(b"/a/b") is None
     assert writer.stat(b"/a") == Stat(2, 2, 2, 2, 0, 2, 0, 0, 0, 0, 6)
     assert writer.delete(b"/a", -1)[0] == 0
@@ -197,7 +197,7 @@ def test_invalid_delete_is_rejected(writer: Writer, path: bytes, error: int) -> 
 def test_set_data_checks_version_and_updates_stat(writer: Writer) -> None:
     writer.create(b"/a", b"old")
     result = writer.set_data(b"/a", b"newer", 0)
-    assert result == (0, 3, Stat(2, 3, 2, 3, 1, 0, 0, 0, 5, 0, 2).encode(), ((3, b"/a"),))
+    assert result == (0, 3, Stat(2, 3, 2, 3, 1, 0, 0, 0, 5, 0, 2).encode(), ((3, b"/a", OPEN_ACL),))
     assert writer.set_data(b"/a", b"x", 0)[0] == BAD_VERSION
     assert writer.set_data(b"/a", b"x", -1)[0] == 0
     assert writer.set_data(b"/missing", b"")[0] == NO_NODE
