@@ -125,6 +125,7 @@ nav:
       - operations/deploy.md
       - operations/tls.md
       - operations/access-control.md
+      - operations/zookeeper-acls.md
       - operations/monitor.md
       - operations/backup.md
       - operations/upgrade.md

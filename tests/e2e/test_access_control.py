@@ -13,13 +13,16 @@ import subprocess
 import sys
 import tomllib
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 from typing import Any, BinaryIO
 
 import pytest
 from click.testing import CliRunner, Result
+from kazoo.client import KazooClient
+from kazoo.exceptions import NoAuthError
+from kazoo.security import make_acl
 
 from quorate.cli.main import main
 from quorate.node.config.config import listener_protections, load_config, make_config
@@ -134,6 +137,33 @@ def test_observer_is_denied_every_etcd_rpc_except_monitoring(node: SecuredNode) 
     url = f"127.0.0.1:{port}"
     assert node.command("client-shop", "put", "key", "value", "--url", url).exit_code == 0
     assert "permission denied" in node.command("observer-prometheus", "get", "key", "--url", url).output
+
+
+def test_certificate_subject_is_a_zookeeper_identity(node: SecuredNode) -> None:
+    def connect(principal: str) -> KazooClient:
+        files = {"ca": "ca.pem", "certfile": f"{principal}.pem", "keyfile": f"{principal}.key"}
+        paths = {option: str(node.directory / name) for option, name in files.items()}
+        client = KazooClient(f"127.0.0.1:{node.ports['zookeeper']}", use_ssl=True, **paths)
+        stack.callback(client.close)
+        stack.callback(client.stop)
+        client.start(READY_TIMEOUT_S)
+        return client
+
+    with ExitStack() as stack:
+        shop, ann = connect("client-shop"), connect("operator-ann")
+        shop.create("/orders", b"data", acl=[make_acl("x509", "CN=shop", all=True)])
+        assert shop.get("/orders")[0] == b"data"
+        with pytest.raises(NoAuthError):
+            ann.get("/orders")
+        with pytest.raises(NoAuthError):
+            ann.set("/orders", b"")
+
+    def denials() -> list[tuple[str, str, str]]:
+        entries = [entry for entry in audit_entries(node.directory / "data") if entry.get("outcome") == "no auth"]
+        return [(entry["user"], entry["operation"], entry["details"]) for entry in entries]
+
+    expected = [("ann", "getData", "/orders"), ("ann", "setData", "/orders")]
+    eventually(lambda: denials() == expected, "the denials are in the audit log")
 
 
 def test_observer_is_denied_objects_and_znodes(node: SecuredNode) -> None:

@@ -127,7 +127,8 @@ class Authenticator:
         nonce, self._nonce = self._nonce, None
         try:
             if nonce is None:
-                if token or self._has_scheme(b"sasl"):
+                # A client may try to resume an earlier exchange, and then gets a new challenge (RFC 2831, 2.2.2).
+                if (token and b"digest-uri" not in token) or self._has_scheme(b"sasl"):
                     raise digest_md5.SaslError("only one exchange, with the mechanism DIGEST-MD5, is supported")
                 self._nonce = self._policy.create_nonce()
                 return digest_md5.make_challenge(self._nonce)

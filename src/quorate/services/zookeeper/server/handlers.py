@@ -111,6 +111,7 @@ def encode_event(event_type: int, path: bytes) -> bytes:
 
 
 def _exists(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes:
+    """Return a znode's stat. As in ZooKeeper 3.8.0, this needs no permission, whereas 3.8.4 requires READ."""
     request = PathAndWatch.decode(reader)
     if b"\0" in request.path:
         raise RequestError(ErrorCode.BAD_ARGUMENTS)
@@ -282,9 +283,8 @@ def _restore_watches(connection: ClientConnection, request: SetWatches) -> Steps
 
     Clients do not check this reply for errors, so the connection is closed if the watches exceed the limit.
 
-    Unlike in ZooKeeper 3.8.4, a missed event needs READ as any other does. Otherwise, a client could find out when a
-    protected znode last changed by trying different zxids. A deleted znode has no ACL left, and a read shows its
-    absence too.
+    Unlike in ZooKeeper 3.8.4, a missed event needs READ as any other does. The znode's current ACL applies. A deleted
+    znode has none, so that event is always sent, which reveals no more than a read does.
     """
     watches = connection.context.watches
     tree = connection.context.store.tree

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.services.zookeeper.store import commands
+from quorate.services.zookeeper.store.permissions import OPEN_ACL
 from quorate.services.zookeeper.store.store import Store
 from quorate.wire.zookeeper.jute import NULL, JuteReader, pack_buffer
 from quorate.wire.zookeeper.protocol import (
