@@ -211,6 +211,8 @@ class ZooKeeperFrontend:
             in_flight.popleft()
             if waiter.audited is not None:
                 connection.audit_write(waiter, error, body)
+            elif not events and (error or multi_error(body)) == ErrorCode.NO_AUTH:
+                connection.audit_denied_write(waiter)
             connection.output.append(pack(REPLY_HEADER_BYTES + len(body), waiter.xid, zxid, error))
             if body:
                 connection.output.append(body)

@@ -56,6 +56,12 @@ def describe_request(audit: AuditSink, op: int, record: bytes) -> AuditedRequest
     return AuditedRequest(name, _describe_target(op, JuteReader(record))) if name else None
 
 
+def describe_denial(op: int, record: bytes) -> AuditedRequest:
+    """Return what the audit log records about a request that failed with NO_AUTH, whichever requests it logs."""
+    name = READ_OP_NAMES.get(op) or WRITE_OP_NAMES.get(op)
+    return AuditedRequest(name, _describe_target(op, JuteReader(record))) if name else AuditedRequest(str(op), None)
+
+
 def _describe_target(op: int, reader: JuteReader) -> object:
     try:
         if op not in (Op.MULTI, Op.MULTI_READ):

@@ -32,11 +32,11 @@ from quorate.security.principal import ANONYMOUS, OBSERVER_DENIED_MESSAGE
 from quorate.services.api import AuditSink
 from quorate.services.zookeeper.auth.authenticator import AuthenticationError, Authenticator
 from quorate.services.zookeeper.config import FOUR_LETTER_COMMANDS
-from quorate.services.zookeeper.server.audit import AuditedRequest, describe_outcome, describe_request
+from quorate.services.zookeeper.server.audit import AuditedRequest, describe_denial, describe_outcome, describe_request
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, WRITE_OPS, ReplyParts, RequestError
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
-from quorate.services.zookeeper.store.commands import write_prefix
+from quorate.services.zookeeper.store.commands import read_operation, write_prefix
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, OPEN_ACL, Identities, Permission
 from quorate.services.zookeeper.store.tree import StoreBusy
 from quorate.wire.zookeeper.errors import ErrorCode
@@ -105,11 +105,13 @@ class PauseReason:
 class PendingWrite:
     """A ZooKeeper client's write that was submitted to the consensus group and is waiting for its result."""
 
-    __slots__ = ("audited", "connection", "has_identities", "reply", "xid")
+    __slots__ = ("audited", "command", "connection", "has_identities", "reply", "xid")
 
     def __init__(self, connection: Connection, xid: int) -> None:
         self.connection = connection
         self.xid = xid
+        self.command = b""
+        """The submitted command, from which the audit log describes a denial."""
         self.reply: bytes | None = None
         """The encoded reply, if the write was rejected while an earlier write of the connection was still in flight."""
         self.audited: AuditedRequest | None = None
@@ -456,7 +458,8 @@ class Connection(asyncio.Protocol):
                 if self.prefix_identities is not self.identities:
                     write.has_identities = self._add_identities_to_prefix()
                 in_flight.append(write)
-                context.commands.append(self.command_prefix + data[offset + 8 : end])
+                write.command = command = self.command_prefix + data[offset + 8 : end]
+                context.commands.append(command)
                 context.waiters.append(write)
                 if op == 14:
                     context.has_multi = True
@@ -545,7 +548,10 @@ class Connection(asyncio.Protocol):
             )
             code, body = ErrorCode.MARSHALLING_ERROR, b""
         if self.audit is not None:
-            self._audit(describe_request(self.audit, op, record), code)
+            request = describe_request(self.audit, op, record)
+            self._audit(request, code)
+            if request is None and code is ErrorCode.NO_AUTH:
+                self._audit_denial(op, record)
         if isinstance(body, bytes):
             return self.reply(xid, code, body)
         if body is not None:
@@ -713,6 +719,16 @@ class Connection(asyncio.Protocol):
         """Record a write's outcome in the audit log, at most once. `code` is `None` if the outcome is unknown."""
         self._audit(write.audited, code, body)
         write.audited = None
+
+    def audit_denied_write(self, write: PendingWrite) -> None:
+        """Record a write that failed with NO_AUTH, although the audit log does not record all writes."""
+        op, offset = read_operation(write.command)
+        self._audit_denial(op, write.command[offset:])
+
+    def _audit_denial(self, op: int, record: bytes) -> None:
+        if self.audit is not None:
+            operation, target = describe_denial(op, record)
+            self.audit.record_denial("zookeeper", self.principal, self.peer, operation, "no auth", target)
 
     def _audit(self, request: AuditedRequest | None, code: int | None, body: bytes = b"") -> None:
         if self.audit is not None and request is not None:
