@@ -106,10 +106,10 @@ class ConnectionConfig:
                 from quorate.client.shared.config import tls_context
                 from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient
 
-                if "user" in self.options:
-                    raise ValueError("--user is not supported with ZooKeeper URLs")
-                tls = tls_context(self.options) if self.options else None
-                return ZooKeeperKVClient(self.url, f"{socket.gethostname()}:{os.getpid()}", tls)
+                options = self.options
+                tls = tls_context(options) if options.keys() & {"ca", "cert", "key"} else None
+                credentials = f"{options['user']}:{options['password']}" if "user" in options else None
+                return ZooKeeperKVClient(self.url, f"{socket.gethostname()}:{os.getpid()}", tls, credentials)
             # `AsyncKVClient` is `AsyncClient` without the recipes, and takes 25% less time to import.
             module, class_name = ("async_client", "AsyncClient") if recipes else ("kv.keys", "AsyncKVClient")
             client: AbstractAsyncContextManager[Store] = getattr(import_module(f"quorate.client.{module}"), class_name)(
@@ -148,12 +148,14 @@ def cluster_options(command: Command) -> Command:
         envvar=URL_ENV_VAR,
         show_envvar=True,
         help="Cluster address: a comma-separated list of HOST:PORT, https://USER:PASSWORD@HOST:PORT, or "
-        f"{ZOOKEEPER_SCHEME}HOST:PORT/CHROOT for znodes.  [default: the cluster in ./{DEFAULT_DATA_DIR}, or the "
-        "default address of `quorate up`]",
+        f"{ZOOKEEPER_SCHEME}[USER:PASSWORD@]HOST:PORT/CHROOT for znodes.  [default: the cluster in "
+        f"./{DEFAULT_DATA_DIR}, or the default address of `quorate up`]",
     )
     @certificate_options
     @click.option(
-        "--user", metavar="NAME[:PASSWORD]", help="User to authenticate as. Prompts for the password if it is omitted."
+        "--user",
+        metavar="NAME[:PASSWORD]",
+        help="etcd user or ZooKeeper digest user to authenticate as. Prompts for the password if it is omitted.",
     )
     @functools.wraps(command)
     def with_cluster(

@@ -1,7 +1,8 @@
 """A low-level asyncio ZooKeeper client that keeps its session and watches on failover, but never resends a request.
 
 The client keeps one session across reconnections. When a connection is lost, it tries its servers in round-robin order,
-resumes the session and restores its watches. Requests are pipelined, and their replies arrive in order.
+resumes the session, authenticates again and restores its watches. Requests are pipelined, and their replies arrive in
+order.
 
 A request is never sent twice. If the connection is lost before the reply arrives, the call raises `ConnectionLoss`,
 because only the caller knows whether a retry is safe. Calls that are made while disconnected are queued in order for
@@ -34,8 +35,10 @@ from quorate.client.zookeeper.watches import Watcher, WatchEvent, WatchRegistry
 from quorate.runtime.random_source import RandomSource
 from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.wire.zookeeper.protocol import (
+    AUTH_XID,
     OPEN_ACL_UNSAFE,
     AclEntry,
+    AuthPacket,
     Check,
     ConnectRequest,
     Create,
@@ -114,15 +117,17 @@ class ZooKeeperTransaction:
 class ZooKeeperClient:
     """An asyncio client that holds one ZooKeeper session and resumes it after a lost connection.
 
-    Every request can raise `ConnectionLoss`, `SessionExpired` or `ClientClosed`, in addition to the errors that its
-    docstring lists. A `version` of -1 matches any version. A watch callback is called once, on the event loop, with a
-    `WatchEvent`.
+    Every request can raise `ConnectionLoss`, `SessionExpired`, `ClientClosed` or `NoAuth`, in addition to the errors
+    that its docstring lists. A `version` of -1 matches any version. A watch callback is called once, on the event loop,
+    with a `WatchEvent`.
 
     Args:
         hosts: The `"host:port"` of one or more servers.
         random: Chooses the order of the servers and the retry jitter.
         timeout_ms: The requested session timeout. The server may grant a different one.
         tls: The TLS context, or `None` for plaintext.
+        credentials: `"user:password"` for the `digest` scheme, or `None` to stay anonymous. A server accepts any
+            password, so a wrong one shows only as `NoAuth`.
 
     Example:
         ```python
@@ -138,12 +143,14 @@ class ZooKeeperClient:
         random: RandomSource,
         timeout_ms: int = 10_000,
         tls: ssl.SSLContext | None = None,
+        credentials: str | None = None,
     ) -> None:
         if not hosts:
             raise ValueError("hosts: expected at least one host:port")
         self._hosts = [_parse_endpoint(host) for host in hosts]
         self._random = random
         self._tls = tls
+        self._credentials = credentials
         self._requested_timeout_ms = timeout_ms
         self.timeout_ms = timeout_ms
         self.session_id = 0
@@ -521,11 +528,16 @@ class ZooKeeperClient:
         return connection
 
     async def _serve(self, connection: ZooKeeperConnection) -> None:
-        """Restore the watches, send the queued requests, and use the connection until it is lost."""
+        """Authenticate, restore the watches, send the queued requests, and use the connection until it is lost."""
         if connection.lost.done():
             return
         self._connection = connection
         self.connections += 1
+        if self._credentials is not None:
+            # Identities belong to the connection, not the session. They come first, because restoring a watch can
+            # trigger an event, which needs the read permission.
+            packet = AuthPacket(b"digest", self._credentials.encode(errors="surrogateescape")).encode()
+            connection.send(PendingRequest(Op.AUTH, packet, self._on_auth_reply, lambda error: None), AUTH_XID)
         watches = self._watches.encode_set_watches(self.last_zxid)
         if watches is not None:
             connection.send_watches(
@@ -535,6 +547,12 @@ class ZooKeeperClient:
         while self._unsent:
             connection.send(self._unsent.popleft(), self._next_xid())
         LOG.debug("connection lost: %s", await self._ping_until_lost(connection))
+
+    def _on_auth_reply(self, code: int, zxid: int, body: bytes) -> None:
+        """Stop the client if the server rejects the scheme, because every reconnection would fail in the same way."""
+        if code:
+            self._terminate(SessionState.CLOSED, error_for(code, "digest authentication"))
+            self.drop_connection()
 
     async def _ping_until_lost(self, connection: ZooKeeperConnection) -> str:
         """Keep the connection alive until it is lost, and return the reason.

@@ -119,6 +119,12 @@ class NoAuth(_FixedCodeError):
     error_code = ErrorCode.NO_AUTH
 
 
+class AuthRequired(_FixedCodeError):
+    """The server serves only authenticated clients, and has closed the session."""
+
+    error_code = ErrorCode.SESSION_CLOSED_REQUIRE_SASL_AUTH
+
+
 class NoWatcher(_FixedCodeError):
     """The watch to be removed does not exist."""
 
@@ -174,6 +180,12 @@ def translate_errors(path: str) -> Iterator[None]:
         raise errors.Conflict(f"{path} has changed since it was read") from error
     except NotEmpty as error:
         raise errors.Conflict(f"{path} has children") from error
+    except NoAuth as error:
+        raise errors.Refused(
+            f"permission denied: the ACL does not allow `{error}` without the right user and password"
+        ) from error
+    except AuthRequired as error:
+        raise errors.Refused("permission denied: the server requires authentication") from error
     except (ConnectionLoss, SessionExpired) as error:
         raise errors.OutcomeUnknown(f"{path}: the connection was lost before the response arrived") from error
     except ZooKeeperError as error:

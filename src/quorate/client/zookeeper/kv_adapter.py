@@ -1,7 +1,7 @@
 """An adapter that exposes znodes through the `AsyncClient` interface, so one program can use both APIs.
 
 A key is a path relative to the chroot in the address, and its leading slash is optional. An entry's revision is the
-zxid of its last change. Writes create missing parent znodes.
+zxid of its last change. Writes create missing parent znodes. New znodes have the open ACL, as in `zkCli.sh`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from random import SystemRandom
 from typing import Final, Self
+from urllib.parse import unquote
 
 from quorate.client.shared.values import Change, Entry, Value, encode_value
 from quorate.client.zookeeper.client import ZooKeeperClient
@@ -44,17 +45,23 @@ class Znode(Entry):
     children: int
 
 
-def parse_address(address: str) -> tuple[list[str], str]:
-    """Split `zookeeper://host:port,host:port/chroot` into a list of `host:port` and the chroot, which may be empty."""
+def parse_address(address: str) -> tuple[list[str], str, str | None]:
+    """Split `zookeeper://user:password@host:port,host:port/chroot` into its parts, all of which are optional.
+
+    Returns:
+        A list of `host:port`, the chroot or an empty string, and the percent-decoded `user:password` or `None`.
+    """
     hosts, slash, chroot = address.removeprefix(SCHEME).partition("/")
-    if "@" in hosts:
-        raise ValueError(
-            f"address {address!r}: the ZooKeeper API does not accept a user in the address: expected {SCHEME}host:port"
-        )
+    userinfo, _, hosts = hosts.rpartition("@")
+    user, _, password = userinfo.partition(":")
     endpoints = [
         host if ":" in host.rpartition("]")[2] else f"{host}:{DEFAULT_PORT}" for host in hosts.split(",") if host
     ]
-    return endpoints or [*LOCAL_CLUSTER], f"/{chroot.strip('/')}" if slash and chroot.strip("/") else ""
+    return (
+        endpoints or [*LOCAL_CLUSTER],
+        f"/{chroot.strip('/')}" if slash and chroot.strip("/") else "",
+        f"{unquote(user)}:{unquote(password)}" if userinfo else None,
+    )
 
 
 class ZooKeeperKVClient:
@@ -63,21 +70,25 @@ class ZooKeeperKVClient:
     As with `AsyncClient`, a failed request raises `Refused` or `OutcomeUnknown`.
     """
 
-    def __init__(self, address: str, name: str, tls: ssl.SSLContext | None = None) -> None:
+    def __init__(
+        self, address: str, name: str, tls: ssl.SSLContext | None = None, credentials: str | None = None
+    ) -> None:
         """Create a client without connecting yet.
 
         Args:
-            address: A URL of the form `zookeeper://host:port,host:port/chroot`.
+            address: A URL of the form `zookeeper://user:password@host:port,host:port/chroot`.
             name: Identifies this client in lists of lock holders and waiters.
             tls: The TLS context, or `None` for plaintext.
+            credentials: `user:password` for the `digest` scheme. Credentials in the URL take precedence.
 
         Raises:
             ValueError: The address is invalid.
         """
-        self._hosts, self._chroot = parse_address(address)
+        self._hosts, self._chroot, url_credentials = parse_address(address)
+        self._credentials = url_credentials or credentials
         self._name = name
         self._tls = tls
-        self._client = ZooKeeperClient(self._hosts, SystemRandom(), tls=tls)
+        self._client = ZooKeeperClient(self._hosts, SystemRandom(), tls=tls, credentials=self._credentials)
         self._locks: list[AsyncZnodeLock] = []
 
     async def __aenter__(self) -> Self:
@@ -254,4 +265,4 @@ class ZooKeeperKVClient:
         return election
 
     def _new_client(self, ttl_s: float) -> ZooKeeperClient:
-        return ZooKeeperClient(self._hosts, SystemRandom(), round(ttl_s * 1000), self._tls)
+        return ZooKeeperClient(self._hosts, SystemRandom(), round(ttl_s * 1000), self._tls, self._credentials)

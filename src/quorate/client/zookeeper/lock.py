@@ -21,6 +21,7 @@ from quorate.client.zookeeper.client import SessionState, ZooKeeperClient
 from quorate.client.zookeeper.errors import (
     ClientClosed,
     ConnectionLoss,
+    NoAuth,
     NodeExists,
     NoNode,
     SessionExpired,
@@ -43,6 +44,10 @@ async def ensure_path(client: ZooKeeperClient, path: str) -> None:
         await client.create(path)
     except NodeExists:
         return
+    except NoAuth:
+        # The server checks the parent's ACL before it checks whether the znode exists.
+        if await client.exists(path) is None:
+            raise
     except NoNode:
         await ensure_path(client, path.rpartition("/")[0])
         await ensure_path(client, path)
