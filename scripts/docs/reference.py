@@ -200,6 +200,7 @@ def node_metrics() -> Iterator[str]:
     group |= {"service": "etcd", "role": "leader", "store": {"keys": 0}}
     group |= dict.fromkeys(("voters", "learners", "old_voters", "divergent_voters"), ())
     group["frontend"] = dict.fromkeys(("connections", "in_flight", "sessions", "watches", "requests", "events"), 0)
+    group["frontend"] |= dict.fromkeys(("soft_quota_violations", "hard_quota_violations"), 0)
     status: dict[str, Any] = defaultdict(int)
     status |= {"version": "", "protocol": "", "members": [], "groups": [group], "certificate_expiry_s": {"etcd": 0}}
     status["membership"] = {"version": 0, "pending_groups": {}}

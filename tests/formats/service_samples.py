@@ -45,7 +45,7 @@ from quorate.services.zookeeper.store.permissions import Identities
 from quorate.services.zookeeper.store.store import Store as ZooKeeperStore
 from quorate.statemachine.store import MachineDefinition, StateMachineStore
 from quorate.wire.etcd import etcd_pb2 as pb
-from quorate.wire.zookeeper.protocol import AclEntry, Check, Create, Delete, Op, SetACL, SetData, pack_multi
+from quorate.wire.zookeeper.protocol import AclEntry, Check, Create, CreateTTL, Delete, Op, SetACL, SetData, pack_multi
 from tests.support.etcd.store_helpers import apply_all, encode_command
 from tests.support.membership_store import address, incarnation_of, voter
 
@@ -102,6 +102,12 @@ def zookeeper_commands(version: int) -> list[bytes]:
             write_as(ann, SetData(b"/private", b"7")),
             write_as(Identities([(b"sasl", b"bob")]), SetData(b"/private", b"8")),
             write(Op.SET_DATA, SetData(b"/private", b"9").encode()),
+            write(Op.CREATE_TTL, CreateTTL(b"/a/ttl-", b"10", 60_000, flags=6).encode()),
+            zookeeper.delete_ttl_node(b"/a/ttl-0000000002", 23),
+            write(Op.CREATE, Create(b"/zookeeper/quota/a", b"").encode()),
+            write(Op.CREATE, Create(b"/zookeeper/quota/a/zookeeper_limits", b"countHardLimit=4").encode()),
+            write(Op.MULTI, pack_multi((Create(b"/zookeeper/quota/a/zookeeper_stats", b""),))),
+            write(Op.CREATE, Create(b"/a/over-quota", b"").encode()),
         ]
     return samples
 
@@ -122,6 +128,7 @@ def describe_zookeeper(store: ZooKeeperStore) -> object:
         "znodes": [(path, node.data_buffer, node.stat, node.acl) for path in paths if (node := store.tree.get(path))],
         "ephemerals": sorted(path for owned in store.tree.ephemerals.values() for path in owned),
         "containers": sorted(store.tree.containers),
+        **({"ttls": sorted(store.tree.ttls.items())} if store.tree.ttls else {}),
     }
 
 

@@ -568,12 +568,20 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     objects_snapshot.RowChunk(rows=[(b"b1", 2, b"b3")], table=4),
     zookeeper_session.Session(session_id=1, timeout_ms=2, password=b"b3", owner=4, epoch=5),
     zookeeper_snapshot.HeaderChunk(
-        format_version=1, zxid=2, time_ms=3, node_count=4, session_count=5, container_count=6
+        format_version=1,
+        zxid=2,
+        time_ms=3,
+        node_count=4,
+        session_count=5,
+        container_count=6,
+        ttl_count=7,
+        has_active_quotas=True,
     ),
     zookeeper_snapshot.SessionsChunk(
         sessions=[zookeeper_session.Session(session_id=1, timeout_ms=2, password=b"b3", owner=4, epoch=5)]
     ),
     zookeeper_snapshot.ContainersChunk(paths=[b"b1"]),
+    zookeeper_snapshot.TtlsChunk(paths=[b"b1"], ttls_ms=[2]),
     zookeeper_snapshot.ZnodeColumns(names=[b"b1"], data_buffers=[b"b2"], stats=[b"b3"], acl_indexes=[4]),
     zookeeper_snapshot.ChildrenChunk(
         acl_table=[b"b1"],

@@ -69,6 +69,7 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.services.zookeeper.store.bulk_children",
             "quorate.services.zookeeper.store.multi",
             "quorate.services.zookeeper.store.permissions",
+            "quorate.services.zookeeper.store.subtree_quotas",
             "quorate.services.zookeeper.store.tree",
             "quorate.wire.etcd.fast_encode",
         ),

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.tree import Result
-from quorate.wire.zookeeper.protocol import STAT, Check, Create, Delete, SetACL, SetData, Stat
+from quorate.wire.zookeeper.protocol import STAT, Check, Create, CreateTTL, Delete, SetACL, SetData, Stat
 
 PASSWORD = b"0123456789abcdef"
 SESSION = 0x1000
@@ -46,7 +46,7 @@ class Writer:
     def set_data(self, path: bytes, data: bytes | None, version: int = -1) -> Result:
         return self.write(5, SetData(path, data, version).encode())
 
-    def execute(self, item: Create | Delete | SetData | SetACL | Check) -> Result:
+    def execute(self, item: Create | CreateTTL | Delete | SetData | SetACL | Check) -> Result:
         return self.write(item.op, item.encode())
 
     def stat(self, path: bytes) -> Stat:

@@ -170,6 +170,14 @@ _SUMMARY_COUNTERS: Final = MappingProxyType(
     {
         "requests": ("requests", "Client requests received by this node."),
         "events": ("watch_events", "Watch events sent to this node's clients."),
+        "soft_quota_violations": (
+            "subtree_quota_warnings",
+            "ZooKeeper writes, from any node, that exceeded the soft limit of a subtree quota.",
+        ),
+        "hard_quota_violations": (
+            "subtree_quota_rejections",
+            "ZooKeeper writes, from any node, that the hard limit of a subtree quota rejected.",
+        ),
     }
 )
 

@@ -114,6 +114,7 @@ class ZooKeeperFrontend:
 
     async def open(self) -> None:
         self.opened_ms = self.group.now_ms()
+        self.container_reaper.start(self.store, self.opened_ms)
         await self.listener.start_serving()
 
     async def stop(self) -> None:
@@ -125,6 +126,9 @@ class ZooKeeperFrontend:
 
     def tick(self, now_ms: int) -> None:
         self.expiry.tick(now_ms)
+        self.container_reaper.tick(self.store, now_ms)
+        if self.store.tree.quotas.last_violation is not None:
+            self._log_quota_violation(*self.store.tree.quotas.last_violation)
         if self.expiry.is_tracking():
             self._reap_containers(now_ms)
         self.connections.abort_overdue(now_ms)
@@ -132,13 +136,20 @@ class ZooKeeperFrontend:
         self.read_only.tick(now_ms)
 
     def _reap_containers(self, now_ms: int) -> None:
-        """Propose the deletion of empty containers. If a proposal is lost, the next scan finds the container again."""
-        paths = self.container_reaper.find_deletable(self.store, now_ms)
-        if paths:
-            self._writes.submit_now([commands.delete_container(path) for path in paths], [None] * len(paths))
+        """Propose the deletion of empty containers and expired TTL nodes. The next scan repeats a lost proposal."""
+        deletions = self.container_reaper.find_deletions(self.store, now_ms, self.group.wall_ms())
+        if deletions:
+            self._writes.submit_now(deletions, [None] * len(deletions))
+
+    def _log_quota_violation(self, subtree: bytes, kind: str, limit: int, usage: int) -> None:
+        self.store.tree.quotas.last_violation = None
+        message = "a write exceeded the quota on %s: the usage with it is %d, and the %s limit is %d"
+        self.context.log_throttled("subtree quota", message, subtree.decode(errors="replace"), usage, kind, limit)
 
     def is_idle(self) -> bool:
-        return self.expiry.is_idle() and not (len(self.connections) or self.store.tree.containers)
+        return self.expiry.is_idle() and not (
+            len(self.connections) or self.store.tree.containers or self.store.tree.ttls
+        )
 
     def stats(self) -> dict[str, int]:
         return {
@@ -147,6 +158,8 @@ class ZooKeeperFrontend:
             "in_flight": self.connections.outstanding(),
             "watches": self.watches.count(),
             "events": self.counters.events,
+            "soft_quota_violations": self.store.tree.quotas.soft_violations,
+            "hard_quota_violations": self.store.tree.quotas.hard_violations,
             "alarm": int(quota.is_exceeded(self.store.tree, self.config.limits.quota_bytes)),
         }
 

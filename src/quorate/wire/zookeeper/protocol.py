@@ -260,6 +260,23 @@ class Create(msgspec.Struct, frozen=True):
         return pack_buffer(self.path) + pack_buffer(self.data) + pack_acl(self.acl) + _INT.pack(self.flags)
 
 
+class CreateTTL(msgspec.Struct, frozen=True):
+    """A request to create a znode that is deleted once it has no children and its data is older than `ttl_ms`.
+
+    `flags` is 5, or 6 for a sequential znode.
+    """
+
+    path: bytes
+    data: bytes | None
+    ttl_ms: int
+    acl: tuple[AclEntry, ...] = OPEN_ACL_UNSAFE
+    flags: int = 5
+    op: Op = Op.CREATE_TTL
+
+    def encode(self) -> bytes:
+        return Create(self.path, self.data, self.acl, self.flags).encode() + self.ttl_ms.to_bytes(8, "big", signed=True)
+
+
 class Delete(msgspec.Struct, frozen=True):
     """A request to delete a znode if it has the given version. Version -1 matches any version."""
 
@@ -388,7 +405,7 @@ class PathAndMode(msgspec.Struct, frozen=True):
         return cls(path, reader.int32("mode"))
 
 
-MultiItem = Create | Delete | SetData | Check
+MultiItem = Create | CreateTTL | Delete | SetData | Check
 
 
 def pack_multi(items: tuple[MultiItem, ...]) -> bytes:

@@ -211,7 +211,8 @@ def documented_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
 
 def exported_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
     exported = {}
-    busy_group = group(frontend={"connections": 2, "requests": 900, "watches": 5, "events": 11, "in_flight": 1})
+    counts = {"connections": 2, "requests": 900, "watches": 5, "events": 11, "in_flight": 1}
+    busy_group = group(frontend={**counts, "soft_quota_violations": 3, "hard_quota_violations": 4})
     for family in MetricsPage(status(groups=[busy_group]), process=True).families:
         assert family.samples, f"{family.name} has no sample here, so its labels cannot be compared"
         name = f"{family.name}_total" if family.type == "counter" else family.name

@@ -23,6 +23,7 @@ READ_OP_NAMES: Final[Mapping[int, str]] = MappingProxyType(
         Op.GET_ACL: "getACL",
         Op.GET_CHILDREN: "getChildren",
         Op.GET_CHILDREN2: "getChildren2",
+        Op.GET_ALL_CHILDREN_NUMBER: "getAllChildrenNumber",
         Op.GET_EPHEMERALS: "getEphemerals",
         Op.MULTI_READ: "multiRead",
         Op.ADD_WATCH: "addWatch",

@@ -448,7 +448,7 @@ class Connection(asyncio.Protocol):
                         append_output(data_buffer)
                         append_output(znode.stat)
                         produced_bytes += reply_bytes
-            elif op in WRITE_OPS and not self.local_session:
+            elif (op in WRITE_OPS or (op == 21 and self._supports_ttl_nodes())) and not self.local_session:
                 if len(in_flight) >= context.min_in_flight and not context.has_write_capacity(len(in_flight)):
                     self.pause_reasons |= PauseReason.PENDING_WRITES
                     break
@@ -495,6 +495,9 @@ class Connection(asyncio.Protocol):
         self.prefix_identities = self.identities
         self.command_prefix = write_prefix(self.session, self.epoch, self.identities)
         return True
+
+    def _supports_ttl_nodes(self) -> bool:
+        return self.context.group.format() >= ZOOKEEPER_ACL_FORMAT
 
     def _ping(self) -> None:
         if self.local_session:

@@ -1,34 +1,83 @@
-"""Finds container znodes that have been empty for a while, so that the leader can delete them.
+"""Finds empty containers and expired TTL nodes, so that the leader can delete them.
 
 ZooKeeper checks all containers once a minute. It may delete a container that lost its last child a moment earlier, so a
 program that restarts can find the parent of its znode missing. Here, a container must have been empty for a whole scan
 interval, and each scan is spread over many ticks.
+
+A TTL node expires when it has no children and its data has not been set for its TTL. ZooKeeper compares the mtime with
+the leader's wall clock, so a new leader with a fast clock deletes TTL nodes early. Here, the TTL must also have passed
+on the leader's monotonic clock. Every node notes when it applied which zxid, so a leader change restarts no TTL. Only
+for the time before a node started does it have to trust the timestamps in the log.
 
 Source: `ContainerManager` of ZooKeeper 3.8.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
+from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.store import Store
 
 SCAN_INTERVAL_MS: Final = 30_000
-"""Minimum time between the starts of two scans. A scan of very many containers takes longer."""
+"""Minimum time between the starts of two scans. A scan of very many znodes takes longer."""
 SCAN_BATCH_SIZE: Final = 200
-"""Maximum number of containers that are checked, and therefore deleted, in one tick."""
+"""Maximum number of znodes that are checked, and therefore deleted, in one tick."""
+_THINNING_INTERVAL: Final = 256
+"""`WriteAges` drops unneeded samples whenever it has added this many."""
+_AGE_RESOLUTION: Final = 50
+"""Dropping samples makes a write appear younger by at most its age divided by this."""
+
+
+class WriteAges:
+    """Tells how long ago this node applied a write, on its monotonic clock. It never overestimates.
+
+    The samples get sparser with age, so about 2,000 of them cover a year.
+    """
+
+    __slots__ = ("_samples", "_start_log_time_ms", "_thin_at")
+
+    def __init__(self, store: Store, now_ms: int) -> None:
+        self._samples = [(store.zxid, now_ms)]
+        """(zxid, a time at which it had been applied), in ascending order."""
+        self._start_log_time_ms = store.time_ms
+        self._thin_at = _THINNING_INTERVAL
+
+    def record(self, zxid: int, now_ms: int) -> None:
+        """Note that all writes up to `zxid` have been applied."""
+        samples = self._samples
+        if zxid > samples[-1][0]:
+            samples.append((zxid, now_ms))
+        if len(samples) >= self._thin_at:
+            kept = samples[:2]
+            for index in range(2, len(samples) - 1):
+                next_ms = samples[index + 1][1]
+                if (next_ms - kept[-1][1]) * _AGE_RESOLUTION > now_ms - next_ms:
+                    kept.append(samples[index])
+            self._samples = [*kept, samples[-1]]
+            self._thin_at = len(kept) + _THINNING_INTERVAL
+
+    def age_ms(self, zxid: int, log_time_ms: int, now_ms: int) -> int:
+        """Return the minimum age of the write with this zxid and timestamp."""
+        index = bisect_left(self._samples, (zxid,))
+        if index == len(self._samples):
+            return 0
+        age_at_start_ms = 0 if index else self._start_log_time_ms - log_time_ms
+        return age_at_start_ms + now_ms - self._samples[index][1]
 
 
 class ContainerReaper:
-    """Periodically scans the container znodes in batches for those that have stayed empty and can be deleted."""
+    """Periodically scans the containers and TTL nodes in batches for those that can be deleted."""
 
-    __slots__ = ("_next_scan_ms", "_previous_scan_zxid", "_remaining", "_scan_zxid", "scan_interval_ms")
+    __slots__ = ("_ages", "_next_scan_ms", "_previous_scan_zxid", "_remaining", "_scan_zxid", "scan_interval_ms")
 
     def __init__(self) -> None:
         self.scan_interval_ms = SCAN_INTERVAL_MS
         """The simulator shortens this, because its clusters are short-lived."""
+        self._ages: WriteAges | None = None
         self._next_scan_ms = 0
         self._remaining: Iterator[bytes] = iter(())
         """The paths that the current scan has not reached yet."""
@@ -36,12 +85,29 @@ class ContainerReaper:
         self._previous_scan_zxid = 0
         """The zxid at which the previous scan started. Only containers that were empty by then are deleted."""
 
-    def find_deletable(self, store: Store, now_ms: int) -> list[bytes]:
-        """Check the next batch of containers, and return the paths of those that can be deleted."""
+    def start(self, store: Store, now_ms: int) -> None:
+        """Start measuring the age of TTL nodes. Call this once the node has caught up."""
+        self._ages = WriteAges(store, now_ms)
+
+    def tick(self, store: Store, now_ms: int) -> None:
+        """Note the store's progress. Followers do this too, because they may become the leader."""
+        if self._ages is not None and store.tree.ttls:
+            self._ages.record(store.zxid, now_ms)
+
+    def find_deletions(self, store: Store, now_ms: int, wall_ms: int) -> list[bytes]:
+        """Check the next batch of znodes, and return a command for each one that can be deleted."""
+        tree = store.tree
         paths = [*islice(self._remaining, SCAN_BATCH_SIZE)]
         if not paths and now_ms >= self._next_scan_ms:
             self._next_scan_ms = now_ms + self.scan_interval_ms
             self._previous_scan_zxid, self._scan_zxid = self._scan_zxid, store.zxid
-            self._remaining = iter([*store.tree.containers])
-        emptied_at = store.tree.emptied_at
-        return [path for path in paths if (zxid := emptied_at(path)) is not None and zxid <= self._previous_scan_zxid]
+            self._remaining = chain([*tree.containers], [*tree.ttls])
+        deletions: list[bytes] = []
+        for path in paths:
+            if (zxid := tree.emptied_at(path)) is not None and zxid <= self._previous_scan_zxid:
+                deletions.append(commands.delete_container(path))
+            elif (write := tree.expired_write(path, max(wall_ms, store.time_ms))) is not None:
+                mzxid, mtime_ms = write
+                if self._ages is not None and self._ages.age_ms(mzxid, mtime_ms, now_ms) > tree.ttls[path]:
+                    deletions.append(commands.delete_ttl_node(path, mzxid))
+        return deletions

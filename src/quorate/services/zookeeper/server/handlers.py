@@ -17,11 +17,13 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from msgspec.structs import replace
 
+from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.runtime.steps import Steps
 from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.watches import WatchKind
 from quorate.services.zookeeper.store.costs import sort_in_steps
+from quorate.services.zookeeper.store.descendant_count import MAX_CONCURRENT_COUNTS, count_descendants
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, Identities, Permission
 from quorate.services.zookeeper.store.tree import StoreBusy
 from quorate.services.zookeeper.store.znode import Znode
@@ -47,7 +49,7 @@ WRITE_OPS: Final = frozenset(
         *(Op.SET_DATA, Op.SET_ACL, Op.MULTI, Op.CLOSE_SESSION),
     )
 )
-"""Operations whose records are submitted unchanged as commands."""
+"""Operations whose records are submitted unchanged as commands. From format 6 on, createTTL is one too."""
 
 MAX_MULTI_READ_OPERATIONS: Final = 15_000
 """Limits the operations in a multiRead, which are all looked up in one step. The 1 MiB response that the Java client
@@ -364,6 +366,32 @@ def _list_ephemerals(paths: Iterable[bytes], prefix: bytes) -> Steps[ReplyParts]
     return (b"", _INT.pack(len(encoded_paths)), b"".join(encoded_paths))
 
 
+def _get_all_children_number(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes | Steps[ReplyParts]:
+    """Count a znode's descendants. As in ZooKeeper, only the ACL of that znode is checked."""
+    store, path = connection.context.store, reader.string("path")
+    if store.cluster_format < ZOOKEEPER_ACL_FORMAT:
+        raise RequestError(ErrorCode.UNIMPLEMENTED)
+    _check_store_idle(connection)
+    znode = _require_znode(connection, path)
+    if path in (b"/", b""):
+        # For the empty path, ZooKeeper counts the root too.
+        return _INT.pack(store.tree.node_count - len(path))
+    steps = count_descendants(store.tree, path, znode, store.zxid)
+    if len(store.tree.observers) < MAX_CONCURRENT_COUNTS:
+        return _pack_count(steps)
+    # A small subtree is counted in one step, so the limit does not apply to it.
+    try:
+        next(steps)
+    except StopIteration as stop:
+        return _INT.pack(stop.value)
+    steps.close()
+    raise RequestError(ErrorCode.THROTTLED_OP)
+
+
+def _pack_count(counting: Steps[int]) -> Steps[ReplyParts]:
+    return (b"", _INT.pack((yield from counting)))
+
+
 LOCAL_HANDLERS: Final[Mapping[int, Handler]] = MappingProxyType(
     {
         int(op): handler
@@ -380,6 +408,7 @@ LOCAL_HANDLERS: Final[Mapping[int, Handler]] = MappingProxyType(
             Op.REMOVE_WATCHES: _remove_watches,
             Op.SET_WATCHES: _set_watches,
             Op.SET_WATCHES2: _set_watches2,
+            Op.GET_ALL_CHILDREN_NUMBER: _get_all_children_number,
             Op.GET_EPHEMERALS: _get_ephemerals,
             Op.WHO_AM_I: _who_am_i,
         }.items()

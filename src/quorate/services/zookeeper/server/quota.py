@@ -1,7 +1,7 @@
 """Enforces the storage quota by rejecting ZooKeeper writes that could grow the tree once the quota is reached.
 
 The frontend checks the quota before it proposes a command. The store cannot, because the quota is a setting that may
-differ between nodes.
+differ between nodes. The quotas that clients set on subtrees are a separate feature (`store/subtree_quotas.py`).
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 They take an eighth of the time of `ZnodeTree.create` and `ZnodeTree.delete`, because the parent is looked up and
 updated once and new children share equal values. The result is the same as if the operations had been applied one by
 one. Each call stops at the first operation that is unusual or would fail, and leaves it to the methods of `ZnodeTree`,
-which determine the error code. The caller checks the parent's ACL.
+which determine the error code. The caller checks the parent's ACL, and takes care of subtree quotas.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ def create_siblings(
         czxid, mzxid, ctime, mtime, version, cversion, aversion, parent_owner, size, num_children + created, zxid
     )
     if tree.undo is not None:
-        tree.undo.edge_changes.append((paths[:created], None, parent, False))
+        tree.undo.edge_changes.append((paths[:created], None, parent, False, 0))
     return bodies
 
 
@@ -135,6 +135,7 @@ def delete_siblings(tree: ZnodeTree, paths: list[bytes], zxid: int) -> int:
         return 0
     tree.save_preimage(prefix[:-1] or b"/", parent)
     siblings, preimages, deleted, containers = parent.children, undo.preimages, undo.deleted, tree.containers
+    ttls = tree.ttls
     has_overlay, may_be_reserved = tree.overlay is not None, prefix == b"/zookeeper/"
     session_paths: dict[bytes, None] | None = None
     stat, owner = b"", 0
@@ -149,6 +150,7 @@ def delete_siblings(tree: ZnodeTree, paths: list[bytes], zxid: int) -> int:
             node is None
             or node.children
             or (containers and path in containers)
+            or (ttls and path in ttls)
             or (may_be_reserved and path in RESERVED_PATHS)
         ):
             break
@@ -175,7 +177,7 @@ def delete_siblings(tree: ZnodeTree, paths: list[bytes], zxid: int) -> int:
         tree.data_bytes -= total_bytes
         tree.acl_bytes -= sum([len(deleted_node.acl) for deleted_node in nodes])
         record_child_deletions(parent, len(nodes), zxid)
-        undo.edge_changes.append((paths[: len(nodes)], nodes, parent, False))
+        undo.edge_changes.append((paths[: len(nodes)], nodes, parent, False, 0))
     return len(nodes)
 
 
@@ -186,6 +188,8 @@ def delete_ephemerals(tree: ZnodeTree, owner: int, paths: list[bytes], zxid: int
     fifth of the time of individual deletions. The old dict stays in place until the copy is complete.
     """
     assert tree.undo is not None
+    if tree.quotas.root.children:
+        yield from tree.quotas.remove_usage(paths)
     by_parent: dict[bytes, list[bytes]] = {}
     for start in range(0, len(paths), _GROUP_BATCH_SIZE):
         _group_by_parent(paths[start : start + _GROUP_BATCH_SIZE], by_parent)
@@ -221,7 +225,7 @@ def last_sibling_events(tree: ZnodeTree) -> Iterator[EventItem]:
     Call this before the next operation. The events are only built if they are consumed.
     """
     assert tree.undo is not None
-    paths, deleted, parent, _ = tree.undo.edge_changes[-1]
+    paths, deleted, parent, _, _ = tree.undo.edge_changes[-1]
     assert isinstance(paths, list) and not isinstance(deleted, Znode)
     if deleted is not None:
         return _sibling_events(DELETED, paths, [node.acl for node in deleted], parent.acl)
@@ -249,6 +253,8 @@ def ephemeral_events(tree: ZnodeTree, paths: list[bytes]) -> Iterator[EventItem]
             assert found is not None, f"ephemeral {path!r} had no parent"
             parent = found
         node = undo.deleted.get(path)
+        if node is None and path in undo.preimages:
+            node = undo.preimages[path][0]  # An ephemeral `zookeeper_stats`, whose usage changed first.
         if node is None:
             node = undo.replaced_children[parent_path][path[slash + 1 :]]
         yield DELETED, path, node.acl

@@ -26,6 +26,8 @@ ATTACH: Final = -100
 """Resumes a session whose client has reconnected, possibly to another node. This is not a ZooKeeper operation."""
 EXPIRE: Final = -101
 """Ends a session that has timed out on the leader. This is not a ZooKeeper operation."""
+DELETE_TTL_NODE: Final = -105
+"""Deletes a TTL node that has expired on the leader. This is not a ZooKeeper operation."""
 WITH_IDENTITIES: Final = -110
 """Marks a header that is followed by a buffer with `Identities.encoded`, and then by the real operation."""
 
@@ -102,6 +104,14 @@ def delete_container(path: bytes) -> bytes:
     It fails with NOT_EMPTY if the container has a child again or no longer exists.
     """
     return COMMAND_HEADER.pack(0, 0, Op.DELETE_CONTAINER) + pack_buffer(path)
+
+
+def delete_ttl_node(path: bytes, mzxid: int) -> bytes:
+    """Encode the leader's command to delete a TTL node whose last write, `mzxid`, is older than its TTL.
+
+    It fails with BAD_VERSION if the znode has changed or has a child, or if the TTL has not passed in the log's time.
+    """
+    return COMMAND_HEADER.pack(0, 0, DELETE_TTL_NODE) + pack_buffer(path) + mzxid.to_bytes(8, "big")
 
 
 def pack_session_reply(timeout_ms: int, epoch: int) -> bytes:

@@ -26,8 +26,12 @@ from quorate.services.zookeeper.store.bulk_children import (
 )
 from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_STEP
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Identities, Permission
+from quorate.services.zookeeper.store.subtree_quotas import UsageUnknown
 from quorate.services.zookeeper.store.tree import (
+    CONTAINER,
     EPHEMERAL,
+    SEQUENTIAL_TTL,
+    TTL,
     EventItem,
     Result,
     ZnodeTree,
@@ -45,6 +49,7 @@ _PARSE_BATCH_SIZE: Final = 200
 _PARSED_PER_WORK_UNIT: Final = 10
 """Parsing this many operations costs one work unit."""
 _unpack_int: Final = Struct(">i").unpack_from
+_unpack_long: Final = Struct(">q").unpack_from
 _unpack_header: Final = MULTI_HEADER.unpack_from
 # These are plain integers, because looking up an enum member takes half as long as creating a znode.
 _CREATE, _CREATE2, _CREATE_CONTAINER, _CREATE_TTL = map(
@@ -66,13 +71,14 @@ class OperationRun:
     Fields that do not apply to the operation are empty.
     """
 
-    __slots__ = ("acl", "data_buffers", "flags_or_version", "op", "paths")
+    __slots__ = ("acl", "data_buffers", "flags_or_version", "op", "paths", "ttl_ms")
 
     def __init__(self, op: int, acl: bytes | None, flags_or_version: int) -> None:
         self.op = op
         self.acl = acl
         self.flags_or_version = flags_or_version
         """The flags of a create, or the expected version of any other operation."""
+        self.ttl_ms = 0
         self.paths: list[bytes] = []
         self.data_buffers: list[bytes] = []
 
@@ -124,7 +130,11 @@ def parse_multi(
                     offset += len(raw_acl)
                 run = OperationRun(op, acl if op in _CREATE_OPS else None, _unpack_int(command, offset)[0])
                 runs.append(run)
-                offset += 12 if op == _CREATE_TTL else 4
+                offset += 4
+                if op == _CREATE_TTL:
+                    if identities is not None:
+                        _read_ttl(run, command, offset)
+                    offset += 8
                 tail = command[start:offset]
             else:
                 offset += len(tail)
@@ -171,6 +181,13 @@ def _parse_similar(command: bytes, offset: int, run: OperationRun, header: bytes
     return offset
 
 
+def _read_ttl(run: OperationRun, command: bytes, offset: int) -> None:
+    """Complete a createTTL. If its flags request no TTL node, ZooKeeper ignores the TTL and runs a plain create."""
+    run.ttl_ms = _unpack_long(command, offset)[0]
+    if run.flags_or_version not in (TTL, SEQUENTIAL_TTL):
+        run.op = _CREATE_CONTAINER if run.flags_or_version == CONTAINER else _CREATE
+
+
 def _read_length(command: bytes, offset: int, minimum: int, field: str) -> int:
     length: int = _unpack_int(command, offset)[0]
     if length < minimum:
@@ -192,16 +209,16 @@ def apply_multi(
     applied = work = op = 0
     header = b""
     tree.start_undo(zxid)
-    tree.acl_work = 0
+    tree.extra_work = 0
     for run in runs:
         if run.op != op:
             op = run.op
-            # The result of createContainer is reported as create2.
-            header = MULTI_HEADER.pack(Op.CREATE2 if op == _CREATE_CONTAINER else op, False, 0)
+            # The result of createContainer and createTTL is reported as create2.
+            header = MULTI_HEADER.pack(Op.CREATE2 if op in (_CREATE_CONTAINER, _CREATE_TTL) else op, False, 0)
         start, count = 0, len(run.paths)
         while start < count:
             bulk_count = 0
-            if count - start >= _MIN_BULK_SIBLINGS:
+            if count - start >= _MIN_BULK_SIBLINGS and not tree.quotas.may_cover_siblings(run.paths[start]):
                 if single_events:
                     events.append((len(single_events), single_events))
                     single_events = []
@@ -209,7 +226,11 @@ def apply_multi(
                 start += bulk_count
                 work += bulk_count // SIBLINGS_PER_WORK_UNIT + 1
             if not bulk_count:
-                error, _, body, op_events = _apply_single(tree, run, start, session_id, zxid, time_ms, identities)
+                result = _try_single(tree, run, start, session_id, zxid, time_ms, identities)
+                if result is None:
+                    yield from tree.quotas.count()
+                    continue
+                error, _, body, op_events = result
                 if error:
                     yield from _roll_back(tree)
                     skipped = sum([len(other_run.paths) for other_run in runs]) - applied - start - 1
@@ -222,9 +243,9 @@ def apply_multi(
                     single_events = []
                 start += 1
                 work += 1
-            if tree.acl_work:
-                work += tree.acl_work
-                tree.acl_work = 0
+            if tree.extra_work:
+                work += tree.extra_work
+                tree.extra_work = 0
             if bulk_count or work >= WORK_PER_STEP:
                 yield work
                 work = 0
@@ -294,6 +315,22 @@ def _parent_denies(tree: ZnodeTree, path: bytes, identities: Identities | None, 
     return parent is None or tree.denies(identities, parent, permission)
 
 
+def _try_single(
+    tree: ZnodeTree,
+    run: OperationRun,
+    index: int,
+    session_id: int,
+    zxid: int,
+    time_ms: int,
+    identities: Identities | None,
+) -> Result | None:
+    """Apply one operation, or return `None` if the usage of a subtree must be counted first."""
+    try:
+        return _apply_single(tree, run, index, session_id, zxid, time_ms, identities)
+    except UsageUnknown:
+        return None
+
+
 def _apply_single(
     tree: ZnodeTree,
     run: OperationRun,
@@ -315,4 +352,7 @@ def _apply_single(
         return tree.set_data(path, run.data_buffers[index], run.flags_or_version, zxid, time_ms, identities)
     if op == _CHECK:
         return tree.check(path, run.flags_or_version, zxid, identities)
-    return error_result(ErrorCode.UNIMPLEMENTED, zxid)
+    if identities is None:  # Before format 6.
+        return error_result(ErrorCode.UNIMPLEMENTED, zxid)
+    data_buffer, flags = run.data_buffers[index], run.flags_or_version
+    return tree.create_ttl_node(path, data_buffer, run.acl, flags, run.ttl_ms, zxid, time_ms, identities)

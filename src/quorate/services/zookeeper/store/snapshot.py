@@ -1,8 +1,8 @@
 """Writes and loads point-in-time snapshots of the ZooKeeper store, in chunks and without blocking writes.
 
-A snapshot captures the state at the moment it starts. The sessions and container paths are copied immediately. From
-then on, the tree saves the first preimage of every znode that is changed or deleted in an overlay, keyed by path. The
-writer walks the live tree and writes every znode except:
+A snapshot captures the state at the moment it starts. The sessions, container paths and TTLs are copied immediately.
+From then on, the tree saves the first preimage of every znode that is changed or deleted in an overlay, keyed by path.
+The writer walks the live tree and writes every znode except:
 
 - znodes created since the start, whose czxid is greater than the snapshot's zxid;
 - znodes whose path is in the overlay, because they may have changed.
@@ -27,13 +27,14 @@ from quorate.runtime.steps import STEP_ITEMS
 from quorate.services.common.snapshot_loaders import SNAPSHOT_CHUNK_BYTES, ChunkLoader
 from quorate.services.zookeeper.store.acls import AclCache
 from quorate.services.zookeeper.store.session import Session
-from quorate.services.zookeeper.store.tree import ZnodeTree
+from quorate.services.zookeeper.store.tree import MAX_TTL_MS, ZnodeTree
 from quorate.services.zookeeper.store.znode import NO_CHILDREN, Preimage, Znode
 from quorate.wire.zookeeper.protocol import STAT
 
-FORMAT_VERSION: Final = 2
-READABLE_VERSIONS: Final = (1, 2)
-"""Format 1 has the same layout, but predates containers."""
+FORMAT_VERSION: Final = 3
+READABLE_VERSIONS: Final = (1, 2, 3)
+"""Version 2 added containers. Version 3, which needs cluster format 6, added TTL nodes and subtree quotas."""
+_VERSION_2_HEADER_ITEMS: Final = 7
 
 _SESSIONS_PER_CHUNK: Final = STEP_ITEMS // 2
 
@@ -53,6 +54,9 @@ class HeaderChunk(msgspec.Struct, frozen=True, array_like=True, tag=1):
     node_count: int
     session_count: int
     container_count: int = 0
+    ttl_count: int = 0
+    has_active_quotas: bool = False
+    """Whether the `zookeeper_stats` znodes hold the exact usage. If not, the store counts it in format 6."""
 
 
 class SessionsChunk(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -65,6 +69,13 @@ class ContainersChunk(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """A snapshot chunk that holds the paths of a batch of container znodes."""
 
     paths: list[bytes]
+
+
+class TtlsChunk(msgspec.Struct, frozen=True, array_like=True, tag=6):
+    """A snapshot chunk that holds the paths and TTLs of a batch of TTL nodes."""
+
+    paths: list[bytes]
+    ttls_ms: list[Annotated[int, msgspec.Meta(gt=0, le=MAX_TTL_MS)]]
 
 
 class ZnodeColumns(msgspec.Struct, frozen=True, array_like=True):
@@ -95,7 +106,12 @@ class PreimagesChunk(msgspec.Struct, frozen=True, array_like=True, tag=4):
     nodes: ZnodeColumns
 
 
-_Chunk: TypeAlias = SessionsChunk | ContainersChunk | ChildrenChunk | PreimagesChunk
+_Chunk: TypeAlias = SessionsChunk | ContainersChunk | TtlsChunk | ChildrenChunk | PreimagesChunk
+
+
+def layout_version(tree: ZnodeTree) -> int:
+    """Return the oldest snapshot version that can hold the tree. It is 2 until the store applies format 6."""
+    return FORMAT_VERSION if tree.quotas.is_active or tree.ttls else 2
 
 
 class _ChunkBuilder:
@@ -153,11 +169,21 @@ class SnapshotWriter:
         self._tree = tree
         self._sessions = sessions
         self._containers = list(tree.containers)
+        self._ttl_paths, self._ttls_ms = list(tree.ttls), list(tree.ttls.values())
         self._zxid_bytes = zxid.to_bytes(8, "big")
         tree.start_overlay(zxid)
         # The walk only writes children, so it would miss the root.
         tree.save_root_preimage()
-        header = HeaderChunk(FORMAT_VERSION, zxid, time_ms, tree.node_count, len(sessions), len(self._containers))
+        header = HeaderChunk(
+            layout_version(tree),
+            zxid,
+            time_ms,
+            tree.node_count,
+            len(sessions),
+            len(self._containers),
+            len(self._ttl_paths),
+            tree.quotas.is_active,
+        )
         self._chunks = self._write(header)
         self._is_walking = True
 
@@ -180,11 +206,14 @@ class SnapshotWriter:
 
     def _write(self, header: HeaderChunk) -> Iterator[bytes]:
         encode = msgspec.msgpack.Encoder().encode
-        yield encode(header)
+        yield encode(header if header.format_version > 2 else msgspec.to_builtins(header)[:_VERSION_2_HEADER_ITEMS])
         for start in range(0, len(self._sessions), _SESSIONS_PER_CHUNK):
             yield encode(SessionsChunk(self._sessions[start : start + _SESSIONS_PER_CHUNK]))
         for start in range(0, len(self._containers), STEP_ITEMS):
             yield encode(ContainersChunk(self._containers[start : start + STEP_ITEMS]))
+        for start in range(0, len(self._ttl_paths), STEP_ITEMS):
+            stop = start + STEP_ITEMS
+            yield encode(TtlsChunk(self._ttl_paths[start:stop], self._ttls_ms[start:stop]))
         yield from self._write_tree()
         yield from _write_preimages(self._end_walk(), self.nodes_per_chunk)
 
@@ -238,6 +267,8 @@ class LoadedState(msgspec.Struct, frozen=True):
     sessions: dict[int, Session]
     zxid: int
     time_ms: int
+    ttls: dict[bytes, int] = {}
+    has_active_quotas: bool = False
 
 
 class SnapshotLoader(ChunkLoader[HeaderChunk, _Chunk]):
@@ -254,6 +285,7 @@ class SnapshotLoader(ChunkLoader[HeaderChunk, _Chunk]):
         self._acl_bytes = 0
         self._ephemerals: dict[int, dict[bytes, None]] = {}
         self._containers: dict[bytes, None] = {}
+        self._ttls: dict[bytes, int] = {}
         self._sessions: dict[int, Session] = {}
 
     def load_chunk(self, header: HeaderChunk, chunk: _Chunk) -> None:
@@ -261,6 +293,8 @@ class SnapshotLoader(ChunkLoader[HeaderChunk, _Chunk]):
             self._sessions.update((session.session_id, session) for session in chunk.sessions)
         elif isinstance(chunk, ContainersChunk):
             self._containers.update(dict.fromkeys(chunk.paths))
+        elif isinstance(chunk, TtlsChunk):
+            self._ttls.update(zip(chunk.paths, chunk.ttls_ms, strict=True))
         elif isinstance(chunk, ChildrenChunk):
             for parent_path, nodes in chunk.groups:
                 # A group is empty if the chunk ended before any of the parent's children was written.
@@ -277,6 +311,8 @@ class SnapshotLoader(ChunkLoader[HeaderChunk, _Chunk]):
             raise ValueError(f"snapshot: expected {header.session_count} sessions, found {len(self._sessions)}")
         if len(self._containers) != header.container_count:
             raise ValueError(f"snapshot: expected {header.container_count} containers, found {len(self._containers)}")
+        if len(self._ttls) != header.ttl_count:
+            raise ValueError(f"snapshot: expected {header.ttl_count} TTL nodes, found {len(self._ttls)}")
         self._install(
             LoadedState(
                 root=self._sentinel.children[b""],
@@ -288,6 +324,8 @@ class SnapshotLoader(ChunkLoader[HeaderChunk, _Chunk]):
                 sessions=self._sessions,
                 zxid=header.zxid,
                 time_ms=header.time_ms,
+                ttls=self._ttls,
+                has_active_quotas=header.has_active_quotas,
             )
         )
 

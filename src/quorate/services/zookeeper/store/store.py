@@ -33,6 +33,7 @@ from quorate.services.zookeeper.store.bulk_children import delete_ephemerals, ep
 from quorate.services.zookeeper.store.commands import (
     ATTACH,
     COMMAND_HEADER,
+    DELETE_TTL_NODE,
     EXPIRE,
     SESSION_ENDED,
     SESSION_OPENED,
@@ -46,11 +47,12 @@ from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_AP
 from quorate.services.zookeeper.store.multi import EventBatch, apply_multi, parse_multi
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Identities
 from quorate.services.zookeeper.store.session import Session
-from quorate.services.zookeeper.store.snapshot import FORMAT_VERSION, LoadedState, SnapshotLoader, SnapshotWriter
+from quorate.services.zookeeper.store.snapshot import LoadedState, SnapshotLoader, SnapshotWriter, layout_version
+from quorate.services.zookeeper.store.subtree_quotas import UsageUnknown
 from quorate.services.zookeeper.store.tree import EventItem, Result, ZnodeTree, error_result
 from quorate.services.zookeeper.store.znode import Znode
 from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.jute import JuteError, JuteReader
+from quorate.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
 from quorate.wire.zookeeper.protocol import PASSWORD_BYTES, Op
 
 _unpack_int: Final = Struct(">i").unpack_from
@@ -76,8 +78,6 @@ class Store:
     Readers access `tree`, `sessions`, `zxid` and `time_ms` directly.
     """
 
-    format: Final = FORMAT_VERSION
-
     def __init__(self, first_zxid: int = 0) -> None:
         self.tree: Final = ZnodeTree()
         self.sessions: dict[int, Session] = {}
@@ -97,6 +97,8 @@ class Store:
         """
         self._in_progress: Steps[Result] | None = None
         """The partly applied command that the next call of `apply` resumes."""
+        self._counting: Steps[None] | None = None
+        """Counts the usage of subtree quotas. The next command waits until it has finished."""
         self.work_per_apply = WORK_PER_APPLY
         """The work budget of one call of `apply`. It must be the same on every replica."""
         self._budget = 0
@@ -105,6 +107,7 @@ class Store:
             Op.CREATE: self._create,
             Op.CREATE2: self._create2,
             Op.CREATE_CONTAINER: self._create2,
+            Op.CREATE_TTL: self._create_ttl_node,
             Op.DELETE: self._delete,
             Op.SET_DATA: self._set_data,
             Op.SET_ACL: self._set_acl,
@@ -116,6 +119,10 @@ class Store:
             EXPIRE: self._end_session,
         }
         """Like `_handlers`, but for operations that are applied incrementally."""
+
+    @property
+    def format(self) -> int:
+        return layout_version(self.tree)
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Result]:
         """Apply a batch of commands and return their results. Invalid commands produce error results, never exceptions.
@@ -129,6 +136,10 @@ class Store:
         handlers = self._handlers
         sessions, callers = self.sessions, self._callers
         is_enforced = self.cluster_format >= format_version.ZOOKEEPER_ACL_FORMAT
+        if is_enforced and not self.tree.quotas.is_active and self._counting is None:
+            self._counting = self.tree.quotas.activate()
+        if self._counting is not None and not self._continue_counting(self._counting):
+            return results
         for command in commands:
             self.zxid = zxid = self.zxid + 1
             try:
@@ -163,7 +174,20 @@ class Store:
                 except JuteError:
                     # This is raised during decoding, so nothing has been changed.
                     results.append(error_result(ErrorCode.MARSHALLING_ERROR, zxid))
+                except UsageUnknown:
+                    self._counting = self.tree.quotas.count()
+                    self.zxid = zxid - 1
+                    break
         return results
+
+    def _continue_counting(self, steps: Steps[None]) -> bool:
+        """Advance `_counting` within the budget, and return whether it has finished."""
+        for work in steps:
+            self._budget -= work
+            if self._budget <= 0:
+                return False
+        self._counting = None
+        return True
 
     def _read_caller(self, command: bytes, body_offset: int) -> tuple[Identities, int]:
         """Decode and cache the identities and the operation of a `WITH_IDENTITIES` command."""
@@ -182,6 +206,7 @@ class Store:
         Bodies come from clients and are not checked.
         """
         known_ops = {*self._handlers, *self._incremental_handlers, Op.CREATE_SESSION, ATTACH, Op.DELETE_CONTAINER}
+        known_ops.add(DELETE_TTL_NODE)
         for command in commands:
             try:
                 op, _ = read_operation(command)
@@ -298,6 +323,17 @@ class Store:
             identities,
         )
 
+    def _create_ttl_node(
+        self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int
+    ) -> Result:
+        if self.cluster_format < format_version.ZOOKEEPER_ACL_FORMAT:
+            return error_result(ErrorCode.UNIMPLEMENTED, zxid)
+        reader = JuteReader(command, offset)
+        path, data_buffer = reader.string("path"), pack_buffer(reader.buffer("data"))
+        acl = self.acls.read(reader, identities)
+        flags, ttl_ms = reader.int32("flags"), reader.int64("ttl")
+        return self.tree.create_ttl_node(path, data_buffer, acl, flags, ttl_ms, zxid, self.time_ms, identities)
+
     def _delete(self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int) -> Result:
         reader = JuteReader(command, offset)
         path = reader.string("path")
@@ -340,7 +376,7 @@ class Store:
     # --- sessions -----------------------------------------------------------------------------
 
     def _apply_unfenced(self, command: bytes, offset: int, session_id: int, op: int, zxid: int) -> Result:
-        """Apply an operation that needs no epoch check: creating or attaching a session, or deleting a container."""
+        """Apply an operation that needs no epoch check: opening a session, or deleting a container or TTL node."""
         reader = JuteReader(command, offset)
         try:
             if op == Op.CREATE_SESSION:
@@ -353,6 +389,8 @@ class Store:
                 return self._attach(session_id, password, timeout_ms, reader.int32("owner"), zxid)
             if op == Op.DELETE_CONTAINER:
                 return self.tree.delete_container(reader.string("path"), zxid)
+            if op == DELETE_TTL_NODE and self.cluster_format >= format_version.ZOOKEEPER_ACL_FORMAT:
+                return self.tree.delete_ttl_node(reader.string("path"), reader.int64("mzxid"), zxid, self.time_ms)
         except JuteError:
             return error_result(ErrorCode.MARSHALLING_ERROR, zxid)
         return error_result(ErrorCode.UNIMPLEMENTED, zxid)
@@ -402,9 +440,16 @@ class Store:
         return SnapshotLoader(self.acls, self._install)
 
     def _install(self, state: LoadedState) -> None:
-        self._in_progress = None
+        self._in_progress = self._counting = None
         self.tree.replace(
-            state.root, state.node_count, state.data_bytes, state.acl_bytes, state.ephemerals, state.containers
+            state.root,
+            state.node_count,
+            state.data_bytes,
+            state.acl_bytes,
+            state.ephemerals,
+            state.containers,
+            state.ttls,
+            state.has_active_quotas,
         )
         self.sessions.clear()
         self.sessions.update(state.sessions)
@@ -459,6 +504,8 @@ class Store:
             node = self.tree.get(path)
             if node is not None:
                 kind = b"container" if path in self.tree.containers else b""
+                if path in self.tree.ttls:
+                    kind = b"ttl %d" % self.tree.ttls[path]
                 fields += (path, kind, node.data_buffer, node.stat, node.acl)
         return crc32(b"".join(fields))
 
@@ -483,6 +530,8 @@ class Store:
         for session_id in sorted(self.tree.ephemerals):
             hasher.update(repr((session_id, sorted(self.tree.ephemerals[session_id]))).encode())
         hasher.update(repr((sorted(self.tree.containers), self.tree.data_bytes)).encode())
+        for path, ttl_ms in sorted(self.tree.ttls.items()):
+            hasher.update(repr((path, ttl_ms)).encode())
         acl_bytes = 0
         for path, node in self._walk():
             hasher.update(repr((path, node.data_buffer, node.stat, node.acl)).encode())

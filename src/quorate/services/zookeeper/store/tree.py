@@ -9,7 +9,8 @@ so a full collection does not traverse a million objects.
 Containers. Recipes create their parent znodes as containers, which the server deletes some time after their last child.
 A stat does not show that a znode is a container, so container paths are stored separately. The leader decides which
 containers to delete (`server/container_reaper.py`), and `delete_container` checks again, because a child may have been
-created in the meantime.
+created in the meantime. TTL nodes work in the same way: their stat shows no owner and no TTL, and `delete_ttl_node`
+checks again.
 
 Counters. ZooKeeper stores the number of creates under a parent, which numbers sequential children, and reports
 `cversion = 2 * creates - numChildren` (creates plus deletes). This tree stores the reported value and derives the
@@ -36,6 +37,7 @@ from quorate.services.zookeeper.store.acls import READ_ONLY_ACL
 from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, WORK_PER_STEP
 from quorate.services.zookeeper.store.paths import MAX_PATH_BYTES, is_valid_name, is_valid_path
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, Identities, Permission
+from quorate.services.zookeeper.store.subtree_quotas import Quota, SubtreeQuotas, subtree_of_stats
 from quorate.services.zookeeper.store.znode import NO_CHILDREN, Preimage, Znode
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.protocol import STAT, EventType
@@ -53,6 +55,10 @@ This is a plain tuple of plain values because one is created for every write.
 EPHEMERAL: Final = 1
 SEQUENTIAL: Final = 2
 CONTAINER: Final = 4
+TTL: Final = 5
+SEQUENTIAL_TTL: Final = 6
+MAX_TTL_MS: Final = 2**40 - 1
+"""ZooKeeper's limit, which is about 34 years."""
 
 _OK: Final = int(ErrorCode.OK)
 CREATED: Final = int(EventType.CREATED)
@@ -76,8 +82,10 @@ class StoreBusy(Exception):
     """Raised when a read depends on data that a partly applied command is changing. Retry once it has finished."""
 
 
-EdgeChange: TypeAlias = tuple[bytes | list[bytes], Znode | list[Znode] | None, Znode, bool]
-"""(path or sibling paths, the deleted znodes or `None` for a create, the parent, whether it was a container)"""
+EdgeChange: TypeAlias = tuple[bytes | list[bytes], Znode | list[Znode] | None, Znode, bool, int]
+"""(path or sibling paths, the deleted znodes or `None` for a create, the parent, whether it was a container, its TTL
+or 0)
+"""
 
 
 class UndoLog:
@@ -144,14 +152,17 @@ class ZnodeTree:
         "_overlay_zxid",
         "_sentinel",
         "acl_bytes",
-        "acl_work",
         "containers",
         "data_bytes",
         "ephemerals",
+        "extra_work",
         "is_recording",
         "node_count",
+        "observers",
         "overlay",
+        "quotas",
         "read",
+        "ttls",
         "undo",
     )
 
@@ -172,8 +183,8 @@ class ZnodeTree:
         """Total size of all paths and data, counted as ZooKeeper does."""
         self.acl_bytes = sum([len(node.acl) for node in (root, system, quota, config)])
         """Total size of all ACLs. A shared ACL counts once for each znode."""
-        self.acl_work = 0
-        """Work units that checks of long ACLs have cost. A multi resets and reads this counter."""
+        self.extra_work = 0
+        """Work units that long ACLs and subtree quotas have cost. A multi resets and reads this counter."""
         self.ephemerals: dict[int, dict[bytes, None]] = {}
         """The paths of ephemeral znodes by session id. No inner dict is empty.
 
@@ -182,6 +193,9 @@ class ZnodeTree:
         """
         self.containers: dict[bytes, None] = {}
         """The paths of container znodes, in the order in which this node learned of them."""
+        self.ttls: dict[bytes, int] = {}
+        """The TTL of each TTL node in milliseconds, by path."""
+        self.quotas = SubtreeQuotas(self.get, self._read_committed, self._replace_usage)
         self.undo: UndoLog | None = None
         self.read: Callable[[bytes], Znode | None] = self.get
         """Looks up a znode for a client, with `get`, or with `_get_committed` during a command. May raise `StoreBusy`.
@@ -190,8 +204,10 @@ class ZnodeTree:
         """
         self.overlay: dict[bytes, Preimage] | None = None
         self._overlay_zxid = b""
+        self.observers: list[Callable[[bytes, Znode], None]] = []
+        """Readers that are called with a path and its znode before the znode's children change, and at other times."""
         self.is_recording = False
-        """Whether `undo` or `overlay` is active."""
+        """Whether `undo`, `overlay` or an observer is active."""
 
     @property
     def root(self) -> Znode:
@@ -245,17 +261,21 @@ class ZnodeTree:
         acl_bytes: int,
         ephemerals: dict[int, dict[bytes, None]],
         containers: dict[bytes, None],
+        ttls: dict[bytes, int],
+        has_active_quotas: bool,
     ) -> None:
         """Replace the contents of the tree with those of a snapshot."""
         assert self.overlay is None
         # Discard any partly applied command. The snapshot from the other node already includes it.
-        self.undo, self.is_recording, self.read = None, False, self.get
+        self.stop_undo()
         self._sentinel.children[b""] = root
         self.node_count = node_count
         self.data_bytes = data_bytes
         self.acl_bytes = acl_bytes
         self.ephemerals = ephemerals
         self.containers = containers
+        self.ttls = ttls
+        self.quotas.reset(has_active_quotas)
 
     # --- undo log and snapshot overlay ------------------------------------------------------------------
 
@@ -265,14 +285,26 @@ class ZnodeTree:
         self.is_recording, self.read = True, self._get_committed
 
     def stop_undo(self) -> None:
-        self.undo = None
-        self.is_recording, self.read = self.overlay is not None, self.get
+        self.undo, self.read = None, self.get
+        self._update_is_recording()
+
+    def add_observer(self, observer: Callable[[bytes, Znode], None]) -> None:
+        assert self.undo is None, "an observer must start between commands"
+        self.observers.append(observer)
+        self.is_recording = True
+
+    def remove_observer(self, observer: Callable[[bytes, Znode], None]) -> None:
+        self.observers = [other for other in self.observers if other is not observer]
+        self._update_is_recording()
+
+    def _update_is_recording(self) -> None:
+        self.is_recording = self.undo is not None or self.overlay is not None or len(self.observers) > 0
 
     def roll_back(self) -> Iterator[int]:
         """Undo all changes since `start_undo`, yielding the number of znodes that each step restored."""
         undo = self.undo
         assert undo is not None
-        for path_or_paths, deleted, parent, was_container in reversed(undo.edge_changes):
+        for path_or_paths, deleted, parent, was_container, ttl_ms in reversed(undo.edge_changes):
             paths = [path_or_paths] if isinstance(path_or_paths, bytes) else path_or_paths
             nodes = [deleted] if isinstance(deleted, Znode) else deleted
             name_offset = paths[0].rfind(b"/") + 1
@@ -283,6 +315,8 @@ class ZnodeTree:
                     self._attach(parent, path[name_offset:], nodes[index], path, ephemeral_owner(nodes[index]))
                     if was_container:
                         self.containers[path] = None
+                    if ttl_ms:
+                        self.ttls[path] = ttl_ms
             yield len(paths)
         for node, (data_buffer, stat, acl) in undo.preimages.values():
             node.data_buffer, node.stat, node.acl = data_buffer, stat, acl
@@ -302,6 +336,8 @@ class ZnodeTree:
             del children[path[name_offset:]]
             if self.containers:
                 self.containers.pop(path, None)
+            if self.ttls:
+                self.ttls.pop(path, None)
         if not children:
             parent.children = NO_CHILDREN
 
@@ -316,7 +352,7 @@ class ZnodeTree:
         """Stop saving preimages, and return the saved ones by path."""
         assert self.overlay is not None
         overlay, self.overlay = self.overlay, None
-        self.is_recording = self.undo is not None
+        self._update_is_recording()
         return overlay
 
     def save_root_preimage(self) -> None:
@@ -331,6 +367,8 @@ class ZnodeTree:
         undo = self.undo
         if undo is not None and path in undo.preimages:
             return
+        for observer in self.observers:
+            observer(path, node)
         preimage = (node.data_buffer, node.stat, node.acl)
         if undo is not None:
             undo.preimages[path] = node, preimage
@@ -351,7 +389,7 @@ class ZnodeTree:
         if identities is None or acl == OPEN_ACL:
             return False
         # The cost must be the same on every replica, so it assumes that the ACL is not cached.
-        self.acl_work += min(len(acl) // ACL_BYTES_PER_WORK_UNIT, WORK_PER_STEP)
+        self.extra_work += min(len(acl) // ACL_BYTES_PER_WORK_UNIT, WORK_PER_STEP)
         return not identities.allows(acl, permission)
 
     def create(
@@ -368,11 +406,11 @@ class ZnodeTree:
     ) -> Result:
         """Create a znode. The reply body is the created path, followed by the stat if `with_stat` is set (create2).
 
-        `acl` is `None` if the request's ACL was invalid.
+        `acl` is `None` if the request's ACL was invalid. May raise `UsageUnknown`.
         """
         slash = path.rfind(b"/")
         if (flags & ~3 and flags != CONTAINER) or slash < 0 or acl is None or len(path) > MAX_CREATE_PATH_BYTES:
-            return _create_error(path, flags, acl, zxid)
+            return _create_error(path, flags, acl, zxid, identities is not None)
         parent_path = path[:slash]
         parent = self._sentinel
         try:
@@ -400,6 +438,12 @@ class ZnodeTree:
             return error_result(ErrorCode.NODE_EXISTS, zxid)
         if owner:
             return error_result(ErrorCode.NO_CHILDREN_FOR_EPHEMERALS, zxid)
+        if self.quotas.root.children:
+            quotas = self.quotas.find(path)
+            if not self.quotas.allows(quotas, 1, len(data_buffer) - 4):
+                return error_result(ErrorCode.QUOTA_EXCEEDED, zxid)
+            self._add_usage(quotas, 1, len(data_buffer) - 4)
+            data_buffer = self.quotas.initial_data(path, data_buffer)
         # As in ZooKeeper, the number of creates saturates at its maximum, so sequence numbers never start over.
         cversion += 1 if creates < INT32_MAX else -1
         if cversion > INT32_MAX:
@@ -413,7 +457,7 @@ class ZnodeTree:
         if self.is_recording:
             self.save_preimage(parent_path, parent)
             if self.undo is not None:
-                self.undo.edge_changes.append((path, None, parent, False))
+                self.undo.edge_changes.append((path, None, parent, False, 0))
         self._attach(parent, name, Znode(data_buffer, stat, NO_CHILDREN, acl), path, new_owner)
         if flags == CONTAINER:
             self.containers[path] = None
@@ -421,6 +465,27 @@ class ZnodeTree:
         body = _INT.pack(len(path)) + path
         events = ((CREATED, path, acl), (CHILDREN_CHANGED, parent_path, parent.acl))
         return (_OK, zxid, body + stat if with_stat else body, events)
+
+    def create_ttl_node(
+        self,
+        path: bytes,
+        data_buffer: bytes,
+        acl: bytes | None,
+        flags: int,
+        ttl_ms: int,
+        zxid: int,
+        time_ms: int,
+        identities: Identities | None,
+    ) -> Result:
+        """Create a TTL node, like `create`. The reply body includes the stat."""
+        if flags not in (TTL, SEQUENTIAL_TTL) or not 0 < ttl_ms <= MAX_TTL_MS:
+            return error_result(ErrorCode.BAD_ARGUMENTS, zxid)
+        flags = SEQUENTIAL if flags == SEQUENTIAL_TTL else 0
+        result = self.create(path, data_buffer, acl, flags, 0, zxid, time_ms, True, identities)
+        if result[0] == _OK:
+            created_path = result[3][0][1]
+            self.ttls[created_path] = ttl_ms
+        return result
 
     def delete(self, path: bytes, expected_version: int, zxid: int, identities: Identities | None) -> Result:
         """Delete a znode that has no children. The reply body is empty."""
@@ -445,12 +510,14 @@ class ZnodeTree:
             return error_result(ErrorCode.BAD_VERSION, zxid)
         if num_children:
             return error_result(ErrorCode.NOT_EMPTY, zxid)
+        if self.quotas.root.children:
+            self._add_usage(self.quotas.find(path), -1, 4 - len(node.data_buffer))
         parent_path = parent_path or b"/"
         if self.is_recording:
             self.save_preimage(path, node)
             self.save_preimage(parent_path, parent)
             if self.undo is not None:
-                self.undo.edge_changes.append((path, node, parent, path in self.containers))
+                self.undo.edge_changes.append((path, node, parent, path in self.containers, self.ttls.get(path, 0)))
         self._detach(parent, name, path, owner)
         record_child_deletions(parent, 1, zxid)
         return (_OK, zxid, b"", ((DELETED, path, node.acl), (CHILDREN_CHANGED, parent_path, parent.acl)))
@@ -472,6 +539,21 @@ class ZnodeTree:
         _, _, _, _, _, cversion, _, _, _, num_children, pzxid = _unpack_stat(node.stat)
         return pzxid if num_children == 0 and cversion != 0 else None
 
+    def delete_ttl_node(self, path: bytes, mzxid: int, zxid: int, time_ms: int) -> Result:
+        """Delete the znode at `path` only if it is an expired TTL node whose last write is still `mzxid`."""
+        write = self.expired_write(path, time_ms)
+        if write is None or write[0] != mzxid:
+            return error_result(ErrorCode.BAD_VERSION, zxid)
+        return self.delete(path, -1, zxid, None)
+
+    def expired_write(self, path: bytes, time_ms: int) -> tuple[int, int] | None:
+        """Return the mzxid and mtime of a TTL node that has no children and is older than its TTL, or else `None`."""
+        node = self.get(path) if path in self.ttls else None
+        if node is None or node.children:
+            return None
+        _, mzxid, _, mtime, _, _, _, _, _, _, _ = _unpack_stat(node.stat)
+        return (mzxid, mtime) if time_ms - mtime > self.ttls[path] else None
+
     def set_data(
         self,
         path: bytes,
@@ -488,6 +570,13 @@ class ZnodeTree:
         if self.denies(identities, node, Permission.WRITE):
             return error_result(ErrorCode.NO_AUTH, zxid)
         czxid, _, ctime, _, version, cversion, aversion, owner, old_size, num_children, pzxid = _unpack_stat(node.stat)
+        quotas: list[Quota] | None = None
+        if self.quotas.root.children:
+            if subtree_of_stats(path) is not None:
+                data_buffer = node.data_buffer
+            quotas = self.quotas.find(path)
+            if not self.quotas.allows(quotas, 0, len(data_buffer) - 4 - old_size):
+                return error_result(ErrorCode.QUOTA_EXCEEDED, zxid)
         if expected_version != version and expected_version != -1:
             return error_result(ErrorCode.BAD_VERSION, zxid)
         version = version + 1 if 0 <= version < INT32_MAX else next_version(version)
@@ -498,6 +587,8 @@ class ZnodeTree:
         node.data_buffer = data_buffer
         node.stat = stat
         self.data_bytes += size - old_size
+        if quotas is not None and size != old_size:
+            self._add_usage(quotas, 0, size - old_size)
         return (_OK, zxid, stat, ((_DATA_CHANGED, path, node.acl),))
 
     def set_acl(
@@ -535,6 +626,23 @@ class ZnodeTree:
             return error_result(ErrorCode.BAD_VERSION, zxid)
         return (_OK, zxid, b"", _NO_EVENTS)
 
+    # --- usage of subtree quotas ------------------------------------------------------------------------
+
+    def _read_committed(self, path: bytes) -> Znode | None:
+        return self.get(path) if self.undo is None else self._get_committed(path)
+
+    def _add_usage(self, quotas: list[Quota], added_count: int, added_bytes: int) -> None:
+        self.quotas.add_usage(quotas, added_count, added_bytes)
+        self.extra_work += len(quotas)
+
+    def _replace_usage(self, path: bytes, node: Znode, data_buffer: bytes) -> None:
+        """Replace the data of a `zookeeper_stats` znode. Of its stat, only the data length changes."""
+        if self.is_recording:
+            self.save_preimage(path, node)
+        self.data_bytes += len(data_buffer) - len(node.data_buffer)
+        node.data_buffer = data_buffer
+        node.stat = node.stat[:52] + data_buffer[:4] + node.stat[56:]
+
     # --- linking and unlinking a child, for operations and for rollback ---------------------------------
 
     def _attach(self, parent: Znode, name: bytes, node: Znode, path: bytes, owner: int) -> None:
@@ -558,6 +666,8 @@ class ZnodeTree:
         self.data_bytes -= len(path) + len(node.data_buffer) - 4
         self.acl_bytes -= len(node.acl)
         self.containers.pop(path, None)
+        if self.ttls:
+            self.ttls.pop(path, None)
         if owner:
             session_paths = self.ephemerals[owner]
             del session_paths[path]
@@ -590,10 +700,11 @@ def _no_auth(path: bytes, zxid: int) -> Result:
     return error_result(ErrorCode.BAD_ARGUMENTS if b"\0" in path else ErrorCode.NO_AUTH, zxid)
 
 
-def _create_error(path: bytes, flags: int, acl: bytes | None, zxid: int) -> Result:
+def _create_error(path: bytes, flags: int, acl: bytes | None, zxid: int, has_ttl_nodes: bool) -> Result:
     if flags & ~3 and flags != CONTAINER:
-        # Flags 5 and 6 request a TTL node. ZooKeeper also rejects them unless they are enabled in its configuration.
-        return error_result(ErrorCode.UNIMPLEMENTED if flags in (5, 6) else ErrorCode.BAD_ARGUMENTS, zxid)
+        # Only createTTL may request a TTL node, and only from format 6 on.
+        is_unimplemented = flags in (TTL, SEQUENTIAL_TTL) and not has_ttl_nodes
+        return error_result(ErrorCode.UNIMPLEMENTED if is_unimplemented else ErrorCode.BAD_ARGUMENTS, zxid)
     if b"/" not in path or b"\0" in path or len(path) > MAX_CREATE_PATH_BYTES:
         return error_result(ErrorCode.BAD_ARGUMENTS, zxid)
     assert acl is None

@@ -121,6 +121,8 @@ class ObservedStore(SmallChunkStore):
             state_hash += crc32(_encode(session))
         for path in self.tree.containers:
             state_hash += crc32(path)
+        for path, ttl_ms in self.tree.ttls.items():
+            state_hash += crc32(path) + ttl_ms
         ephemeral_count = 0
         stack = [(b"", self.tree.root)]
         while stack:

@@ -83,11 +83,11 @@ def test_reaper_scans_all_containers_in_batches(writer: Writer) -> None:
     reaper = ContainerReaper()
     all_deletable: list[bytes] = []
     for now_ms in range(0, 3 * SCAN_INTERVAL_MS, 50):
-        deletable = reaper.find_deletable(writer.store, now_ms)
+        deletable = reaper.find_deletions(writer.store, now_ms, now_ms)
         assert len(deletable) <= SCAN_BATCH_SIZE
         assert not deletable or now_ms >= SCAN_INTERVAL_MS
         all_deletable += deletable
-    assert all_deletable == paths * 2
+    assert all_deletable == [*map(commands.delete_container, paths)] * 2
 
 
 def run(work: Callable[[Cluster, RawClient], Coroutine[None, None, None]]) -> None:

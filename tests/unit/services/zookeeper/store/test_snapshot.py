@@ -179,8 +179,8 @@ def test_malformed_chunk_leaves_store_unchanged(noise: bytes, chunk_index: int, 
 
 def test_unknown_format_is_rejected() -> None:
     """The format is checked before the other header fields are decoded."""
-    with pytest.raises(UnknownFormatError, match="the ZooKeeper snapshot has format 3"):
-        Store().restore().feed(msgspec.msgpack.encode((1, 3, "a zxid of another kind")))
+    with pytest.raises(UnknownFormatError, match="the ZooKeeper snapshot has format 4"):
+        Store().restore().feed(msgspec.msgpack.encode((1, 4, "a zxid of another kind")))
 
 
 def test_format_1_snapshot_without_containers_is_readable() -> None:

@@ -1,0 +1,51 @@
+"""Tests for getAllChildrenNumber and for the reporting of subtree quotas, through a client's connection."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.wire.zookeeper.errors import ErrorCode
+from quorate.wire.zookeeper.jute import pack_buffer
+from quorate.wire.zookeeper.protocol import AclEntry, Create, Op, pack_multi
+from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
+from tests.support.zookeeper.raw_client import RawClient
+
+
+def test_get_all_children_number() -> None:
+    async def main() -> None:
+        async with Cluster() as cluster:
+            store, raw = cluster.nodes[1].store, await RawClient.open(cluster.endpoints[0])
+
+            async def count(path: bytes) -> int:
+                code, body = await raw.call(1, Op.GET_ALL_CHILDREN_NUMBER, pack_buffer(path))
+                return code or int.from_bytes(body, "big")
+
+            store.cluster_format = ZOOKEEPER_ACL_FORMAT - 1
+            assert await count(b"/") == ErrorCode.UNIMPLEMENTED
+            store.cluster_format = ZOOKEEPER_ACL_FORMAT
+            unreadable = Create(b"/a/b", b"", (AclEntry(30, b"world", b"anyone"),))
+            items = (Create(b"/a", b""), unreadable, *(Create(b"/a/b/%d" % number, b"") for number in range(5_000)))
+            await raw.call(2, Op.MULTI, pack_multi(items))
+            assert [await count(path) for path in (b"/", b"/a", b"/a/b/0", b"/zookeeper")] == [5_005, 5_001, 0, 2]
+            assert (await count(b"/a/b"), await count(b"/missing")) == (ErrorCode.NO_AUTH, ErrorCode.NO_NODE)
+            assert not store.tree.observers
+
+    on_simulated_loop(main)
+
+
+def test_soft_limit_is_logged_and_counted(caplog: pytest.LogCaptureFixture) -> None:
+    async def main() -> None:
+        async with Cluster() as cluster:
+            cluster.nodes[1].store.cluster_format = ZOOKEEPER_ACL_FORMAT
+            raw = await RawClient.open(cluster.endpoints[0])
+            for name in (b"", b"/zookeeper_limits", b"/zookeeper_stats"):
+                await raw.call(1, Op.CREATE, Create(b"/zookeeper/quota/a" + name, b"count=0,bytes=-1").encode())
+            assert (await raw.call(2, Op.CREATE, Create(b"/a", b"").encode()))[0] == ErrorCode.OK
+            await asyncio.sleep(1)
+            assert cluster.nodes[1].frontend.stats()["soft_quota_violations"] == 1
+
+    on_simulated_loop(main)
+    assert caplog.text.count("quota on /a: the usage with it is 1, and the soft count limit is 0") == 1
