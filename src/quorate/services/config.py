@@ -45,6 +45,10 @@ class ServiceConfig:
         """Return the file of bearer tokens that the node loads for `ServiceContext.authenticate`, if there is one."""
         return None
 
+    def required_schemes(self) -> tuple[str, ...]:
+        """Return the authentication schemes of which the service requires one from each client, if there are any."""
+        return ()
+
     def password_file(self) -> Path | None:
         """Return the file of SASL users that the node loads for `ServiceContext.find_password`, if there is one."""
         return None

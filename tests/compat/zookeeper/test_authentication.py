@@ -15,7 +15,6 @@ from kazoo.security import CREATOR_ALL_ACL
 
 import quorate
 from tests.support.e2e.cluster import READY_TIMEOUT_S
-from tests.support.marks import thorough
 
 ZKCLI = Path("/usr/share/zookeeper/bin/zkCli.sh")
 
@@ -49,7 +48,7 @@ def test_kazoo_authenticates_with_sasl(sasl_server: str) -> None:
         assert [tuple(entry.id) for entry in bob.get_acls("/a")[0]] == [("sasl", "bob")]
 
 
-@thorough
+@pytest.mark.thorough
 @pytest.mark.skipif(not (ZKCLI.exists() and shutil.which("java")), reason="NOT TESTED WITH zkCli.sh: it is missing")
 @pytest.mark.parametrize("password", ["bob-password", "wrong"])
 def test_java_client_authenticates_with_sasl(sasl_server: str, tmp_path: Path, password: str) -> None:

@@ -15,7 +15,8 @@ from quorate.client.zookeeper.client import ZooKeeperClient, ZooKeeperTransactio
 from quorate.client.zookeeper.errors import NoNode, ZooKeeperError
 from quorate.net.http1.client import HttpClient
 from quorate.net.http1.messages import Request, text_response
-from quorate.security.principal import AuthMethod, Principal
+from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.security.principal import ANONYMOUS, AuthMethod, Principal
 from quorate.services.api import FrontendConfig
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.rpc.auth_interceptor import OPERATOR_REQUIRED_MESSAGE
@@ -23,7 +24,8 @@ from quorate.services.objects.audit import with_audit_log
 from quorate.services.objects.http import HttpListener
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
-from quorate.wire.zookeeper.protocol import Delete, Op
+from quorate.wire.zookeeper.jute import pack_buffer
+from quorate.wire.zookeeper.protocol import AclEntry, AuthPacket, Create, Delete, Op, pack_multi
 from tests.support.etcd.frontend_cluster import running_frontends
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
@@ -296,3 +298,24 @@ def test_zookeeper_writes_are_logged_once_when_rejected_or_followed_by_an_invali
         ("delete", "/large", "unknown: the connection ended"),
         ("delete", "/hidden", "unknown: the connection ended"),
     ]
+
+
+@pytest.mark.parametrize(
+    ("credentials", "user"), [(b"ann:secret", Principal("ann", AuthMethod.DIGEST)), (b"secret", ANONYMOUS)]
+)
+def test_zookeeper_log_names_the_claimed_user_and_always_has_denials(credentials: bytes, user: Principal) -> None:
+    sink = RecordingAuditSink(reads=True, writes=False)
+
+    async def scenario() -> None:
+        async with Cluster(audit=sink) as cluster:
+            cluster.nodes[1].store.cluster_format = ZOOKEEPER_ACL_FORMAT
+            raw = await RawClient.open(cluster.endpoints[0])
+            await raw.call(-4, Op.AUTH, AuthPacket(b"digest", credentials).encode())
+            await raw.call(1, Op.CREATE, Create(b"/a", b"", (AclEntry(31, b"ip", b"10.0.0.1"),)).encode())
+            await raw.call(2, Op.GET_ACL, pack_buffer(b"/a"))
+            await raw.call(3, Op.MULTI, pack_multi((Create(b"/b", b""), Create(b"/a/c", b""))))
+            await raw.call(4, Op.MULTI, pack_multi((Create(b"/a", b""),)))
+
+    on_simulated_loop(scenario)
+    assert sink.records == [("getACL", "/a", "no auth"), ("multi", ["create /b", "create /a/c"], "no auth")]
+    assert sink.principals == {user}

@@ -12,12 +12,13 @@ from typing import Final
 from quorate.cli.common.admin_client import NodeStatus
 from quorate.cli.common.cluster_status import ClusterView
 
-_CREDENTIALS: Final = frozenset({"certificate", "secret", "token", "login"})
+_CREDENTIALS: Final = frozenset({"certificate", "secret", "token", "authentication", "login"})
 _CONSEQUENCES: Final = MappingProxyType(
     {
         "certificate": "accepts connections without a certificate (see tls.client_ca, tls.ca and insecure)",
         "secret": "accepts peers without the cluster secret (see secret_file)",
         "token": "accepts callers without a token (see objects.token_file)",
+        "authentication": "serves clients that have not authenticated (see zookeeper.require_authentication)",
         "login": "accepts requests without credentials (see tls.ca and admin.operator_token_file)",
         "tls": "accepts unencrypted connections (see [tls] and insecure)",
         "loopback": "accepts unauthenticated connections from other machines (see [listen])",

@@ -297,7 +297,8 @@ def listener_protections(config: NodeConfig) -> dict[str, list[str]]:
     """Return what restricts access to each listener, so that `quorate status` can compare the nodes.
 
     The values are "loopback" (only this machine can connect), "tls" (plaintext is rejected), and the credentials that
-    are required: "certificate", "secret", "token", or for the admin listener "login" (a certificate or a token).
+    are required: "certificate", "secret", "token", "authentication" (within the service's protocol), or for the admin
+    listener "login" (a certificate or a token).
     """
     result = {}
     for name, address in config.listeners().items():
@@ -313,6 +314,8 @@ def listener_protections(config: NodeConfig) -> dict[str, list[str]]:
         else:
             applies["certificate"] = needs_tls and tls is not None and tls.client_ca is not None
             applies["token"] = name in SERVICES and config.service_configs[name].caller_token_file() is not None
+            schemes = config.service_configs[name].required_schemes() if name in SERVICES else ()
+            applies["authentication"] = bool(schemes) and "digest" not in schemes  # Any password gives a digest.
         result[name] = [protection for protection, is_set in applies.items() if is_set]
     return result
 
@@ -386,6 +389,8 @@ def make_config(
             target[name] = _parse_override(dotted_key, value) if isinstance(value, str) else value
     reader = _NodeConfigReader(tree, directory or Path())
     config = reader.read()
+    if config is not None:
+        reader.check_required_certificates(config)
     if config is None or reader.problems:
         raise ConfigError(source, reader.problems)
     return config
@@ -544,6 +549,13 @@ class _NodeConfigReader(SettingsReader):
             log,
             name,
         )
+
+    def check_required_certificates(self, config: NodeConfig) -> None:
+        """Report a service that requires client certificates although its listener never asks for one."""
+        for name, section in config.service_configs.items():
+            tls = config.tls_for(name)
+            if "x509" in section.required_schemes() and (tls is None or tls.client_ca is None):
+                self.report_missing("tls.client_ca", f"{name}.require_authentication lists x509, which needs it")
 
     def _check_unknown_keys(self, section: Mapping[str, Any], prefix: str = "") -> None:
         for name, value in section.items():

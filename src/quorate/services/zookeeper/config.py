@@ -53,6 +53,9 @@ class ZooKeeperConfig(ServiceConfig):
     ZooKeeper port.
     """
 
+    def required_schemes(self) -> tuple[str, ...]:
+        return self.require_authentication
+
     def password_file(self) -> Path | None:
         return self.sasl_users_file
 

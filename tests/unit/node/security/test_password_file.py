@@ -6,7 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from quorate.node.config.config import ConfigError, NodeConfig, config_to_dict, make_config, redacted_settings
+from quorate.node.config.config import (
+    ConfigError,
+    NodeConfig,
+    config_to_dict,
+    listener_protections,
+    make_config,
+    redacted_settings,
+)
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.password_file import PasswordFile
 
@@ -72,12 +79,19 @@ def test_reload_changes_and_revokes_passwords(tmp_path: Path) -> None:
         {"require_authentication": True},
         {"require_authentication": ["ip"]},
         {"require_authentication": ["sasl"]},
+        {"require_authentication": ["x509"]},
     ],
 )
 def test_invalid_authentication_setting_is_rejected(setting: dict[str, object]) -> None:
     with pytest.raises(ConfigError, match=next(iter(setting))) as raised:
         configure(**setting)
     assert "SECRET" not in str(raised.value)
+
+
+@pytest.mark.parametrize("schemes", [[], ["sasl"], ["sasl", "digest"]])
+def test_only_verified_schemes_count_as_a_protection(schemes: list[str]) -> None:
+    config = configure(require_authentication=schemes, sasl_users_file="users")
+    assert ("authentication" in listener_protections(config)["zookeeper"]) == (schemes == ["sasl"])
 
 
 def test_super_digest_is_kept_out_of_the_status() -> None:
