@@ -61,8 +61,8 @@ test: $(VENV)/.stamp-dev
 	exec $(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder -m 'not thorough' $(ARGS)
 
 .PHONY: thorough
-thorough: $(VENV)/.stamp-dev
-	@scripts/install-kubernetes.sh || echo "Kubernetes could not be installed, so its tests will be skipped." >&2
+thorough: $(VENV)/.stamp-thorough
+	@scripts/install-from-conda.sh || echo "A program could not be installed, so its tests will be skipped." >&2
 	$(BIN)/pytest -n 2 --dist loadfile -m 'thorough or hypothesis' --hypothesis-profile thorough $(ARGS)
 
 .PHONY: compile
@@ -187,6 +187,10 @@ $(VENV)/.stamp-dev: $(VENV)/.stamp-venv pyproject.toml
 	@$(BIN)/python scripts/install_with_uv.py --quiet --editable '.[dev]' || \
 		$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[dev]'
 	@touch $(VENV)/.stamp-run $@
+
+$(VENV)/.stamp-thorough: $(VENV)/.stamp-dev
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[thorough]'
+	@touch $@
 
 # Cache pytest's assertion rewriting once, so that the workers do not each repeat it.
 $(VENV)/.stamp-imported: $(VENV)/.stamp-dev

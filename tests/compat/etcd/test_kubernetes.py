@@ -16,7 +16,8 @@ from typing import Any
 import pytest
 
 from tests.support.e2e.cluster import Cluster, eventually
-from tests.support.e2e.kubernetes import TIMEOUT_S, ApiError, ApiServer, find_program
+from tests.support.e2e.conda_programs import find_program
+from tests.support.e2e.kubernetes import TIMEOUT_S, ApiError, ApiServer
 from tests.support.etcd.json_client import fetch
 from tests.support.fixtures.process_cluster import MakeCluster
 

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
 import secrets
-import shutil
 import ssl
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,25 +12,14 @@ from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any, Final
 
-import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from tests.support.e2e.cluster import PortReservation, eventually
-from tests.support.paths import ROOT
+from tests.support.e2e.conda_programs import find_program
 
-INSTALL_DIR: Final = ROOT / ".venv" / "kubernetes" / "bin"
-"""Where scripts/install-kubernetes.sh puts the programs."""
 TIMEOUT_S: Final = 300.0
 LOG_TAIL_CHARACTERS: Final = 6000
-
-
-def find_program(name: str) -> str:
-    """Return the path of a Kubernetes program, or skip the test."""
-    path = shutil.which(name, path=os.pathsep.join([str(INSTALL_DIR), *os.get_exec_path()]))
-    if path is None:
-        pytest.skip(f"NOT TESTED WITH KUBERNETES: put {name} 1.34 on the PATH, or run scripts/install-kubernetes.sh")
-    return path
 
 
 class ApiError(Exception):

@@ -1,0 +1,29 @@
+#!/usr/bin/env bash
+# Install the programs that Debian lacks from conda-forge, each into its own directory in .venv/conda:
+#
+#   kubernetes-server 1.34   kube-apiserver and kubeadm, for tests/compat/etcd/test_kubernetes.py
+#   vault 2.0                for tests/compat/zookeeper/test_vault.py
+#
+# `make thorough` runs this script. Without micromamba it installs nothing, and the tests use the programs on the PATH or
+# skip themselves.
+set -euo pipefail
+directory="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)/.venv/conda"
+
+install_package() {
+  local package=$1 version=$2 program=$3
+  local prefix="$directory/$package"
+  if [[ -x "$prefix/bin/$program" || "$("$program" --version 2>/dev/null || true)" == *" v$version."* ]]; then
+    return
+  fi
+  if ! command -v micromamba >/dev/null; then
+    echo "$package was not installed: install micromamba, or put $program $version on the PATH." >&2
+    return
+  fi
+  echo "Installing $package $version into $prefix ..."
+  micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "$package=$version"
+}
+
+status=0
+install_package kubernetes-server 1.34 kube-apiserver || status=$?
+install_package vault 2.0 vault || status=$?
+exit $status
