@@ -268,7 +268,7 @@ class Cluster:
         self,
         directory: Path,
         nodes: int = 3,
-        settings: Mapping[str, Mapping[str, int]] | None = None,
+        settings: Mapping[str, Any] | None = None,
         *,
         name: str = "tested",
         data_directories: Mapping[int, Path] | None = None,

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import re
 import struct
 
-from quorate.wire.zookeeper.jute import JuteReader
+from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.wire.zookeeper.protocol import (
     REPLY_HEADER,
     REQUEST_HEADER,
@@ -144,3 +146,19 @@ class RawClient:
 def data_of(record: bytes) -> bytes | None:
     """Return the data field of a getData reply."""
     return JuteReader(record).buffer("data")
+
+
+async def sasl_response(raw: RawClient, user: str = "bob", password: str = "bob-password", **changes: str) -> bytes:
+    """Request a DIGEST-MD5 challenge, and return a response record whose proof is consistent with `changes`."""
+    challenge = (await raw.call(1, Op.SASL, pack_buffer(b"")))[1][4:].decode()
+    fields = dict(re.findall(r'(\w+)="([^"]*)"', challenge))
+    fields |= {"username": user, "cnonce": "a,b", "nc": "00000001", "qop": "auth", "uri": "zookeeper/zk-sasl-md5"}
+    fields |= changes
+    a1 = hashlib.md5(f"{user}:{fields['realm']}:{password}".encode()).digest()
+    a1 += "".join(f":{fields[name]}" for name in ("nonce", "cnonce", "authzid") if name in fields).encode()
+    fields["digest-uri"] = fields.pop("uri")
+    a2 = f"AUTHENTICATE:{fields['digest-uri']}".encode()
+    middle = [fields[name] for name in ("nonce", "nc", "cnonce", "qop")]
+    proof = ":".join([hashlib.md5(a1).hexdigest(), *middle, hashlib.md5(a2).hexdigest()])
+    fields["response"] = hashlib.md5(proof.encode()).hexdigest()
+    return pack_buffer(",".join(f'{name}="{value}"' for name, value in fields.items()).encode())

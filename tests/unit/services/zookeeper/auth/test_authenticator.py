@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
-import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -16,7 +14,7 @@ from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.wire.zookeeper.protocol import AuthPacket, Op
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
-from tests.support.zookeeper.raw_client import RawClient
+from tests.support.zookeeper.raw_client import RawClient, sasl_response
 
 SUPER_DIGEST = "super:D/InIHSb7yEEbrWz8b9l71RjZJU="
 """The digest of `super:test`."""
@@ -36,22 +34,6 @@ async def connect(**settings: Any) -> AsyncIterator[tuple[Cluster, RawClient]]:
 async def who_am_i(raw: RawClient) -> list[tuple[bytes, bytes]]:
     reader = JuteReader((await raw.call(1, Op.WHO_AM_I))[1])
     return [(reader.string("scheme"), reader.string("user")) for _ in range(reader.int32("count"))]
-
-
-async def sasl_response(raw: RawClient, user: str = "bob", password: str = "bob-password", **changes: str) -> bytes:
-    """Request a challenge, and return the record with a response whose proof is consistent with `changes`."""
-    challenge = (await raw.call(1, Op.SASL, pack_buffer(b"")))[1][4:].decode()
-    fields = dict(re.findall(r'(\w+)="([^"]*)"', challenge))
-    fields |= {"username": user, "cnonce": "a,b", "nc": "00000001", "qop": "auth", "uri": "zookeeper/zk-sasl-md5"}
-    fields |= changes
-    a1 = hashlib.md5(f"{user}:{fields['realm']}:{password}".encode()).digest()
-    a1 += "".join(f":{fields[name]}" for name in ("nonce", "cnonce", "authzid") if name in fields).encode()
-    fields["digest-uri"] = fields.pop("uri")
-    a2 = f"AUTHENTICATE:{fields['digest-uri']}".encode()
-    middle = [fields[name] for name in ("nonce", "nc", "cnonce", "qop")]
-    proof = ":".join([hashlib.md5(a1).hexdigest(), *middle, hashlib.md5(a2).hexdigest()])
-    fields["response"] = hashlib.md5(proof.encode()).hexdigest()
-    return pack_buffer(",".join(f'{name}="{value}"' for name, value in fields.items()).encode())
 
 
 def test_only_the_right_password_gives_the_superuser() -> None:
