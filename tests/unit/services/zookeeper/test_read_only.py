@@ -8,8 +8,10 @@ import pytest
 
 from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.services.api import RejectReason
+from quorate.services.membership.commands import Add
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.protocol import PING_XID, ConnectRequest, Create, Op, PathAndWatch
+from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient, data_of
 from tests.unit.services.zookeeper.admin.test_four_letter import send_command
@@ -174,3 +176,41 @@ def test_local_sessions_are_limited_and_time_out_without_pings() -> None:
             assert cluster.nodes[1].frontend.read_only.session_count() == 1
 
     on_simulated_loop(work)
+
+
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
+def test_partitioned_leader_follower_and_learner_serve_reads_across_a_restart(protocol: str) -> None:
+    cluster = ZooKeeperCluster(spares=1, protocol=protocol)
+    cluster.start_all()
+    cluster.start(3)
+    cluster.change_membership(Add(0, 3, cluster.peer_address(3)))
+    links = [(node, peer) for node in range(4) for peer in range(node)]
+
+    async def write() -> None:
+        raw = await RawClient.open(endpoint_of(0))
+        await raw.call(1, Op.CREATE, Create(b"/a", b"value").encode())
+        await raw.call(2, Op.CLOSE_SESSION)
+
+    async def check(is_read_only: bool) -> None:
+        for node in range(4):
+            raw = await RawClient.dial(endpoint_of(node))
+            assert (await raw.handshake(NEW_SESSION)).read_only is is_read_only
+            _, record = await raw.call(1, Op.GET_DATA, PathAndWatch(b"/a", False).encode())
+            assert data_of(record) == b"value"
+
+    cluster.run(write())
+    cluster.pass_time(5)  # The idle group falls asleep.
+    for link in links:
+        cluster.partition(*link)
+    cluster.pass_time(10)  # A Raft or Paxos learner forgets its leader only when the link times out.
+    cluster.run(check(True))
+    for node in range(4):
+        cluster.lose_power(node)
+        cluster.start(node)
+    cluster.pass_time(5)
+    cluster.run(check(True))
+    for link in links:
+        cluster.heal(*link)
+    cluster.pass_time(10)
+    cluster.run(check(False))
+    cluster.close()
