@@ -120,9 +120,9 @@ MUTANTS: Final = (
         (
             Change(
                 _CONNECTION,
-                "reply_bytes = 84 + len(data_buffer)\n",
+                "reply_bytes = 84 + len(znode.data_buffer)\n",
                 """znode.acl += b"x"
-                        reply_bytes = 84 + len(data_buffer)
+                    reply_bytes = 84 + len(znode.data_buffer)
 """,
             ),
         ),

@@ -412,8 +412,7 @@ class Connection(asyncio.Protocol):
         max_frame_bytes = context.config.limits.max_request_bytes
         unpack_header_and_length = FRAME_HEADER_AND_PATH_LENGTH.unpack_from
         size = len(data)
-        offset = produced_bytes = count = 0
-        self.needed_bytes = 0
+        offset = produced_bytes = count = self.needed_bytes = 0
         while True:
             if size - offset >= 16:
                 length, xid, op, path_bytes = unpack_header_and_length(data, offset)
@@ -438,25 +437,21 @@ class Connection(asyncio.Protocol):
                     produced_bytes += 20
                 elif znode.acl != OPEN_ACL and not self.has_permission(znode.acl, Permission.READ):
                     produced_bytes += self._handle_local(xid, op, data[offset + 12 : end])
+                elif data[end - 1] and not context.watches.watch_data(data[offset + 16 : end - 1], self):
+                    self.reply(xid, ErrorCode.THROTTLED_OP)
                 else:
-                    if data[end - 1] and not context.watches.watch_data(data[offset + 16 : end - 1], self):
-                        self.reply(xid, ErrorCode.THROTTLED_OP)
-                    else:
-                        data_buffer = znode.data_buffer
-                        reply_bytes = 84 + len(data_buffer)
-                        append_output(REPLY_FRAME_HEADER.pack(reply_bytes, xid, zxid, 0))
-                        append_output(data_buffer)
-                        append_output(znode.stat)
-                        produced_bytes += reply_bytes
+                    reply_bytes = 84 + len(znode.data_buffer)
+                    append_output(REPLY_FRAME_HEADER.pack(reply_bytes, xid, zxid, 0))
+                    append_output(znode.data_buffer)
+                    append_output(znode.stat)
+                    produced_bytes += reply_bytes
             elif (op in WRITE_OPS or (op == 21 and self._supports_ttl_nodes())) and not self.local_session:
                 if len(in_flight) >= context.min_in_flight and not context.has_write_capacity(len(in_flight)):
                     self.pause_reasons |= PauseReason.PENDING_WRITES
                     break
                 write = PendingWrite(self, xid)
-                if self.audit is not None:
-                    write.audited = describe_request(self.audit, op, data[offset + 12 : end])
-                if self.prefix_identities is not self.identities:
-                    write.has_identities = self._add_identities_to_prefix()
+                if self.audit is not None or self.prefix_identities is not self.identities:
+                    self._prepare_write(write, op, data[offset + 12 : end])
                 in_flight.append(write)
                 write.command = command = self.command_prefix + data[offset + 8 : end]
                 context.commands.append(command)
@@ -488,13 +483,15 @@ class Connection(asyncio.Protocol):
         self.scheduler.schedule(self)
         return offset
 
-    def _add_identities_to_prefix(self) -> bool:
-        """Put the current identities into `command_prefix`. Return false if the cluster's format does not allow it."""
+    def _prepare_write(self, write: PendingWrite, op: int, record: bytes) -> None:
+        """Describe a write for the audit log, and put the current identities into `command_prefix` from format 6 on."""
+        if self.audit is not None:
+            write.audited = describe_request(self.audit, op, record)
         if self.context.group.format() < ZOOKEEPER_ACL_FORMAT:
-            return False
-        self.prefix_identities = self.identities
-        self.command_prefix = write_prefix(self.session, self.epoch, self.identities)
-        return True
+            write.has_identities = False
+        elif self.prefix_identities is not self.identities:
+            self.prefix_identities = self.identities
+            self.command_prefix = write_prefix(self.session, self.epoch, self.identities)
 
     def _supports_ttl_nodes(self) -> bool:
         return self.context.group.format() >= ZOOKEEPER_ACL_FORMAT

@@ -13,6 +13,7 @@ import ipaddress
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final
+from zlib import crc32
 
 from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.wire.zookeeper.protocol import OPEN_ACL_UNSAFE, pack_acl
@@ -89,7 +90,7 @@ class Identities:
         return isinstance(other, Identities) and self.encoded == other.encoded
 
     def __hash__(self) -> int:
-        return hash(self.encoded)
+        return crc32(self.encoded)
 
     def __repr__(self) -> str:
         return f"<Identities {[scheme for scheme, _ in self.pairs]}>"
