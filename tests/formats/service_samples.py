@@ -108,6 +108,8 @@ def zookeeper_commands(version: int) -> list[bytes]:
             write(Op.CREATE, Create(b"/zookeeper/quota/a/zookeeper_limits", b"countHardLimit=4").encode()),
             write(Op.MULTI, pack_multi((Create(b"/zookeeper/quota/a/zookeeper_stats", b""),))),
             write(Op.CREATE, Create(b"/a/over-quota", b"").encode()),
+            zookeeper.publish_config(0, b"server.1=a:3181:0:participant;a:2181\nversion=1"),
+            zookeeper.publish_config(0, b"version=2"),
         ]
     return samples
 
@@ -236,6 +238,8 @@ def cluster_commands(version: int) -> list[bytes]:
             cluster.SetReplicas(101, (4,)),
             cluster.DropGroup(1),
         ]
+    if version >= 6:
+        commands += [cluster.IncrementVersion(12), cluster.IncrementVersion(13)]
     return [cluster.encode(command) for command in commands]
 
 

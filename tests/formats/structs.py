@@ -406,6 +406,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     cluster_commands.SeedDirectory(records=[]),
     cluster_commands.CreateGroup(service="s1", protocol="s2", nodes=(3,), is_exclusive=False),
     cluster_commands.DropGroup(group=1),
+    cluster_commands.IncrementVersion(expected_version=1),
     cluster_commands.SetReplicas(group=1, nodes=(2,)),
     directory.ReplicaSet(nodes=(1,), replica_ids={2: 3}, version=4, reached_version=5),
     directory.GroupRecord(group=1, service="s2", protocol="s3", replica_set=directory.ReplicaSet((4,), {5: 6})),

@@ -671,11 +671,38 @@ class Member:
     """
 
 
+@dataclass(frozen=True, slots=True)
+class Membership:
+    """One version of the replicated membership."""
+
+    version: int
+    """This is 0 until the cluster has been formed."""
+    members: Sequence[Member]
+    voters: Sequence[NodeId]
+    """The members that vote in this version, without those that will be promoted automatically."""
+    is_changing: bool
+    """Whether some group has not adopted this version yet."""
+
+
+@dataclass(frozen=True, slots=True)
+class MembershipChanges:
+    """Several membership changes that a client requested together."""
+
+    version: int
+    """The version of the membership to change."""
+    add: Mapping[NodeId, str]
+    """The peer address of each new member."""
+    promote: Sequence[NodeId]
+    """The learners and new members that become voters."""
+    remove: Sequence[NodeId]
+
+
 class ClusterErrorCode(enum.Enum):
     """The reason why a membership change or a leadership transfer failed."""
 
     FORBIDDEN = "the change is not allowed for the current members"
     DANGEROUS = "the change would put the quorum at risk"
+    CONFLICT = "the membership has changed in the meantime"
     NOT_LEADER = "this node is not the leader"
     UNKNOWN = "the outcome of the change is unknown"
 
@@ -715,6 +742,10 @@ class ClusterAdmin(Protocol):
 
     def members(self) -> Sequence[Member]:
         """Return the members as this node knows them. Call `sync_members` first for an up-to-date list."""
+
+    def membership(self) -> Membership:
+        """Return `members` together with their version."""
+        ...
 
     async def sync_members(self) -> bool:
         """Wait until `members` reflects every change that was committed before this call.
@@ -758,6 +789,22 @@ class ClusterAdmin(Protocol):
 
         Raises:
             ClusterChangeError: The change was rejected, or its outcome is unknown.
+        """
+
+    def check_changes(self, changes: MembershipChanges) -> None:
+        """Run the safety checks of `apply_changes` that need no I/O.
+
+        Raises:
+            ClusterChangeError: One of the changes would be rejected.
+        """
+
+    async def apply_changes(self, changes: MembershipChanges) -> None:
+        """Check all changes, make them one at a time, and wait until every group has adopted them.
+
+        The version increases even if there are no changes. The cluster must have adopted format 6.
+
+        Raises:
+            ClusterChangeError: Nothing was changed, unless the code is `UNKNOWN`.
         """
 
     async def transfer_leadership(self, node: NodeId) -> None:

@@ -269,6 +269,9 @@ def test_backup_taken_under_load_restores_as_new_cluster(make_cluster: MakeClust
     assert {path for path in restored_tree if path not in original_tree} == set()
     restored_members = eventually(restored.members, "the restored node reports the members")
     assert restored_members["cluster_id"] not in (members["cluster_id"], "", None)
+    client = restored.client()
+    config = eventually(lambda: client.get("/zookeeper/config")[0], "the restored node publishes its members")
+    assert [line.split(":")[1] for line in config.decode().splitlines()[:-1]] == [node.peer.split(":")[1]]
 
     # A second restore into the same directory is rejected and changes nothing.
     node.stop()

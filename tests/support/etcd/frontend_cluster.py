@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.runtime.random_source import RandomSource
 from quorate.security.principal import Principal
-from quorate.services.api import ClusterChangeError, FrontendConfig, Member, RejectReason
+from quorate.services.api import ClusterChangeError, FrontendConfig, Member, Membership, MembershipChanges, RejectReason
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.frontend import EtcdFrontend
 from quorate.services.etcd.service import create_service
@@ -110,6 +110,15 @@ class FakeClusterAdmin:
 
     def members(self) -> list[Member]:
         return [*self._cluster.members.values()]
+
+    def membership(self) -> Membership:
+        raise NotImplementedError
+
+    def check_changes(self, changes: MembershipChanges) -> None:
+        raise NotImplementedError
+
+    async def apply_changes(self, changes: MembershipChanges) -> None:
+        raise NotImplementedError
 
     async def sync_members(self) -> bool:
         return self._cluster.leader is not None

@@ -10,6 +10,7 @@ from quorate.consensus.api.replica import NodeId
 from quorate.net.peer.handshake_messages import HandshakeError
 from quorate.net.peer.probe import probe
 from quorate.node.admin.api import AdministeredNode
+from quorate.node.admin.change_sequence import ChangeSequence
 from quorate.node.admin.operations import (
     PROBE_TIMEOUT_S,
     AdminOperations,
@@ -21,7 +22,7 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.security.authorizer import Authorizer
 from quorate.security.principal import Principal
-from quorate.services.api import ClusterChangeError, ClusterErrorCode, Member
+from quorate.services.api import ClusterChangeError, ClusterErrorCode, Member, Membership, MembershipChanges
 from quorate.services.membership.commands import Add, Promote, Remove
 from quorate.services.membership.safety_check import Transfer, assess_change
 
@@ -61,6 +62,10 @@ class ClusterApi:
             for member in self._node.members.members.values()
         ]
 
+    def membership(self) -> Membership:
+        store = self._node.members
+        return Membership(store.version, self.members(), store.voters, bool(store.pending_groups()))
+
     async def sync_members(self) -> bool:
         await self._operations.wait_for_bootstrap()
         return bool(self._node.members.version) and await wait_until_caught_up(self._group_by_id(CLUSTER_GROUP))
@@ -77,11 +82,18 @@ class ClusterApi:
     async def remove(self, node: NodeId) -> None:
         await self._change_membership(Remove(0, node))
 
+    def check_changes(self, changes: MembershipChanges) -> None:
+        ChangeSequence(self._node, changes).check()
+
+    async def apply_changes(self, changes: MembershipChanges) -> None:
+        await ChangeSequence(self._node, changes).run(self._change_membership)
+
     async def _change_membership(self, change: Add | Promote | Remove) -> None:
         operations = self._operations
         try:
             result = await operations.change_membership(change, wait_timeout_s=CHANGE_WAIT_TIMEOUT_S)
-            if isinstance(change, Remove) and result.rejection is not None and result.verdict.after.spare == 0:
+            is_rejected = result.rejection is not None and not result.is_outcome_unknown
+            if isinstance(change, Remove) and is_rejected and result.verdict.after.spare == 0:
                 # etcd allows removing one of three members while the others are healthy, and its manual replaces a
                 # member that way.
                 result = await operations.change_membership(change, force=True)

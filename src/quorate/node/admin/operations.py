@@ -158,7 +158,7 @@ class AdminOperations:
         change = msgspec.structs.replace(change, expected_version=change.expected_version or node.members.version)
         lines = list(verdict.lines)
         if rejection is None and isinstance(change, Add):
-            rejection, notes = await self._probe_new_node(change)
+            rejection, notes = await self.probe_new_node(change)
             lines += notes
         version, is_outcome_unknown = node.members.version, False
         if rejection is None and not dry_run:
@@ -190,10 +190,11 @@ class AdminOperations:
                 return verdict
             await asyncio.sleep(0.1)
 
-    async def _probe_new_node(self, change: Add) -> tuple[str | None, list[str]]:
+    async def probe_new_node(self, change: Add) -> tuple[str | None, list[str]]:
         """Probe the address of the node to be added.
 
-        Return the reason to reject it, if any, and notes for the operator.
+        Return the reason to reject it, if any, and notes for the operator. There is a note only if the node is not
+        reachable.
         """
         local = self._node.local_identity()
         try:

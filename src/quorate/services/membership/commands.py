@@ -88,6 +88,12 @@ class Swap(Command, frozen=True, tag="Swap"):
     node: int
 
 
+class IncrementVersion(Command, frozen=True, tag="IncrementVersion"):
+    """Starts a new version with the same members, which invalidates the commands that expect the previous one."""
+
+    expected_version: int
+
+
 class BindIncarnation(Command, frozen=True, tag="Bind"):
     """Records the incarnation of a learner that has joined for the first time or with a new data directory."""
 
@@ -183,6 +189,7 @@ AnyCommand: TypeAlias = (
     | Promote
     | Remove
     | Swap
+    | IncrementVersion
     | BindIncarnation
     | Resync
     | UpdateAddresses

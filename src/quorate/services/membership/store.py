@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.registry import PROTOCOLS
 from quorate.runtime import format_version
-from quorate.runtime.format_version import DIRECTORY_FORMAT
+from quorate.runtime.format_version import DIRECTORY_FORMAT, ZOOKEEPER_ACL_FORMAT
 from quorate.services.api import SnapshotChunks
 from quorate.services.common.snapshot_loaders import BlobLoader
 from quorate.services.membership.addresses import normalize_address
@@ -39,6 +39,7 @@ from quorate.services.membership.commands import (
     CreateGroup,
     DropGroup,
     FormCluster,
+    IncrementVersion,
     Member,
     Promote,
     Recover,
@@ -136,6 +137,7 @@ class ClusterStore:
             Promote: self._promote,
             Remove: self._remove,
             Swap: self._swap,
+            IncrementVersion: self._keep_members,
             BindIncarnation: self._bind,
             Resync: self._resync,
             UpdateAddresses: self._update_addresses,
@@ -409,6 +411,13 @@ class ClusterStore:
         self._remove_member(member)
         if reinstated is not None:
             self._reinstate(reinstated)
+        self._increment_version()
+
+    def _keep_members(self, command: IncrementVersion) -> None:
+        if self.cluster_format < ZOOKEEPER_ACL_FORMAT:
+            raise InvalidChangeError(f"this command needs format {ZOOKEEPER_ACL_FORMAT}, not {self.cluster_format}")
+        self._check_version(command.expected_version)
+        self._check_no_pending_change()
         self._increment_version()
 
     # --- the group directory -----------------------------------------------------------------

@@ -52,6 +52,10 @@ class ZooKeeperConfig(ServiceConfig):
     and `isro` are always allowed. Without `conf`, the `quorate` command cannot find the admin listener through the
     ZooKeeper port.
     """
+    reconfig_enabled: bool = False
+    """Whether clients may change the cluster's members with `reconfig` (ZooKeeper's `reconfigEnabled`). They also need
+    write permission on `/zookeeper/config`, which by default only the superuser has.
+    """
 
     def required_schemes(self) -> tuple[str, ...]:
         return self.require_authentication

@@ -33,6 +33,8 @@ from quorate.services.zookeeper.admin.browse import ZnodeBrowser
 from quorate.services.zookeeper.auth.authenticator import AuthPolicy
 from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.read_only import ReadOnlyMode
+from quorate.services.zookeeper.reconfig.handler import ReconfigHandler
+from quorate.services.zookeeper.reconfig.publisher import ConfigPublisher
 from quorate.services.zookeeper.server import quota
 from quorate.services.zookeeper.server.audit import multi_error
 from quorate.services.zookeeper.server.connection import (
@@ -55,7 +57,7 @@ from quorate.services.zookeeper.store.permissions import OPEN_ACL, Permission
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.tree import EventItem, Result
 from quorate.wire.zookeeper.errors import ErrorCode
-from quorate.wire.zookeeper.protocol import ConnectRequest
+from quorate.wire.zookeeper.protocol import ConnectRequest, ReconfigRequest
 
 REJECTION_CODES: Final[Mapping[RejectReason, ErrorCode | None]] = MappingProxyType(
     {
@@ -101,6 +103,12 @@ class ZooKeeperFrontend:
         self.expiry = self.sessions.expiry
         self.read_only = ReadOnlyMode(self.context, self.connections, settings)
         self.container_reaper = ContainerReaper()
+        self._publisher: ConfigPublisher | None = None
+        if config.cluster is not None:
+            self._publisher = ConfigPublisher(
+                store, group, config.cluster, config.host, lambda command: self._writes.submit_now([command], [None])
+            )
+        self._reconfig = ReconfigHandler(self.context, self._publisher, settings.reconfig_enabled)
         self.opened_ms = 0
         """When the frontend began to accept connections."""
         self.listener = Listener(
@@ -119,6 +127,9 @@ class ZooKeeperFrontend:
 
     async def stop(self) -> None:
         self.listener.close()
+        if self._publisher is not None:
+            self._publisher.stop()
+        await self._reconfig.stop()
         for connection in list(self.connections):
             connection.close()
         self.scheduler.run()
@@ -131,6 +142,8 @@ class ZooKeeperFrontend:
             self._log_quota_violation(*self.store.tree.quotas.last_violation)
         if self.expiry.is_tracking():
             self._reap_containers(now_ms)
+        if self._publisher is not None:
+            self._publisher.tick(now_ms)
         self.connections.abort_overdue(now_ms)
         self.sessions.check_limits(now_ms)
         self.read_only.tick(now_ms)
@@ -334,6 +347,9 @@ class ZooKeeperFrontend:
     def open_session(self, connection: Connection, request: ConnectRequest) -> None:
         if not self.read_only.handle_connect(connection, request):
             self.sessions.open_session(connection, request)
+
+    def start_reconfig(self, connection: Connection, xid: int, request: ReconfigRequest) -> None:
+        self._reconfig.start(connection, xid, request)
 
     def run_four_letter_command(self, request: bytes) -> Iterator[bytes] | None:
         server = four_letter.ServerView(

@@ -387,6 +387,22 @@ class AuthPacket(msgspec.Struct, frozen=True):
         return cls(scheme, reader.buffer("auth"), auth_type)
 
 
+class ReconfigRequest(msgspec.Struct, frozen=True):
+    """A ZooKeeper reconfig request. Each list of servers is separated by commas."""
+
+    joining: bytes | None
+    leaving: bytes | None
+    new_members: bytes | None
+    """The complete new configuration. If it is set, `joining` and `leaving` are ignored."""
+    from_version: int
+    """The version of the configuration to change, or -1 for any."""
+
+    @classmethod
+    def decode(cls, reader: JuteReader) -> ReconfigRequest:
+        joining, leaving = reader.buffer("joiningServers"), reader.buffer("leavingServers")
+        return cls(joining, leaving, reader.buffer("newMembers"), reader.int64("curConfigId"))
+
+
 class PathAndMode(msgspec.Struct, frozen=True):
     """A ZooKeeper addWatch, checkWatches or removeWatches request: a path and a watch mode.
 

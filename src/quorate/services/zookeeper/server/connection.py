@@ -41,7 +41,7 @@ from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, OPEN_ACL
 from quorate.services.zookeeper.store.tree import StoreBusy
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
-from quorate.wire.zookeeper.protocol import PING_XID, AuthPacket, ConnectRequest, ConnectResponse, Op
+from quorate.wire.zookeeper.protocol import PING_XID, AuthPacket, ConnectRequest, ConnectResponse, Op, ReconfigRequest
 
 FRAME_HEADER: Final = Struct(">iii")
 """Length, xid, operation."""
@@ -51,6 +51,7 @@ REPLY_FRAME_HEADER: Final = Struct(">iiqi")
 """Length, xid, zxid, error."""
 REPLY_HEADER_BYTES: Final = 16
 AUTHENTICATION_OPS: Final = frozenset((int(Op.AUTH), int(Op.SASL)))
+PING_FRAME: Final = FRAME_HEADER.pack(8, PING_XID, 11)
 
 MIN_CONNECT_BYTES: Final = 28
 MAX_CONNECT_BYTES: Final = 256
@@ -100,6 +101,8 @@ class PauseReason:
     """The next request reads data that a partly applied command is changing."""
     BUILDING_REPLY: Final = 128
     """A reply is being built in steps. Nothing is flushed until it is complete."""
+    RECONFIG: Final = 256
+    """A reconfig is in progress. It can take longer than a client waits for a ping, so pings are still answered."""
 
 
 class PendingWrite:
@@ -134,6 +137,9 @@ class ConnectionHost(Protocol):
 
     def open_session(self, connection: Connection, request: ConnectRequest) -> None:
         """Create or attach the session named in a connect request."""
+
+    def start_reconfig(self, connection: Connection, xid: int, request: ReconfigRequest) -> None:
+        """Start a reconfig request, which ends with `Connection.finish_reconfig` or by closing the connection."""
 
     def run_four_letter_command(self, request: bytes) -> Iterator[bytes] | None:
         """Return the chunks of a four-letter command's output, or None if its argument has not arrived yet."""
@@ -289,6 +295,8 @@ class Connection(asyncio.Protocol):
         backlog = self.backlog
         if backlog or self.pause_reasons:
             backlog += data
+            if self.pause_reasons & PauseReason.RECONFIG:
+                self._handle_leading_pings()
             if len(backlog) > MAX_BACKLOG_BYTES:
                 self._update_buffered_bytes(self.unsent_bytes, len(backlog))
             if self.pause_reasons or len(backlog) < self.needed_bytes:
@@ -506,6 +514,12 @@ class Connection(asyncio.Protocol):
             self.pause_reasons |= PauseReason.CLOSING
             self.fail("pings", f"has {self.pending_pings} unanswered pings, which is too many")
 
+    def _handle_leading_pings(self) -> None:
+        while self.state is ConnectionState.OPEN and self.backlog.startswith(PING_FRAME):
+            del self.backlog[: len(PING_FRAME)]
+            self._ping()
+            self.scheduler.schedule(self)
+
     def _handle_incomplete_frame(self, data: bytes, offset: int) -> None:
         """Record how many bytes an incomplete frame needs, or abort the connection if its length is invalid."""
         if len(data) - offset < 4:
@@ -694,6 +708,19 @@ class Connection(asyncio.Protocol):
             self.unpause(PauseReason.SYNC_OR_CONNECT)
         elif self.state is ConnectionState.OPEN:
             self.fail("sync", "requested a sync, but no leader confirmed the read index")
+
+    def reconfig(self, xid: int, request: ReconfigRequest) -> None:
+        """Start a reconfig. Later requests are not parsed until it has finished."""
+        self.pause_reasons |= PauseReason.RECONFIG
+        self.host.start_reconfig(self, xid, request)
+
+    def finish_reconfig(self, xid: int, code: int, body: bytes) -> None:
+        if self.state is ConnectionState.OPEN:
+            self.reply(xid, code, body)
+            self.unpause(PauseReason.RECONFIG)
+        else:
+            # The session may have moved after the change began, and SESSION_MOVED would claim that nothing changed.
+            self.close()
 
     def reject_write(self, write: PendingWrite, code: int) -> None:
         """Fail a write with `code`. If earlier writes are still in flight, the reply is held until they complete."""

@@ -37,6 +37,7 @@ from quorate.wire.zookeeper.protocol import (
     Op,
     PathAndMode,
     PathAndWatch,
+    ReconfigRequest,
     SetWatches,
     WatcherEvent,
     pack_acl,
@@ -88,6 +89,9 @@ class ClientConnection(Protocol):
 
     def sync(self, xid: int, body: bytes) -> None:
         """Respond once this node has applied all writes that were committed before the call."""
+
+    def reconfig(self, xid: int, request: ReconfigRequest) -> None:
+        """Change the cluster's members, and respond once the change is in effect."""
 
     def fail(self, kind: str, reason: str) -> None:
         """Log the reason and abort the connection."""
@@ -257,6 +261,10 @@ def _build_parts(parts: list[bytes | Steps[bytes]]) -> Steps[ReplyParts]:
     return tuple(record)
 
 
+def _reconfig(connection: ClientConnection, xid: int, reader: JuteReader) -> None:
+    connection.reconfig(xid, ReconfigRequest.decode(reader))
+
+
 def _sync(connection: ClientConnection, xid: int, reader: JuteReader) -> None:
     connection.sync(xid, pack_buffer(reader.string("path")))
 
@@ -402,6 +410,7 @@ LOCAL_HANDLERS: Final[Mapping[int, Handler]] = MappingProxyType(
             Op.GET_CHILDREN: _get_children,
             Op.GET_CHILDREN2: _get_children2,
             Op.SYNC: _sync,
+            Op.RECONFIG: _reconfig,
             Op.MULTI_READ: _multi_read,
             Op.ADD_WATCH: _add_watch,
             Op.CHECK_WATCHES: _check_watches,

@@ -30,6 +30,8 @@ DELETE_TTL_NODE: Final = -105
 """Deletes a TTL node that has expired on the leader. This is not a ZooKeeper operation."""
 WITH_IDENTITIES: Final = -110
 """Marks a header that is followed by a buffer with `Identities.encoded`, and then by the real operation."""
+PUBLISH_CONFIG: Final = -116
+"""Replaces the data of `/zookeeper/config`. This is not a ZooKeeper operation."""
 
 SESSION_OPENED: Final = 100
 SESSION_ENDED: Final = 101
@@ -112,6 +114,14 @@ def delete_ttl_node(path: bytes, mzxid: int) -> bytes:
     It fails with BAD_VERSION if the znode has changed or has a child, or if the TTL has not passed in the log's time.
     """
     return COMMAND_HEADER.pack(0, 0, DELETE_TTL_NODE) + pack_buffer(path) + mzxid.to_bytes(8, "big")
+
+
+def publish_config(expected_mzxid: int, data: bytes) -> bytes:
+    """Encode a command that replaces the data of `/zookeeper/config`. The command belongs to no session.
+
+    It fails with BAD_VERSION unless the znode was last modified at `expected_mzxid`.
+    """
+    return COMMAND_HEADER.pack(0, 0, PUBLISH_CONFIG) + expected_mzxid.to_bytes(8, "big") + pack_buffer(data)
 
 
 def pack_session_reply(timeout_ms: int, epoch: int) -> bytes:

@@ -35,6 +35,7 @@ from quorate.services.zookeeper.store.commands import (
     COMMAND_HEADER,
     DELETE_TTL_NODE,
     EXPIRE,
+    PUBLISH_CONFIG,
     SESSION_ENDED,
     SESSION_OPENED,
     WITH_IDENTITIES,
@@ -43,6 +44,7 @@ from quorate.services.zookeeper.store.commands import (
     read_operation,
     session_event,
 )
+from quorate.services.zookeeper.store.config_znode import clear_config, write_config
 from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_APPLY
 from quorate.services.zookeeper.store.multi import EventBatch, apply_multi, parse_multi
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Identities
@@ -206,7 +208,7 @@ class Store:
         Bodies come from clients and are not checked.
         """
         known_ops = {*self._handlers, *self._incremental_handlers, Op.CREATE_SESSION, ATTACH, Op.DELETE_CONTAINER}
-        known_ops.add(DELETE_TTL_NODE)
+        known_ops |= {DELETE_TTL_NODE, PUBLISH_CONFIG}
         for command in commands:
             try:
                 op, _ = read_operation(command)
@@ -387,6 +389,8 @@ class Store:
                 password = reader.buffer("password")
                 timeout_ms = reader.int32("timeout")
                 return self._attach(session_id, password, timeout_ms, reader.int32("owner"), zxid)
+            if op == PUBLISH_CONFIG and self.cluster_format >= format_version.ZOOKEEPER_ACL_FORMAT:
+                return write_config(self.tree, reader.int64("mzxid"), reader.string("data"), zxid, self.time_ms)
             if op == Op.DELETE_CONTAINER:
                 return self.tree.delete_container(reader.string("path"), zxid)
             if op == DELETE_TTL_NODE and self.cluster_format >= format_version.ZOOKEEPER_ACL_FORMAT:
@@ -457,11 +461,12 @@ class Store:
         self.time_ms = state.time_ms
 
     def prepare_restore(self, revision_bump: int) -> None:
-        """Advance the zxid by `revision_bump` and expire every session. Do nothing if `revision_bump` is 0.
+        """Empty `/zookeeper/config`. Unless `revision_bump` is 0, advance the zxid by it and expire every session.
 
         Expiry is ZooKeeper's only way to make a client read the state again. A session that resumed would get no events
         for the changes that were rolled back, and would believe that it still owns lost ephemeral znodes.
         """
+        clear_config(self.tree, self.zxid, time_ms=self.time_ms)
         if not revision_bump:
             return
         self.zxid += revision_bump

@@ -1,0 +1,177 @@
+"""Carries out a request for several membership changes, such as ZooKeeper's `reconfig`, as a sequence of single ones.
+
+The cluster makes one change at a time, so the sequence is not atomic. Three rules keep it predictable:
+
+- The whole sequence is first run through the safety check on a copy of the membership, and new nodes are probed.
+- The first change is conditional on the version that the caller saw, so only one of two concurrent sequences starts.
+- A sequence that stops after its first change reports an unknown outcome, because an error would mean that nothing
+  has changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeAlias
+
+from msgspec.structs import replace
+
+from quorate.node.admin.api import AdministeredNode
+from quorate.node.admin.operations import AdminOperations
+from quorate.node.config.address import parse_address, unreachable_reason
+from quorate.node.config.protocols import fixed_membership_reason
+from quorate.services.api import ClusterChangeError, ClusterErrorCode, MembershipChanges
+from quorate.services.membership.commands import Add, BindIncarnation, IncrementVersion, Promote, Remove, VersionReached
+from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
+from quorate.services.membership.safety_check import assess_change
+from quorate.services.membership.store import ClusterStore
+
+STEP_TIMEOUT_S: Final = 60.0
+"""How long a sequence waits for one change to take effect. A promotion waits until the node has all the data."""
+JOIN_TIMEOUT_S: Final = 5.0
+"""How long a sequence waits for a running learner to join. Joining changes the version that the caller receives."""
+POLL_INTERVAL_S: Final = 0.05
+
+Step: TypeAlias = Add | Promote | Remove
+
+
+class ChangeSequence:
+    """The single membership changes that make up one `MembershipChanges` request, in a safe order."""
+
+    def __init__(self, node: AdministeredNode, changes: MembershipChanges) -> None:
+        self._node = node
+        self._version = changes.version
+        self._steps = self._order_steps(changes)
+        self._roles = _roles(node.members)
+        """Whether each member votes, after the steps that were committed so far."""
+
+    def _order_steps(self, changes: MembershipChanges) -> list[Step]:
+        """Return the steps. Voters join before others leave, and this node leaves last, because it then stops."""
+        voters, connected = self._node.members.voters, self._node.peer_status.connected_nodes()
+        this_node = self._node.config.node
+        leaving = sorted(changes.remove, key=lambda node: (node == this_node, node in connected, node))
+        early = [node for node in leaving if node not in voters and node != this_node]
+        steps: list[Step] = [Promote(0, node) for node in changes.promote if node not in changes.add]
+        steps += [Remove(0, node) for node in early]
+        for node, address in changes.add.items():
+            steps.append(Add(0, node, address))
+            if node in changes.promote:
+                steps.append(Promote(0, node))
+        return steps + [Remove(0, node) for node in leaving if node not in early]
+
+    # --- validation --------------------------------------------------------------------------
+
+    def check(self) -> None:
+        """Raise `ClusterChangeError` if any step would be rejected, assuming that new nodes join and catch up."""
+        node = self._node
+        if (reason := fixed_membership_reason(node.local_identity().protocol)) is not None:
+            raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, reason)
+        self._check_version()
+        state = ClusterStore.deserialize(node.members.serialize(), node.members.cluster_format)
+        reachable = set(node.peer_status.connected_nodes())
+        for step in self._steps:
+            if isinstance(step, Promote) and step.node not in reachable:
+                raise ClusterChangeError(ClusterErrorCode.DANGEROUS, f"node {step.node} cannot be reached")
+            verdict = assess_change(state, step, reachable, dict.fromkeys(reachable, 0))
+            if verdict.problem is not None:
+                raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, verdict.problem)
+            # `ClusterApi` allows a removal that leaves no spare voter.
+            if verdict.danger is not None and not (isinstance(step, Remove) and verdict.after.spare == 0):
+                raise ClusterChangeError(ClusterErrorCode.DANGEROUS, verdict.danger)
+            state.execute(step)
+            if isinstance(step, Add):
+                if (reason := unreachable_reason(parse_address(step.address))) is not None:
+                    raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, f"{step.address}: {reason}")
+                state.execute(BindIncarnation(step.node, f"new-{step.node}", step.address, ""))
+                reachable.add(step.node)
+            for group in state.groups:
+                state.execute(VersionReached(group, state.version))
+
+    def _check_version(self) -> None:
+        if (version := self._node.members.version) != self._version:
+            raise ClusterChangeError(
+                ClusterErrorCode.CONFLICT, f"the membership is at version {version}, not {self._version}"
+            )
+
+    async def _probe_new_nodes(self) -> set[int]:
+        """Return the new nodes that are running. Raise if one cannot join, or should vote but is not running."""
+        running = set()
+        for step in self._steps:
+            if isinstance(step, Add):
+                rejection, notes = await AdminOperations(self._node).probe_new_node(step)
+                if rejection is not None:
+                    raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, rejection)
+                if not notes:
+                    running.add(step.node)
+                elif Promote(0, step.node) in self._steps:
+                    raise ClusterChangeError(ClusterErrorCode.DANGEROUS, notes[0])
+        return running
+
+    # --- execution ---------------------------------------------------------------------------
+
+    async def run(self, submit: Callable[[Step], Awaitable[None]]) -> None:
+        """Validate the steps, pass each to `submit`, and return once every group has adopted the last one."""
+        self.check()
+        running = await self._probe_new_nodes()
+        members = self._node.members
+        try:
+            await (submit(replace(self._steps[0], expected_version=self._version)) if self._steps else self._renew())
+        except ClusterChangeError as error:
+            if error.code is not ClusterErrorCode.UNKNOWN:
+                self._check_version()
+            raise
+        for index, step in enumerate(self._steps):
+            if index:
+                await self._submit_later_step(step, submit)
+            if isinstance(step, Remove):
+                del self._roles[step.node]
+            else:
+                self._roles[step.node] = isinstance(step, Promote)
+        await _wait_until(
+            lambda: all((member := members.member(node)) and member.client_addresses for node in running),
+            JOIN_TIMEOUT_S,
+        )
+        if not await _wait_until(lambda: not members.pending_groups(), STEP_TIMEOUT_S):
+            raise ClusterChangeError(ClusterErrorCode.UNKNOWN, "the change is committed, but is still in progress")
+        self._check_roles()
+
+    async def _renew(self) -> None:
+        """Use up the version, so that a request that changes no member also excludes concurrent requests."""
+        assert self._node.cluster_frontend is not None
+        try:
+            result = await self._node.cluster_frontend.submit(IncrementVersion(self._version))
+        except (ChangeRejectedError, OutcomeUnknownError) as error:
+            raise ClusterChangeError(ClusterErrorCode.UNKNOWN, str(error)) from error
+        if result.problem is not None:
+            raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, result.problem)
+
+    async def _submit_later_step(self, step: Step, submit: Callable[[Step], Awaitable[None]]) -> None:
+        """Submit a step, and retry while the previous one is in progress or a new node is still catching up."""
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + STEP_TIMEOUT_S
+        while True:
+            # A node that joins changes the version too, so compare the members instead.
+            self._check_roles()
+            try:
+                return await submit(replace(step, expected_version=self._node.members.version))
+            except ClusterChangeError as error:
+                if error.code is ClusterErrorCode.UNKNOWN or loop.time() >= deadline_s:
+                    message = f"only some of the changes were made: {error}"
+                    raise ClusterChangeError(ClusterErrorCode.UNKNOWN, message) from error
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _check_roles(self) -> None:
+        if _roles(self._node.members) != self._roles:
+            raise ClusterChangeError(ClusterErrorCode.UNKNOWN, "another membership change interrupted this one")
+
+
+def _roles(store: ClusterStore) -> dict[int, bool]:
+    return {node: member.voter for node, member in store.members.items()}
+
+
+async def _wait_until(condition: Callable[[], bool], timeout_s: float) -> bool:
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + timeout_s
+    while not condition() and loop.time() < deadline_s:  # noqa: ASYNC110
+        await asyncio.sleep(POLL_INTERVAL_S)
+    return condition()

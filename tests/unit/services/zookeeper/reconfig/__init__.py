@@ -1,0 +1,1 @@
+"""Tests for ZooKeeper's dynamic reconfiguration."""
