@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
 from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.services.zookeeper.server import handlers
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import pack_buffer
 from quorate.wire.zookeeper.protocol import AclEntry, Create, Op, pack_multi
@@ -32,6 +34,32 @@ def test_get_all_children_number() -> None:
             assert [await count(path) for path in (b"/", b"/a", b"/a/b/0", b"/zookeeper")] == [5_005, 5_001, 0, 2]
             assert (await count(b"/a/b"), await count(b"/missing")) == (ErrorCode.NO_AUTH, ErrorCode.NO_NODE)
             assert not store.tree.observers
+
+    on_simulated_loop(main)
+
+
+def test_concurrent_large_counts_are_limited_and_end_with_their_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handlers, "MAX_CONCURRENT_COUNTS", 1)
+
+    async def main() -> None:
+        async with Cluster() as cluster:
+            node = cluster.nodes[1]
+            node.store.cluster_format = ZOOKEEPER_ACL_FORMAT
+            first, second = [await RawClient.open(cluster.endpoints[0]) for _ in range(2)]
+            items = (Create(b"/a", b""), *(Create(b"/a/%d" % number, b"") for number in range(5_000)))
+            await first.call(1, Op.MULTI, pack_multi(items))
+            worker = node.frontend.scheduler._task_worker
+            with monkeypatch.context() as patch:
+                patch.setattr(node.frontend.scheduler, "_task_worker", Mock())  # This pauses the first count.
+                first.send(2, Op.GET_ALL_CHILDREN_NUMBER, pack_buffer(b"/a"))
+                assert await first.is_silent()
+                large = await second.call(1, Op.GET_ALL_CHILDREN_NUMBER, pack_buffer(b"/a"))
+                small = await second.call(2, Op.GET_ALL_CHILDREN_NUMBER, pack_buffer(b"/a/0"))
+                assert (large, small) == ((ErrorCode.THROTTLED_OP, b""), (ErrorCode.OK, bytes(4)))
+                cluster.abort_connections()
+            worker.wake()
+            await asyncio.sleep(1)
+            assert not node.store.tree.observers and not node.store.tree.is_recording
 
     on_simulated_loop(main)
 

@@ -11,7 +11,16 @@ from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.tree import MAX_TTL_MS, SEQUENTIAL_TTL, TTL
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import JuteReader
-from quorate.wire.zookeeper.protocol import Create, CreateTTL, Delete, Op, Stat, pack_multi, read_multi_results
+from quorate.wire.zookeeper.protocol import (
+    Create,
+    CreateTTL,
+    Delete,
+    MultiItem,
+    Op,
+    Stat,
+    pack_multi,
+    read_multi_results,
+)
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
 from tests.support.zookeeper.store_helpers import Writer
@@ -53,7 +62,8 @@ def test_multi_creates_deletes_and_rolls_back_ttl_nodes(writer: Writer) -> None:
     creates = [CreateTTL(path, b"", ttl_ms) for path, ttl_ms in ttls.items()]
     results = read_multi_results(JuteReader(writer.write(Op.MULTI, pack_multi((*creates,)))[2]))
     assert [(result.op, result.path) for result in results] == [(Op.CREATE2, path) for path in ttls]
-    changes = (*map(Delete, ttls), Create(b"/t/0", b""), CreateTTL(b"/t/1", b"", 9), CreateTTL(b"/new", b"", 9))
+    changes: tuple[MultiItem, ...] = (*map(Delete, ttls), Create(b"/t/0", b""))
+    changes += (CreateTTL(b"/t/1", b"", 9), CreateTTL(b"/new", b"", 9))
     writer.write(Op.MULTI, pack_multi((*changes, Delete(b"/missing"))))
     assert writer.store.tree.ttls == {b"/t": TTL_MS, **ttls}
     writer.write(Op.MULTI, pack_multi(changes))

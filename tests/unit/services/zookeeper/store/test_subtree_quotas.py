@@ -221,7 +221,7 @@ def test_descendants_are_counted_at_one_zxid_while_the_tree_changes(seed: int) -
         path, node = rng.choice(nodes)
         items: list[MultiItem] = [Create(path + b"/%d" % n, b"", flags=rng.choice([0, 0, 1])) for n in range(5)]
         if rng.random() < delete_share and path not in (b"/a", b"/ab"):
-            items = [Delete(descendant) for descendant, _ in walk(path, node)][::-1]
+            items = [Delete(descendant) for descendant, _ in reversed([*walk(path, node)])]
         writer.write(Op.MULTI, pack_multi((*items, *[Delete(b"/missing")] * (rng.random() < 0.2))))
         apply_all(store, random_commands(rng, writer) if rng.random() < 0.3 else [], store.time_ms)
 
