@@ -133,6 +133,7 @@ nav:
       - operations/services.md
       - operations/tuning.md
       - operations/migrate-from-etcd.md
+      - operations/migrate-from-zookeeper.md
       - operations/troubleshoot.md
       - operations/disaster-recovery.md
   - Concepts:

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from quorate.cli.main import main
-from quorate.cli.ops.etcd_snapshot import load_etcd_file
+from quorate.cli.ops.migration.etcd_snapshot import load_etcd_file
 from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, environment, etcdctl, running_etcdctl

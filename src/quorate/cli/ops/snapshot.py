@@ -7,6 +7,7 @@ import json
 import secrets
 import sys
 from contextlib import closing
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,10 +19,11 @@ from quorate.cli.common.endpoints import endpoint_option, find_node
 from quorate.cli.common.errors import CommandError
 from quorate.cli.common.progress import ProgressDisplay, spinner
 from quorate.cli.common.tables import format_bytes, render_table
-from quorate.cli.ops import etcd_snapshot
 from quorate.cli.ops.config_template import NodeSpec, default_template, read_template, render_node_config, start_command
-from quorate.cli.ops.etcd_snapshot import is_etcd_file, load_etcd_file
 from quorate.cli.ops.member import NODE_ID_TYPE, parse_peer_address
+from quorate.cli.ops.migration import etcd_snapshot
+from quorate.cli.ops.migration.etcd_snapshot import is_etcd_file, load_etcd_file
+from quorate.cli.ops.migration.zookeeper_data_dir import load_zookeeper_dir
 from quorate.cli.ops.revision_bump import describe_bump, revision_bump_options
 from quorate.node.config.address import Address, parse_address
 from quorate.node.config.config import NodeConfig, config_to_dict
@@ -33,8 +35,6 @@ if TYPE_CHECKING:
     from quorate.services.api import RestorableStore
     from quorate.storage.backup import BackupInfo, BackupReceiver
 
-DEFAULT_ETCD_CLUSTER_NAME = "etcd"
-"""The default name of a cluster restored from an etcd snapshot, which does not contain a name."""
 BACKUP_IDLE_TIMEOUT_S = 30.0
 """A download is aborted if no data arrives for this long."""
 
@@ -47,6 +47,14 @@ Examples:
 A backup is a single checksummed file with a snapshot of every group. It is taken from one node while the cluster is
 running, and contains the state that the node had applied at that time.
 """
+
+log_dir_option = click.option(
+    "--data-log-dir",
+    "log_dir",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="ZooKeeper's dataLogDir, if FILE is a ZooKeeper dataDir that does not contain the transaction logs.",
+)
 
 
 @click.group(epilog=EPILOG)
@@ -134,11 +142,16 @@ Examples:
 )
 @click.argument("file", metavar="FILE", type=click.Path(path_type=Path))
 @click.option("--json", "as_json", is_flag=True, help="Print the summary as JSON.")
-def inspect(file: Path, as_json: bool) -> None:
+@log_dir_option
+def inspect(file: Path, as_json: bool, log_dir: Path | None) -> None:
     """Verify a backup and summarize its contents.
 
     Exits with code 1 if the backup cannot be restored.
     """
+    if is_zookeeper_dir(file, log_dir):
+        loaded = load_zookeeper_dir(file, log_dir, skip_hash_check=False)
+        click.echo(json.dumps(loaded.summary, indent=2) if as_json else loaded.text)
+        return
     if is_etcd_file(file):
         store = load_etcd_file(file, skip_hash_check=False)
         data, text = etcd_snapshot.snapshot_to_dict(file, store), etcd_snapshot.describe_snapshot(file, store)
@@ -150,6 +163,13 @@ def inspect(file: Path, as_json: bool) -> None:
         if as_json
         else f"{file}: all checksums are valid\n\n{describe_backup(info)}"
     )
+
+
+def is_zookeeper_dir(file: Path, log_dir: Path | None) -> bool:
+    """Return whether `file` is to be read as a ZooKeeper data directory. If not, reject `--data-log-dir`."""
+    if log_dir is not None and not file.is_dir():
+        raise click.UsageError(f"--data-log-dir needs a ZooKeeper data directory, but {file} is not a directory")
+    return file.is_dir()
 
 
 def load_backup(file: Path) -> tuple[BackupInfo, RecoverySource]:
@@ -214,15 +234,28 @@ def describe_backup(info: BackupInfo) -> str:
 # --- restore ---------------------------------------------------------------------------------
 
 
+@dataclass(frozen=True, slots=True)
+class ImportedStore:
+    """A store that was loaded from the files of etcd or ZooKeeper."""
+
+    service: str
+    """The service that will serve it, and the default name of the cluster."""
+    kind: str
+    """What it was loaded from, such as `etcd snapshot`."""
+    store: RestorableStore
+
+
 @snapshot.command(
     epilog="""\b
 Examples:
   quorate snapshot restore backup.quorate --data /var/lib/quorate --node 0 --peer 10.0.0.1:3181
   quorate snapshot restore backup.quorate --data lab --node 0 --peer 127.0.0.1:3181 --cluster rehearsal
   quorate snapshot restore etcd.db --data /var/lib/quorate --node 0 --peer 10.0.0.1:3181    migrate from etcd
+  quorate snapshot restore /var/lib/zookeeper --data /var/lib/quorate --node 0 --peer 10.0.0.1:3181
 
-FILE is a backup from `quorate snapshot save`, or a snapshot of etcd from `etcdctl snapshot save`. Nothing is
-written unless FILE loads successfully. Revisions are advanced, so that fencing tokens never go backwards.
+FILE is a backup from `quorate snapshot save`, a snapshot of etcd from `etcdctl snapshot save`, or the dataDir of a
+stopped ZooKeeper 3.8 server. Nothing is written unless FILE loads successfully. Revisions are advanced, so that
+fencing tokens never go backwards.
 
 The new cluster has one node and a new ID, so nodes of the old cluster cannot join it with their data. Start that
 node, and then add more with `quorate member add`.
@@ -247,10 +280,14 @@ node, and then add more with `quorate member add`.
 @click.option(
     "--cluster",
     metavar="NAME",
-    help=f"Name of the new cluster.  [default: the name in the backup, or {DEFAULT_ETCD_CLUSTER_NAME} for an etcd "
-    "snapshot]",
+    help="Name of the new cluster.  [default: the name in the backup, or etcd or zookeeper for an import]",
 )
-@click.option("--skip-hash-check", is_flag=True, help="Accept an etcd database that has no checksum.")
+@click.option(
+    "--skip-hash-check",
+    is_flag=True,
+    help="Accept an etcd database that has no checksum, or ZooKeeper data that does not match its tree digest.",
+)
+@log_dir_option
 @click.option(
     "--config",
     type=click.Path(path_type=Path),
@@ -265,39 +302,36 @@ def restore(
     peer: Address,
     cluster: str | None,
     skip_hash_check: bool,
+    log_dir: Path | None,
     config: Path | None,
     revision_bump: int,
 ) -> None:
     """Restore a backup as a new one-node cluster."""
     template = None if config is None else read_template(config, node_id)
-    if is_etcd_file(file):
-        store = load_etcd_file(file, skip_hash_check=skip_hash_check)
-        click.echo(
-            run_restore(
-                file,
-                data,
-                create_recovery_options(node_id, peer, revision_bump, cluster or DEFAULT_ETCD_CLUSTER_NAME),
-                store,
-                template,
-            )
-        )
+    # Verify the source before creating DIR.
+    source: RecoverySource | ImportedStore
+    if is_zookeeper_dir(file, log_dir):
+        loaded = load_zookeeper_dir(file, log_dir, skip_hash_check=skip_hash_check)
+        click.echo(f"{loaded.text}\n")
+        source = ImportedStore("zookeeper", "ZooKeeper data directory", loaded.store)
+    elif is_etcd_file(file):
+        source = ImportedStore("etcd", "etcd snapshot", load_etcd_file(file, skip_hash_check=skip_hash_check))
     else:
-        _, source = load_backup(file)  # verify before creating DIR
-        click.echo(
-            run_restore(file, data, create_recovery_options(node_id, peer, revision_bump, cluster), source, template)
-        )
+        _, source = load_backup(file)
+    if isinstance(source, ImportedStore):
+        cluster = cluster or source.service
+    options = create_recovery_options(node_id, peer, revision_bump, cluster)
+    click.echo(run_restore(file, data, options, source, template))
 
 
 def run_restore(
     file: Path,
     data_dir: Path,
     options: RecoveryOptions,
-    source: RecoverySource | RestorableStore,
+    source: RecoverySource | ImportedStore,
     template: NodeConfig | None,
 ) -> str:
     """Restore a verified backup, or finish an interrupted restore, and return the instructions to print.
-
-    `source` is the loaded backup, or the store that was loaded from an etcd snapshot.
 
     Raises:
         CommandError: The data directory is in use, is not empty, or cannot be written.
@@ -324,9 +358,8 @@ def run_restore(
             if isinstance(source, RecoverySource):
                 recovery = asyncio.run(restore_backup(disk, file, source, options))
             else:
-                recovery = asyncio.run(
-                    restore_store(disk, "etcd", source, options, f"restored from the etcd snapshot {file.name}")
-                )
+                reason = f"restored from the {source.kind} {file.name}"
+                recovery = asyncio.run(restore_store(disk, source.service, source.store, options, reason))
     except DataDirInUseError as error:
         raise CommandError(f"{data_dir} is in use by a running node. Choose a new or empty directory.") from error
     except DataDirNotEmptyError as error:

@@ -14,7 +14,10 @@ import pytest
 
 from quorate import Client, Server
 from quorate.client.etcd.client import EtcdClient
+from quorate.client.zookeeper.client import SessionState, ZooKeeperClient
+from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient
 from quorate.wire.etcd.etcd_pb2 import CompactionRequest, PutRequest
+from quorate.wire.zookeeper.protocol import AclEntry
 from tests.support.cli.runner import (
     Process,
     cli_argv,
@@ -207,3 +210,33 @@ def test_terminal_gets_revision_newline_and_confirmation_prompt(server: Server) 
     delete.type("n\n")
     assert delete.wait() == 1
     assert invoke_cli(server.address, "get", "typed").stdout_bytes == b"hello"
+
+
+def test_znode_with_digest_acl_needs_credentials(server: Server) -> None:
+    async def protect() -> None:
+        async with ZooKeeperClient([server.zookeeper], Random(), credentials="ann:p@ss") as client:
+            await client.create("/protected", b"secret", acl=[AclEntry(31, b"auth", b"")])
+            client.drop_connection()
+            await client.wait_for(SessionState.CONNECTING)
+            assert (await client.get("/protected"))[0] == b"secret", "the client authenticates on each connection"
+
+    asyncio.run(protect())
+    url = f"zookeeper://{server.zookeeper}"
+    for arguments in (("get", "/protected"), ("put", "/protected", "x"), ("get", "/protected", "--user", "ann:wrong")):
+        result = invoke_cli(url, *arguments)
+        assert (result.exit_code, result.stdout_bytes) == (1, b"")
+        assert "permission denied" in result.stderr and "/protected" in result.stderr
+    assert invoke_cli(url, "get", "/protected", "--user", "ann:p@ss").stdout_bytes == b"secret"
+    assert invoke_cli(f"zookeeper://ann:p%40ss@{server.zookeeper}", "get", "/protected").stdout_bytes == b"secret"
+
+
+def test_znode_lock_needs_no_permission_on_the_parent_of_an_existing_path(server: Server) -> None:
+    async def scenario() -> None:
+        async with ZooKeeperClient([server.zookeeper], Random()) as client:
+            await client.create("/read-only")
+            await client.create("/read-only/lock")
+            await client.set_acl("/read-only", [AclEntry(1, b"world", b"anyone")])
+        async with ZooKeeperKVClient(f"zookeeper://{server.zookeeper}", "holder") as store:
+            assert await store.lock("/read-only/lock").acquire()
+
+    asyncio.run(scenario())
