@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import struct
 import subprocess
@@ -77,6 +78,14 @@ def test_observer_that_never_starts_is_added_and_removed(make_cluster: MakeClust
     assert read.get() == added.get()
     assert changed.wait(10)
     assert lines_of(client.reconfig(None, None, line_of(node))[0]) == [line_of(node)]
+
+    def audited_outcomes() -> list[str]:
+        entries = map(json.loads, (node.data / "audit.log").read_text().split("\n")[:-1])
+        return [entry["outcome"] for entry in entries if entry["operation"] == "reconfig"]
+
+    eventually(lambda: len(audited_outcomes()) == 8, "every request is audited")
+    assert "no auth" in audited_outcomes()[0]
+    assert audited_outcomes()[-2:] == ["ok", "ok"]
 
 
 @pytest.mark.thorough
