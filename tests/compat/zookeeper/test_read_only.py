@@ -9,12 +9,11 @@ from kazoo.protocol.states import KazooState, KeeperState
 from kazoo.security import make_digest_acl
 
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually
-from tests.support.marks import thorough
 
 pytestmark = pytest.mark.processes
 
 
-@thorough
+@pytest.mark.thorough
 def test_isolated_node_serves_reads_across_a_restart_until_the_quorum_returns(cluster: Cluster) -> None:
     survivor, others = cluster.leader(), cluster.followers()
     retry = {"max_tries": -1, "max_delay": 0.2}
@@ -26,6 +25,9 @@ def test_isolated_node_serves_reads_across_a_restart_until_the_quorum_returns(cl
         owner.create("/lock", b"held", ephemeral=True)
         owner.create("/secret", b"", acl=[make_digest_acl("user", "password", all=True)])
         session = owner.client_id
+        conf = eventually(lambda: "membership: \n" in (text := owner.command(b"conf")) and text, "conf lists members")
+        assert f"\ndataDir={survivor.data}\n" in str(conf)
+        assert all(f"\nserver.{node.node}={node.peer}:" in str(conf) for node in cluster.nodes)
         for node in others:
             node.kill()
 

@@ -229,7 +229,7 @@ def _conf(server: ServerView) -> Iterator[str]:
     members = config.cluster.members() if config.cluster is not None else ()
     peer_port = next((member.address.rpartition(":")[2] for member in members if member.node == node), "")
     settings = {
-        "clientPort": config.port if config.credentials is None else -1,
+        "clientPort": config.port,
         "secureClientPort": -1 if config.credentials is None else config.port,
         "dataDir": config.storage.data_dir,
         "dataDirSize": status["snapshot_bytes"],
