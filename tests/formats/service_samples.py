@@ -103,7 +103,7 @@ def zookeeper_commands(version: int) -> list[bytes]:
             write_as(Identities([(b"sasl", b"bob")]), SetData(b"/private", b"8")),
             write(Op.SET_DATA, SetData(b"/private", b"9").encode()),
             write(Op.CREATE_TTL, CreateTTL(b"/a/ttl-", b"10", 60_000, flags=6).encode()),
-            zookeeper.delete_ttl_node(b"/a/ttl-0000000002", 23),
+            zookeeper.delete_ttl_node(b"/a/ttl-0000000002", 22),
             write(Op.CREATE, Create(b"/zookeeper/quota/a", b"").encode()),
             write(Op.CREATE, Create(b"/zookeeper/quota/a/zookeeper_limits", b"countHardLimit=4").encode()),
             write(Op.MULTI, pack_multi((Create(b"/zookeeper/quota/a/zookeeper_stats", b""),))),

@@ -150,7 +150,7 @@ class ZooKeeperFrontend:
 
     def _reap_containers(self, now_ms: int) -> None:
         """Propose the deletion of empty containers and expired TTL nodes. The next scan repeats a lost proposal."""
-        deletions = self.container_reaper.find_deletions(self.store, now_ms, self.group.wall_ms())
+        deletions = self.container_reaper.find_deletions(self.store, now_ms)
         if deletions:
             self._writes.submit_now(deletions, [None] * len(deletions))
 

@@ -5,9 +5,10 @@ program that restarts can find the parent of its znode missing. Here, a containe
 interval, and each scan is spread over many ticks.
 
 A TTL node expires when it has no children and its data has not been set for its TTL. ZooKeeper compares the mtime with
-the leader's wall clock, so a new leader with a fast clock deletes TTL nodes early. Here, the TTL must also have passed
-on the leader's monotonic clock. Every node notes when it applied which zxid, so a leader change restarts no TTL. Only
-for the time before a node started does it have to trust the timestamps in the log.
+the leader's wall clock, so a new leader with a fast clock deletes TTL nodes early. Here, the TTL passes on the
+leader's monotonic clock. The log's time would not do, because it stands still after a fast clock has been corrected.
+Every node notes when it applied which zxid, so a leader change restarts no TTL. Only for the time before a node started
+does it have to trust the timestamps in the log.
 
 Source: `ContainerManager` of ZooKeeper 3.8.
 """
@@ -94,7 +95,7 @@ class ContainerReaper:
         if self._ages is not None and store.tree.ttls:
             self._ages.record(store.zxid, now_ms)
 
-    def find_deletions(self, store: Store, now_ms: int, wall_ms: int) -> list[bytes]:
+    def find_deletions(self, store: Store, now_ms: int) -> list[bytes]:
         """Check the next batch of znodes, and return a command for each one that can be deleted."""
         tree = store.tree
         paths = [*islice(self._remaining, SCAN_BATCH_SIZE)]
@@ -106,7 +107,7 @@ class ContainerReaper:
         for path in paths:
             if (zxid := tree.emptied_at(path)) is not None and zxid <= self._previous_scan_zxid:
                 deletions.append(commands.delete_container(path))
-            elif (write := tree.expired_write(path, max(wall_ms, store.time_ms))) is not None:
+            elif (write := tree.last_ttl_write(path)) is not None:
                 mzxid, mtime_ms = write
                 if self._ages is not None and self._ages.age_ms(mzxid, mtime_ms, now_ms) > tree.ttls[path]:
                     deletions.append(commands.delete_ttl_node(path, mzxid))

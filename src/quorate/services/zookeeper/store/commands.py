@@ -111,7 +111,7 @@ def delete_container(path: bytes) -> bytes:
 def delete_ttl_node(path: bytes, mzxid: int) -> bytes:
     """Encode the leader's command to delete a TTL node whose last write, `mzxid`, is older than its TTL.
 
-    It fails with BAD_VERSION if the znode has changed or has a child, or if the TTL has not passed in the log's time.
+    It fails with BAD_VERSION if the znode has changed or has a child.
     """
     return COMMAND_HEADER.pack(0, 0, DELETE_TTL_NODE) + pack_buffer(path) + mzxid.to_bytes(8, "big")
 

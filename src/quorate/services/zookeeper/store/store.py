@@ -394,7 +394,7 @@ class Store:
             if op == Op.DELETE_CONTAINER:
                 return self.tree.delete_container(reader.string("path"), zxid)
             if op == DELETE_TTL_NODE and self.cluster_format >= format_version.ZOOKEEPER_ACL_FORMAT:
-                return self.tree.delete_ttl_node(reader.string("path"), reader.int64("mzxid"), zxid, self.time_ms)
+                return self.tree.delete_ttl_node(reader.string("path"), reader.int64("mzxid"), zxid)
         except JuteError:
             return error_result(ErrorCode.MARSHALLING_ERROR, zxid)
         return error_result(ErrorCode.UNIMPLEMENTED, zxid)

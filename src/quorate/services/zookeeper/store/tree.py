@@ -338,6 +338,7 @@ class ZnodeTree:
                 self.containers.pop(path, None)
             if self.ttls:
                 self.ttls.pop(path, None)
+        self.node_count -= len(paths)
         if not children:
             parent.children = NO_CHILDREN
 
@@ -539,20 +540,20 @@ class ZnodeTree:
         _, _, _, _, _, cversion, _, _, _, num_children, pzxid = _unpack_stat(node.stat)
         return pzxid if num_children == 0 and cversion != 0 else None
 
-    def delete_ttl_node(self, path: bytes, mzxid: int, zxid: int, time_ms: int) -> Result:
-        """Delete the znode at `path` only if it is an expired TTL node whose last write is still `mzxid`."""
-        write = self.expired_write(path, time_ms)
+    def delete_ttl_node(self, path: bytes, mzxid: int, zxid: int) -> Result:
+        """Delete the znode at `path` only if it is a TTL node without children whose last write is still `mzxid`."""
+        write = self.last_ttl_write(path)
         if write is None or write[0] != mzxid:
             return error_result(ErrorCode.BAD_VERSION, zxid)
         return self.delete(path, -1, zxid, None)
 
-    def expired_write(self, path: bytes, time_ms: int) -> tuple[int, int] | None:
-        """Return the mzxid and mtime of a TTL node that has no children and is older than its TTL, or else `None`."""
+    def last_ttl_write(self, path: bytes) -> tuple[int, int] | None:
+        """Return the mzxid and mtime of a TTL node that has no children, or else `None`."""
         node = self.get(path) if path in self.ttls else None
         if node is None or node.children:
             return None
         _, mzxid, _, mtime, _, _, _, _, _, _, _ = _unpack_stat(node.stat)
-        return (mzxid, mtime) if time_ms - mtime > self.ttls[path] else None
+        return mzxid, mtime
 
     def set_data(
         self,

@@ -83,7 +83,7 @@ def test_reaper_scans_all_containers_in_batches(writer: Writer) -> None:
     reaper = ContainerReaper()
     all_deletable: list[bytes] = []
     for now_ms in range(0, 3 * SCAN_INTERVAL_MS, 50):
-        deletable = reaper.find_deletions(writer.store, now_ms, now_ms)
+        deletable = reaper.find_deletions(writer.store, now_ms)
         assert len(deletable) <= SCAN_BATCH_SIZE
         assert not deletable or now_ms >= SCAN_INTERVAL_MS
         all_deletable += deletable

@@ -71,19 +71,17 @@ def test_multi_creates_deletes_and_rolls_back_ttl_nodes(writer: Writer) -> None:
 
 
 def test_deletion_is_checked_again_at_apply(writer: Writer) -> None:
-    def delete(mzxid: int, after_ms: int) -> int:
-        writer.store.time_ms += after_ms
+    def delete(mzxid: int) -> int:
         return writer.apply(commands.delete_ttl_node(b"/t", mzxid))[0]
 
     first = writer.stat(b"/t").mzxid
-    assert delete(first, TTL_MS - 1) == ErrorCode.BAD_VERSION, "the TTL has not passed in the log's time"
     second = writer.set_data(b"/t", b"")[1]
-    assert delete(first, TTL_MS) == ErrorCode.BAD_VERSION, "the data was set after the leader's check"
+    assert delete(first) == ErrorCode.BAD_VERSION, "the data was set after the leader's check"
     writer.create(b"/t/child")
-    assert delete(second, 0) == ErrorCode.BAD_VERSION
+    assert delete(second) == ErrorCode.BAD_VERSION
     writer.delete(b"/t/child")
-    assert delete(second, 0) == ErrorCode.OK, "children do not restart the TTL"
-    assert delete(writer.create(b"/t")[1], TTL_MS) == ErrorCode.BAD_VERSION, "the path now holds a regular znode"
+    assert delete(second) == ErrorCode.OK, "children do not restart the TTL"
+    assert delete(writer.create(b"/t")[1]) == ErrorCode.BAD_VERSION, "the path now holds a regular znode"
 
 
 def test_snapshot_and_checksums_include_ttls(writer: Writer) -> None:
@@ -100,11 +98,11 @@ def test_snapshot_and_checksums_include_ttls(writer: Writer) -> None:
     assert restored.digest() != digest and restored.checksum(b"/t") != checksum
 
 
-def first_deletion_ms(reaper: ContainerReaper, store: Store, leads_from_ms: int, wall_offset_ms: int) -> int:
+def first_deletion_ms(reaper: ContainerReaper, store: Store, leads_from_ms: int) -> int:
     reaper.scan_interval_ms = 1
     for now_ms in range(0, 3 * TTL_MS, 500):
         reaper.tick(store, now_ms)
-        if now_ms >= leads_from_ms and reaper.find_deletions(store, now_ms, now_ms + wall_offset_ms):
+        if now_ms >= leads_from_ms and reaper.find_deletions(store, now_ms):
             return now_ms
     raise AssertionError("the TTL node never expired")
 
@@ -114,14 +112,22 @@ def test_new_leader_with_a_fast_clock_neither_shortens_nor_restarts_the_ttl(writ
     reaper.start(writer.store, 0)
     writer.set_data(b"/t", b"")
     writer.store.time_ms += 10 * TTL_MS
-    assert TTL_MS < first_deletion_ms(reaper, writer.store, TTL_MS // 2, 10 * TTL_MS) <= TTL_MS + 1_000
+    assert TTL_MS < first_deletion_ms(reaper, writer.store, TTL_MS // 2) <= TTL_MS + 1_000
+
+
+def test_ttl_passes_while_the_time_of_the_log_stands_still(writer: Writer) -> None:
+    writer.store.time_ms += 10 * TTL_MS
+    reaper = ContainerReaper()
+    reaper.start(writer.store, 0)
+    writer.set_data(b"/t", b"")
+    assert TTL_MS < first_deletion_ms(reaper, writer.store, 0) <= TTL_MS + 1_000
 
 
 def test_restarted_node_takes_the_earlier_age_from_the_log(writer: Writer) -> None:
     writer.store.time_ms += TTL_MS // 2
     reaper = ContainerReaper()
     reaper.start(writer.store, 0)
-    assert TTL_MS // 2 < first_deletion_ms(reaper, writer.store, 0, TTL_MS) <= TTL_MS // 2 + 1_000
+    assert TTL_MS // 2 < first_deletion_ms(reaper, writer.store, 0) <= TTL_MS // 2 + 1_000
 
 
 def test_write_ages_are_close_lower_bounds_in_little_memory() -> None:
