@@ -33,6 +33,7 @@ from quorate.client.zookeeper.errors import (
 )
 from quorate.client.zookeeper.watches import Watcher, WatchEvent, WatchRegistry
 from quorate.runtime.random_source import RandomSource
+from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.wire.zookeeper.protocol import (
     AUTH_XID,
@@ -46,6 +47,7 @@ from quorate.wire.zookeeper.protocol import (
     MultiItem,
     MultiResult,
     Op,
+    PathAndMode,
     PathAndWatch,
     SetACL,
     SetData,
@@ -150,7 +152,7 @@ class ZooKeeperClient:
         self._hosts = [_parse_endpoint(host) for host in hosts]
         self._random = random
         self._tls = tls
-        self._credentials = credentials
+        self._credentials = [] if credentials is None else [credentials]
         self._requested_timeout_ms = timeout_ms
         self.timeout_ms = timeout_ms
         self.session_id = 0
@@ -163,6 +165,10 @@ class ZooKeeperClient:
         """
         self.server = ""
         """The `host:port` of the most recent connection."""
+        self.accepts_read_only = False
+        """Set this to let later connections use a server without a quorum, which serves only possibly stale reads."""
+        self.is_read_only = False
+        """Whether the most recent connection is to such a server."""
         self.connections = 0
         """The number of connections that this session has had."""
         self.messages_received = 0
@@ -262,6 +268,12 @@ class ZooKeeperClient:
     def resume(self) -> None:
         """Allow the client to reconnect after `suspend`."""
         self._may_connect.set()
+
+    def add_credentials(self, credentials: str) -> None:
+        """Add a `digest` identity, given as `"user:password"`, for all requests that have not been sent yet."""
+        self._credentials.append(credentials)
+        if self._connection is not None:
+            self._authenticate(self._connection, credentials)
 
     # --- calls ------------------------------------------------------------------------------
 
@@ -415,6 +427,19 @@ class ZooKeeperClient:
         record = SetACL(path.encode(), tuple(acl), version).encode()
         return Stat.decode(JuteReader(await self._call(Op.SET_ACL, record, f"set_acl {path}")))
 
+    async def add_watch(self, path: str, watch: Watcher, *, recursive: bool = False) -> None:
+        """Call `watch` for every change of a znode until the session ends, except for changes while disconnected.
+
+        A recursive watch also covers all descendants, and gets no events for changed lists of children.
+        """
+        record = PathAndMode(path.encode(), int(recursive)).encode()
+        on_done = self._watches.make_persistent_registrar(path, watch, recursive)
+        await self._call(Op.ADD_WATCH, record, f"add_watch {path}", on_done)
+
+    async def request(self, op: Op, record: bytes) -> bytes:
+        """Send an encoded request record, and return the record of its reply."""
+        return await self._call(op, record, op.name.lower())
+
     # --- requests -------------------------------------------------------------------------------
 
     async def _read(self, op: Op, path: str, watch: Watcher | None) -> bytes:
@@ -502,7 +527,9 @@ class ZooKeeperClient:
     async def _connect(self, host: str, port: int, timeout_s: float) -> ZooKeeperConnection | None:
         """Connect and complete the handshake, or return `None` on failure. An expired session terminates the client."""
         loop = asyncio.get_running_loop()
-        connect = ConnectRequest(self.last_zxid, self._requested_timeout_ms, self.session_id, self.password)
+        connect = ConnectRequest(
+            self.last_zxid, self._requested_timeout_ms, self.session_id, self.password, self.accepts_read_only
+        )
         connection = ZooKeeperConnection(
             loop, connect, self._on_event, self._on_zxid, self._on_session_confirmed, self._on_lost
         )
@@ -525,6 +552,7 @@ class ZooKeeperClient:
         self.password = response.password
         self.timeout_ms = response.timeout_ms
         self.server = f"{host}:{port}"
+        self.is_read_only = bool(response.read_only)
         return connection
 
     async def _serve(self, connection: ZooKeeperConnection) -> None:
@@ -533,24 +561,25 @@ class ZooKeeperClient:
             return
         self._connection = connection
         self.connections += 1
-        if self._credentials is not None:
-            # Identities belong to the connection, not the session. They come first, because restoring a watch can
-            # trigger an event, which needs the read permission.
-            packet = AuthPacket(b"digest", self._credentials.encode(errors="surrogateescape")).encode()
-            connection.send(PendingRequest(Op.AUTH, packet, self._on_auth_reply, lambda error: None), AUTH_XID)
-        watches = self._watches.encode_set_watches(self.last_zxid)
-        if watches is not None:
-            connection.send_watches(
-                PendingRequest(Op.SET_WATCHES, watches, lambda code, zxid, body: None, lambda error: None)
-            )
+        # Identities belong to the connection, not the session. They come first, because restoring a watch can trigger
+        # an event, which needs the read permission.
+        for credentials in self._credentials:
+            self._authenticate(connection, credentials)
+        if (watches := self._watches.encode_set_watches(self.last_zxid)) is not None:
+            op, record = watches
+            connection.send_watches(PendingRequest(op, record, lambda code, zxid, body: None, lambda error: None))
         self._set_state(SessionState.CONNECTED)
         while self._unsent:
             connection.send(self._unsent.popleft(), self._next_xid())
         LOG.debug("connection lost: %s", await self._ping_until_lost(connection))
 
+    def _authenticate(self, connection: ZooKeeperConnection, credentials: str) -> None:
+        packet = AuthPacket(b"digest", credentials.encode(errors="surrogateescape")).encode()
+        connection.send(PendingRequest(Op.AUTH, packet, self._on_auth_reply, lambda error: None), AUTH_XID)
+
     def _on_auth_reply(self, code: int, zxid: int, body: bytes) -> None:
         """Stop the client if the server rejects the scheme, because every reconnection would fail in the same way."""
-        if code:
+        if code and code != ErrorCode.SESSION_MOVED:
             self._terminate(SessionState.CLOSED, error_for(code, "digest authentication"))
             self.drop_connection()
 

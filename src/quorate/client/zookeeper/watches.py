@@ -40,10 +40,12 @@ _KINDS_BY_EVENT: Final[Mapping[int, tuple[int, ...]]] = MappingProxyType(
 
 
 class WatchRegistry:
-    """Stores a ZooKeeper client's one-shot watch callbacks, to dispatch events and restore watches on reconnect."""
+    """Stores a ZooKeeper client's watch callbacks, to dispatch events and restore watches on reconnect."""
 
     def __init__(self) -> None:
         self._watchers: tuple[dict[str, list[Watcher]], ...] = ({}, {}, {})
+        self._persistent: dict[str, list[Watcher]] = {}
+        self._recursive: dict[str, list[Watcher]] = {}
 
     def make_registrar(self, op: Op, path: str, watcher: Watcher) -> Callable[[int], None]:
         """Return a callback that takes a read's error code and registers `watcher` if the server has set the watch."""
@@ -59,23 +61,41 @@ class WatchRegistry:
 
         return register
 
+    def make_persistent_registrar(self, path: str, watcher: Watcher, recursive: bool) -> Callable[[int], None]:
+        """Like `make_registrar`, but for an addWatch request."""
+
+        def register(code: int) -> None:
+            if code == ErrorCode.OK:
+                (self._recursive if recursive else self._persistent).setdefault(path, []).append(watcher)
+
+        return register
+
     def pop_triggered(self, event_type: int, path: str) -> list[Watcher]:
-        """Remove and return the watchers that this event triggers."""
+        """Return the watchers that this event triggers, and remove the one-shot watchers among them."""
         triggered: list[Watcher] = []
         for kind in _KINDS_BY_EVENT.get(event_type, ()):
             triggered += self._watchers[kind].pop(path, [])
+        triggered += self._persistent.get(path, [])
+        if event_type != EventType.CHILDREN_CHANGED:
+            for root, watchers in self._recursive.items():
+                if path == root or path.startswith(root.removesuffix("/") + "/"):
+                    triggered += watchers
         return triggered
 
-    def encode_set_watches(self, last_zxid: int) -> bytes | None:
-        """Return the setWatches record for a new connection, or `None` if there are no watches."""
-        data, exist, child = [[path.encode() for path in table] for table in self._watchers]
-        if not (data or exist or child):
+    def encode_set_watches(self, last_zxid: int) -> tuple[Op, bytes] | None:
+        """Return the request that restores the watches on a new connection, or `None` if there are none."""
+        data, exist, child, persistent, recursive = [[path.encode() for path in table] for table in self._tables()]
+        if not (data or exist or child or persistent or recursive):
             return None
-        return SetWatches(last_zxid, data, exist, child).encode(Op.SET_WATCHES)
+        op = Op.SET_WATCHES2 if persistent or recursive else Op.SET_WATCHES
+        return op, SetWatches(last_zxid, data, exist, child, persistent, recursive).encode(op)
+
+    def _tables(self) -> tuple[dict[str, list[Watcher]], ...]:
+        return (*self._watchers, self._persistent, self._recursive)
 
     def drain(self) -> Iterator[tuple[Watcher, str]]:
         """Remove all watchers, and yield each with its path."""
-        for table in self._watchers:
+        for table in self._tables():
             while table:
                 path, watchers = table.popitem()
                 for watcher in watchers:
