@@ -10,14 +10,16 @@ import pytest
 from quorate.checking.linearizability import Verdict, check
 from quorate.checking.models import KV
 from quorate.checking.zookeeper.operations import to_kv_operations
-from quorate.services.zookeeper.service import create_service
+from quorate.consensus.api.replica import NodeId
+from quorate.services.api import Service
 from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster, client_host
 from quorate.simulation.harness.workload import Scenario, Workload
+from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runtime.plan import Plan
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.tracing.trace import Trace
 from quorate.simulation.workloads.registry import SERVICES
-from quorate.simulation.workloads.zookeeper.observed_store import SESSION_TIMEOUTS
+from quorate.simulation.workloads.zookeeper.observed_store import make_observed_zookeeper
 from quorate.simulation.workloads.zookeeper.workload import ZooKeeperClients
 
 CLIENTS = 10
@@ -48,11 +50,18 @@ class WorkloadHarness:
     def __init__(self, plan: Plan, trace: Trace | None = None) -> None:
         self.simulation = Simulation(seed=plan.seed)
         self.simulation.trace = trace
-        self.cluster = SimulatedCluster(self.simulation, ClusterSettings(3, [create_service(SESSION_TIMEOUTS)]))
+        checker = StateHashChecker(self.simulation.stop)
+
+        def create_services(node: NodeId) -> list[Service]:
+            return [make_observed_zookeeper(checker, node)]
+
+        self.cluster = SimulatedCluster(
+            self.simulation, ClusterSettings(3, create_services(0)), services=create_services
+        )
         for node in self.cluster.initial_members:
             self.cluster.start(node)
         service = replace(SERVICES["zookeeper"], create_scenario=self._create_scenario)
-        self.workload = Workload(self.simulation, self.cluster.client_addresses(), plan, service)
+        self.workload = Workload(self.simulation, self.cluster.client_addresses(), plan, service, checker)
         self.workload.start()
 
     def _create_scenario(self, workload: Workload) -> Scenario:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from quorate.checking.zookeeper.event_streams import check_event_streams
 from quorate.checking.zookeeper.locks import check_locks
+from quorate.checking.zookeeper.model_replay import ModelReplay
 from quorate.checking.zookeeper.order import (
     check_expiry,
     check_gaps,
@@ -35,6 +37,8 @@ def find_violations(history: History) -> list[ZooKeeperViolation]:
     writes = resolve_writes(history)
     replay = TreeReplay(history, writes)
     replay.run()
+    model_replay = ModelReplay(history)
+    model_replay.run()
     violations = [
         *writes.violations,
         *check_real_time(history),
@@ -46,5 +50,7 @@ def find_violations(history: History) -> list[ZooKeeperViolation]:
         *replay.violations,
         *check_watches(history, writes, replay.removals),
         *check_locks(history),
+        # After the model has diverged from the servers, its events are meaningless.
+        *(model_replay.violations or check_event_streams(history, model_replay.events)),
     ]
     return sorted(violations, key=lambda violation: violation.at)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple, TypeAlias
 
 from quorate.wire.zookeeper.errors import ErrorCode
 
@@ -16,7 +16,14 @@ OK: Final = int(ErrorCode.OK)
 NO_NODE: Final = int(ErrorCode.NO_NODE)
 BAD_VERSION: Final = int(ErrorCode.BAD_VERSION)
 NODE_EXISTS: Final = int(ErrorCode.NODE_EXISTS)
-STATE_MACHINE_CODES: Final = frozenset({OK, NO_NODE, BAD_VERSION, NODE_EXISTS, int(ErrorCode.NOT_EMPTY)})
+NOT_EMPTY: Final = int(ErrorCode.NOT_EMPTY)
+NO_AUTH: Final = int(ErrorCode.NO_AUTH)
+INVALID_ACL: Final = int(ErrorCode.INVALID_ACL)
+QUOTA_EXCEEDED: Final = int(ErrorCode.QUOTA_EXCEEDED)
+NO_CHILDREN_FOR_EPHEMERALS: Final = int(ErrorCode.NO_CHILDREN_FOR_EPHEMERALS)
+STATE_MACHINE_CODES: Final = frozenset(
+    {OK, NO_NODE, BAD_VERSION, NODE_EXISTS, NOT_EMPTY, NO_AUTH, INVALID_ACL, QUOTA_EXCEEDED, NO_CHILDREN_FOR_EPHEMERALS}
+)
 """Result codes that come from the replicated state machine, so that the zxid in the reply header identifies the state
 that produced them. Other errors, such as "disk full", come from the frontend and carry whichever zxid it had when it
 gave up.
@@ -37,9 +44,46 @@ class CallType(enum.Enum):
     MULTI = "multi"
     SYNC = "sync"
     CLOSE = "close"
+    GET_ACL = "get ACL"
+    SET_ACL = "set ACL"
+    ADD_WATCH = "add watch"
 
 
-WRITE_TYPES: Final = frozenset({CallType.SET, CallType.CREATE, CallType.DELETE, CallType.MULTI, CallType.CLOSE})
+WRITE_TYPES: Final = frozenset(
+    {CallType.SET, CallType.CREATE, CallType.DELETE, CallType.MULTI, CallType.CLOSE, CallType.SET_ACL}
+)
+
+Identity: TypeAlias = tuple[str, str]
+"""(scheme, id)"""
+
+
+class Grant(NamedTuple):
+    """One entry of a recorded ACL, which grants permission bits to an identity."""
+
+    permissions: int
+    scheme: str
+    id: str
+
+
+Acl: TypeAlias = tuple[Grant, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ModeledOp:
+    """A ZooKeeper operation on the modeled subtree (see `model`), sent alone or inside a multi."""
+
+    kind: CallType
+    path: str
+    value: str = ""
+    acl: Acl = ()
+    version: int = -1
+    """The expected version of the data or the ACL."""
+    ephemeral: bool = False
+    ttl_ms: int = 0
+    watch: bool = False
+    """Whether a read sets a one-shot watch."""
+    recursive: bool = False
+    """Whether an added watch is recursive."""
 
 
 @dataclass(slots=True, eq=False)
@@ -95,6 +139,18 @@ class Call:
     owner: int = 0
     """The fields from `czxid` to `owner` come from the node's stat. They keep their defaults if the reply had none."""
     children: tuple[str, ...] = ()
+    identities: tuple[Identity, ...] = ()
+    """The session's identities when the request was sent."""
+    reply_connection: int = 0
+    """The number of the session's connection that carried the reply."""
+    modeled: tuple[ModeledOp, ...] = ()
+    """The operations of a call on the modeled subtree. The remaining fields are used only for such calls."""
+    record: bytes = field(default=b"", repr=False)
+    """The encoded request of a write, by which it can be found in the log."""
+    failed_index: int = 0
+    """The position of the operation that made a multi fail."""
+    acl: Acl = ()
+    """The ACL that was read."""
 
     def has_reliable_zxid(self) -> bool:
         """Return whether the call has a reply whose `zxid` identifies the state that produced it."""
@@ -115,6 +171,16 @@ class SessionEnd(enum.Enum):
     CLOSED = "closed, and the close was acknowledged"
     EXPIRED = "the client was notified that the session had expired"
     ABANDONED = "the client abandoned the session, or does not know whether its close was received"
+
+
+class ReceivedEvent(NamedTuple):
+    """A watch event for the modeled subtree, with its arrival number and the number of its connection."""
+
+    event_type: int
+    path: str
+    arrival: int
+    connection: int
+    at: float
 
 
 @dataclass(slots=True, eq=False)
@@ -138,6 +204,9 @@ class Session:
     """Number of watch events that arrived without a matching watch."""
     broken_connections: int = 0
     """Number of connections that received an unexpected message, such as a reply out of order."""
+    identities: tuple[Identity, ...] = ()
+    """The identities for which the client has sent credentials so far."""
+    events: list[ReceivedEvent] = field(default_factory=list)
 
 
 class WatchKind(enum.Enum):
@@ -196,6 +265,33 @@ class ResourceAccess:
     accepted: bool
 
 
+@dataclass(frozen=True, slots=True)
+class LoggedCommand:
+    """A committed ZooKeeper command that concerns the modeled subtree, without its result.
+
+    It is a client's write (`command`), the end of a session (`ends_session`), or the server's own deletion of a znode
+    (`expired_path`).
+    """
+
+    zxid: int
+    at: float
+    """The true time at which the first replica applied it."""
+    time_ms: int = 0
+    """The leader's timestamp."""
+    session_id: int = 0
+    command: bytes = b""
+    ends_session: bool = False
+    expired_path: str = ""
+
+
+class Quota(NamedTuple):
+    """The hard limits of a subtree, which include its root. They are set before any client writes there."""
+
+    path: str
+    max_count: int
+    max_bytes: int
+
+
 @dataclass(slots=True, eq=False)
 class History:
     """The calls, sessions, watches and lock activity that ZooKeeper clients recorded for the checker in one run.
@@ -208,6 +304,13 @@ class History:
     watches: list[Watch] = field(default_factory=list)
     acquisitions: list[LockAcquisition] = field(default_factory=list)
     accesses: list[ResourceAccess] = field(default_factory=list)
+    log: list[LoggedCommand] = field(default_factory=list)
+    """In zxid order."""
+    quota: Quota | None = None
+    server_starts: list[float] = field(default_factory=list)
+    """The times at which a server began to serve clients."""
+    ttls_expired_by: int = 0
+    """The zxid of a read long after the last write, by which all TTL nodes without children must be gone, or 0."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,9 +21,12 @@ from typing import Final
 
 from quorate.checking.zookeeper.records import (
     BAD_VERSION,
+    INVALID_ACL,
+    NO_AUTH,
     NO_NODE,
     NODE_EXISTS,
     OK,
+    QUOTA_EXCEEDED,
     Call,
     CallType,
     History,
@@ -102,7 +105,7 @@ class TreeReplay:
         for call in self._writes.closes:
             steps.append((call.zxid, 0, len(steps), call))
         for call in self._history.calls:
-            if call.has_reliable_zxid() and not (call.is_ok() and call.kind not in _READ_TYPES):
+            if call.has_reliable_zxid() and not call.modeled and not (call.is_ok() and call.kind not in _READ_TYPES):
                 steps.append((call.zxid, 1, len(steps), call))
         steps.sort()
         for _, is_reply, _, step in steps:
@@ -204,7 +207,9 @@ class TreeReplay:
 
     def _check_reply(self, call: Call) -> None:
         path = call.path
-        if call.kind is CallType.CHILDREN:
+        if call.code in (NO_AUTH, INVALID_ACL, QUOTA_EXCEEDED):
+            self._report("permissions", call, f"failed with code {call.code}, but has an open ACL and no quota")
+        elif call.kind is CallType.CHILDREN:
             if call.code == NO_NODE:
                 self._observe_absent(call, path)
             else:

@@ -84,7 +84,7 @@ def resolve_writes(history: History) -> ResolvedWrites:
     """Determine the zxid of each write from its reply, or from a read that returned its value."""
     writes = ResolvedWrites()
     lower_bounds = zxid_lower_bounds(history)
-    upper_bounds = _zxid_upper_bounds(history)
+    upper_bounds = zxid_upper_bounds(history)
     first_reads = _match_reads(history, writes.violations)
     by_zxid: dict[int, Call] = {}
     for call, lower_bound, upper_bound in zip(history.calls, lower_bounds, upper_bounds, strict=True):
@@ -96,7 +96,7 @@ def resolve_writes(history: History) -> ResolvedWrites:
                 other = by_zxid.setdefault(call.zxid, call)
                 if other is not call:
                     writes.violations.append(_duplicate_zxid_violation(call, other))
-            if call.is_ok():
+            if call.is_ok() and not call.modeled:
                 writes.violations.extend(_check_write_reply(call, read, history))
                 if call.kind is CallType.CLOSE:
                     writes.closes.append(call)
@@ -110,7 +110,7 @@ def resolve_writes(history: History) -> ResolvedWrites:
             if not lower_bound < zxid <= upper_bound:
                 writes.violations.append(_out_of_bounds_violation(call, zxid, lower_bound, upper_bound))
             writes.changes.extend(_changes_of(call, zxid, read))
-        else:
+        elif not call.modeled:
             for kind, path in _targets(call):
                 writes.uncertain.setdefault(path, []).append(UncertainWrite(kind, call, lower_bound, upper_bound))
     writes.changes.sort(key=lambda change: change.zxid)
@@ -134,7 +134,7 @@ def zxid_lower_bounds(history: History) -> list[int]:
     return lower_bounds
 
 
-def _zxid_upper_bounds(history: History) -> list[int]:
+def zxid_upper_bounds(history: History) -> list[int]:
     """Return, for each call, the zxid of the next call in its session that has a reliable one."""
     next_zxid_by_session: dict[int, int] = {}
     upper_bounds: list[int] = []
@@ -166,7 +166,7 @@ def _match_reads(history: History, violations: list[ZooKeeperViolation]) -> dict
             writers[call.path, call.value] = call
     first_reads: dict[Call, Call] = {}
     for call in history.calls:
-        if call.kind is not CallType.GET or not call.is_ok():
+        if call.kind is not CallType.GET or not call.is_ok() or call.modeled:
             continue
         write = writers.get((call.path, call.value or ""))
         if write is None:

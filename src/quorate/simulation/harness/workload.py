@@ -179,6 +179,7 @@ class Workload:
         servers: The service's address on every node, as "host:port".
         plan: Its clients are assigned to the run's services round-robin.
         service: Supplies the scenario.
+        checker: Receives the reports of the service's stores.
         position: The position of `service` among the run's services.
         service_count: The number of services in the run.
     """
@@ -189,12 +190,14 @@ class Workload:
         servers: Sequence[str],
         plan: Plan,
         service: SimulatedService,
+        checker: StateHashChecker,
         position: int = 0,
         service_count: int = 1,
     ) -> None:
         self.simulation = simulation
         self.servers = list(servers)
         self.plan = plan
+        self.checker = checker
         self.stopping = False
         self.coverage = Counter[str]()
         self.history = RunHistory(self.coverage, self._record_trace)

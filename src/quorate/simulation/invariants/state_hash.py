@@ -6,8 +6,8 @@ records a checksum, and every other replica must produce the same one.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 from zlib import crc32
 
 import msgspec
@@ -36,6 +36,12 @@ class StateHashChecker:
         """Called with the number of changes in one call to a store's `apply`, and whether it stopped in the middle of a
         command.
         """
+        self.on_applied: Callable[[int, Sequence[bytes], Sequence[Any], int], None] = lambda *batch: None
+        """A store may call this with (state number, commands, results, time in ms) after each batch. A workload sets it
+        if its checks need the order of the commands.
+        """
+        self.on_serving: Callable[[], None] = lambda: None
+        """Like `on_applied`, for a node that has caught up after its start and begins to serve clients."""
         self._batch_checksums: dict[int, tuple[NodeId, int]] = {}
         """Maps the state number after a batch to (first node to reach it, checksum of the batch and its results)."""
         self._state_checksums: dict[int, tuple[NodeId, int]] = {}

@@ -315,7 +315,15 @@ class _Run:
             coverage=self._fault_coverage,
         )
         self._workloads = [
-            Workload(simulation, self._cluster.client_addresses(group_id), plan, service, position, len(services))
+            Workload(
+                simulation,
+                self._cluster.client_addresses(group_id),
+                plan,
+                service,
+                self._replicas[group_id].checker,
+                position,
+                len(services),
+            )
             for position, (group_id, service) in enumerate(by_group.items())
         ]
 

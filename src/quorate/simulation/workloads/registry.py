@@ -25,6 +25,10 @@ _ZOOKEEPER = SimulatedService(
         *("sessions opened", "sessions expired", "sessions moved", "sessions abandoned", "watches fired"),
         *("locks acquired", "fenced uses rejected", "ephemerals deleted with their session", "containers reaped"),
         *("ephemeral paths reused", "unknown outcomes", "large multis", "large sessions ended"),
+        *("reads denied by ACL", "writes denied by ACL", "bulk multis denied by ACL", "auth ACLs expanded", "set ACL"),
+        *("sessions authenticated again", "credentials added behind requests", "persistent watch events"),
+        *("persistent watches restored", "TTL nodes renewed", "TTL nodes expired", "writes denied by quota"),
+        "read-only sessions",
     ),
 )
 _ETCD = SimulatedService(

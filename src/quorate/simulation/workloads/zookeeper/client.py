@@ -6,8 +6,10 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from quorate.checking.zookeeper.records import History, LockAcquisition, ResourceAccess, Session, WatchKind
+from quorate.simulation.harness.cluster import client_host
 from quorate.simulation.harness.workload import ClientWorld, Workload
 from quorate.simulation.workloads.activities import KEY_COUNT, ActivityClient, Recorder
+from quorate.simulation.workloads.zookeeper.modeled.users import SUPER_USER, USERS
 from quorate.simulation.workloads.zookeeper.session import RecordedSession
 
 OPEN_TIMEOUT_S: Final = 10.0
@@ -91,15 +93,23 @@ class WorkloadClient(ActivityClient):
             return self.session
         self.discard_session()
         session = self.new_session(self.random.randrange(*self.random.choice(SESSION_TIMEOUT_RANGES_MS)))
+        for credentials in (*USERS, SUPER_USER):
+            if self.random.random() < (0.08 if credentials == SUPER_USER else 0.4):
+                session.authenticate(credentials)
         if not await session.open(OPEN_TIMEOUT_S):
             self.count_calls(session)
             return None
+        # The session is replicated, so a server without a quorum must not resume it even if the client allows that.
+        session.zk.accepts_read_only = self.random.random() < 0.5
         self.session = session
         return session
 
     def new_session(self, timeout_ms: int) -> RecordedSession:
         world = self._world
-        return RecordedSession(self.shared.recorder, self.name, world.servers, self.random, timeout_ms, world.progress)
+        host = client_host(self.number)
+        return RecordedSession(
+            self.shared.recorder, self.name, host, world.servers, self.random, timeout_ms, world.progress
+        )
 
     def discard_session(self) -> None:
         if self.session is not None:
@@ -130,7 +140,7 @@ class WorkloadClient(ActivityClient):
 
     async def read_watched_paths(self, session: RecordedSession) -> None:
         """Read the current state of every watched path, so that the checker can detect a lost notification."""
-        if session.watches and not session.has_ended():
+        if (session.watches or session.persistent_watch_count) and not session.has_ended():
             await session.sync()
         for watch in list(session.watches):
             if session.has_ended():

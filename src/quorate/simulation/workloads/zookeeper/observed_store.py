@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from struct import Struct
 from typing import Final
 from zlib import crc32
@@ -29,6 +30,8 @@ from quorate.services.zookeeper.store.snapshot import LoadedState, SnapshotWrite
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.tree import Result
 from quorate.simulation.invariants.state_hash import StateHashChecker
+from quorate.simulation.workloads.zookeeper.modeled.observed_reaper import ObservedReaper
+from quorate.simulation.workloads.zookeeper.modeled.users import SUPER_USER, digest_id
 
 _unpack_owner: Final = Struct(">44xq").unpack_from
 """Reads the `ephemeralOwner` field from a packed `protocol.STAT`."""
@@ -39,7 +42,7 @@ WORK_PER_APPLY: Final = 1
 """The smallest possible budget, so that even the workload's small commands take several steps to apply."""
 CONTAINER_SCAN_INTERVAL_MS: Final = 500
 """Simulated runs are short, so empty containers must be deleted quickly."""
-SESSION_TIMEOUTS: Final = ZooKeeperConfig(min_session_timeout_ms=1_000)
+SETTINGS: Final = ZooKeeperConfig(min_session_timeout_ms=1_000, super_digest=digest_id(SUPER_USER))
 """Short sessions are allowed, so that many expire during a run."""
 MAX_EXPIRIES_PER_TICK: Final = 1
 """Sessions that time out together wait in the leader's queue, as thousands do in production."""
@@ -47,12 +50,17 @@ MAX_EXPIRIES_PER_TICK: Final = 1
 
 def make_observed_zookeeper(checker: StateHashChecker, node: NodeId) -> Service:
     """Return the ZooKeeper service for one node, with a store that reports to the group's state hash checker."""
-    return replace(ZOOKEEPER, create_store=lambda: ObservedStore(checker, node), create_frontend=_create_frontend)
+    return replace(
+        ZOOKEEPER, create_store=lambda: ObservedStore(checker, node), create_frontend=partial(_create_frontend, checker)
+    )
 
 
-def _create_frontend(store: Store, group: Group, config: FrontendConfig) -> ZooKeeperFrontend:
-    frontend = ZooKeeperFrontend(store, group, config, SESSION_TIMEOUTS)
+def _create_frontend(
+    checker: StateHashChecker, store: Store, group: Group, config: FrontendConfig
+) -> ZooKeeperFrontend:
+    frontend = ZooKeeperFrontend(store, group, config, SETTINGS)
     frontend.expiry.max_expiries_per_tick = MAX_EXPIRIES_PER_TICK
+    frontend.container_reaper = ObservedReaper(checker)
     frontend.container_reaper.scan_interval_ms = CONTAINER_SCAN_INTERVAL_MS
     return frontend
 
@@ -93,6 +101,7 @@ class ObservedStore(SmallChunkStore):
             self._checker.report_violation("zxid order", text)
         if applied:
             self._checker.check_batch(self._node, self.zxid, crc32(_encode((applied, time_ms, results))))
+            self._checker.on_applied(self.zxid, applied, results, time_ms)
         if not self.tree.ephemerals.keys() <= self.sessions.keys():
             self._check_owners_exist()
         return results

@@ -10,12 +10,16 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final
 
+from quorate.checking.zookeeper.model import SUPERUSER
 from quorate.checking.zookeeper.records import (
     NO_NODE,
+    WRITE_TYPES,
     Call,
     CallType,
     History,
+    ModeledOp,
     MultiOp,
+    ReceivedEvent,
     Session,
     SessionEnd,
     Watch,
@@ -31,7 +35,9 @@ from quorate.client.zookeeper.errors import (
 )
 from quorate.client.zookeeper.watches import Watcher, WatchEvent
 from quorate.simulation.workloads.activities import Recorder
-from quorate.wire.zookeeper.protocol import Stat
+from quorate.simulation.workloads.zookeeper.modeled.requests import send_read, send_write
+from quorate.simulation.workloads.zookeeper.modeled.users import SUPER_USER, digest_id
+from quorate.wire.zookeeper.protocol import EventType, Stat
 
 _UNKNOWN_OUTCOME_ERRORS: Final = (ConnectionLoss, SessionExpired, SessionMoved, ClientClosed)
 """These errors may also mean that the call was never sent. Recording it as unknown only makes the checker more
@@ -61,6 +67,7 @@ class RecordedSession:
         self,
         recorder: Recorder[History],
         client: str,
+        host: str,
         servers: Sequence[str],
         random: Random,
         timeout_ms: int,
@@ -70,6 +77,7 @@ class RecordedSession:
         self.zk = ZooKeeperClient(servers, random, timeout_ms)
         history = recorder.history
         self.record = Session(len(history.sessions), client, timeout_ms, recorder.now_s())
+        self.record.identities = (("ip", host),)
         history.sessions.append(self.record)
         self.number = self.record.number
         self.process = ""
@@ -77,6 +85,13 @@ class RecordedSession:
         self._on_response = on_response
         self.watches: list[RecordedWatch] = []
         """The watches that have not fired yet."""
+        self.persistent_watch_count = 0
+        self.one_shot_paths: dict[str, bool] = {}
+        """The paths in the modeled subtree on which the client may have a one-shot watch, and whether it is a child
+        watch.
+        """
+        self.is_local = False
+        """Whether a server in read-only mode opened the session, which then ends with that mode."""
         self._process_count = 0
         self._server = ""
         self.private_path = ""
@@ -96,7 +111,17 @@ class RecordedSession:
         self.record.session_id = self.zk.session_id
         self.record.timeout_ms = self.zk.timeout_ms
         self._server = self.zk.server
+        self.is_local = self.zk.is_read_only
         self.recorder.coverage["sessions opened"] += 1
+        return True
+
+    def authenticate(self, credentials: str) -> bool:
+        """Add a digest identity for all later requests and connections. Return false if the session already has it."""
+        identity = ("digest", digest_id(credentials))
+        if identity in self.record.identities:
+            return False
+        self.zk.add_credentials(credentials)
+        self.record.identities += (SUPERUSER, identity) if credentials == SUPER_USER else (identity,)
         return True
 
     async def close(self) -> None:
@@ -132,7 +157,7 @@ class RecordedSession:
     def _record_end(self, end: SessionEnd) -> None:
         self.record.end = end
         self.record.ended_at = self.recorder.now_s()
-        if self.zk.confirmed_at_s is not None:
+        if self.zk.confirmed_at_s is not None and not self.is_local:
             # Client clocks run at the same rate as true time, so an interval on one is valid on the other.
             elapsed_s = asyncio.get_running_loop().time() - self.zk.confirmed_at_s
             self.record.renewed_at = self.record.ended_at - elapsed_s
@@ -311,10 +336,44 @@ class RecordedSession:
                 part.version = result.stat.version
         return self._record_response(call)
 
+    # --- the modeled subtree -----------------------------------------------------------------
+
+    async def send(self, *ops: ModeledOp) -> Call:
+        """Send an operation on the modeled subtree, or several writes as a multi."""
+        kind, path = (ops[0].kind, ops[0].path) if len(ops) == 1 else (CallType.MULTI, "")
+        call = self._record_invocation(Call(self.number, kind, path, self.recorder.now_s(), modeled=ops))
+        if ops[0].watch:
+            self.one_shot_paths[path] = kind is CallType.CHILDREN
+        try:
+            if kind in WRITE_TYPES:
+                stat = await send_write(self.zk, call)
+            else:
+                stat = await send_read(self.zk, call, self._on_modeled_event)
+        except ZooKeeperError as error:
+            if ops[0].watch and kind is not CallType.EXISTS:
+                self.one_shot_paths.pop(path, None)
+            return self._record_error(call, error)
+        return self._record_response(call) if stat is None else self._record_stat(call, stat, None)
+
+    def _on_modeled_event(self, event: WatchEvent) -> None:
+        """Record an event once, however many of the session's watches it triggers."""
+        zk, events = self.zk, self.record.events
+        if event.event_type == WatchEvent.SESSION_ENDED or (events and events[-1].arrival == zk.messages_received):
+            return
+        if self.one_shot_paths.get(event.path) is (event.event_type == EventType.CHILDREN_CHANGED):
+            del self.one_shot_paths[event.path]
+        if self.persistent_watch_count:
+            self.recorder.coverage["persistent watch events"] += 1
+            is_restored = bool(events) and events[-1].connection != zk.connections
+            self.recorder.coverage["persistent watches restored"] += is_restored
+        now_s = self.recorder.now_s()
+        events.append(ReceivedEvent(event.event_type, event.path, zk.messages_received, zk.connections, now_s))
+
     # --- recording ---------------------------------------------------------------------------
 
     def _record_invocation(self, call: Call) -> Call:
         self.recorder.history.calls.append(call)
+        call.identities = self.record.identities
         self.call_count += 1
         if self.recorder.trace is not None:
             self.recorder.note(self.record.client, "invoke", _describe(call))
@@ -325,11 +384,16 @@ class RecordedSession:
         call.returned_at = self.recorder.now_s()
         call.zxid = zk.reply_zxid
         call.arrival = zk.reply_sequence
+        call.reply_connection = zk.connections
+        if zk.is_read_only and not self.is_local:
+            text = f"{zk.server} has no quorum, but served session {self.number}, which the quorum may have expired"
+            self.recorder.report_violation("read-only mode", text, self.record.client)
         self._on_response()
         self.recorder.coverage[call.kind.value] += 1
         if zk.server != self._server:
             self._server = zk.server
             self.recorder.coverage["sessions moved"] += 1
+            self.recorder.coverage["sessions authenticated again"] += len(call.identities) > 1
         if self.recorder.trace is not None:
             self.recorder.note(
                 self.record.client, "return", f"{_describe(call)}: {call.code or 'ok'} as of zxid {call.zxid:#x}"
@@ -403,7 +467,7 @@ class RecordedSession:
 
 def _describe(call: Call) -> str:
     if call.kind is CallType.MULTI:
-        return "multi " + ", ".join(f"{part.kind.value} {part.path}" for part in call.parts)
+        return "multi " + ", ".join(f"{part.kind.value} {part.path}" for part in call.parts or call.modeled)
     synced = "synced " if call.synced else ""
     value = "" if call.value is None else f" {call.value}"
     return f"{synced}{call.kind.value} {call.path}{value}"

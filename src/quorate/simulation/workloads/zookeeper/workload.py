@@ -37,6 +37,19 @@ from quorate.simulation.workloads.zookeeper.containers import use_container
 from quorate.simulation.workloads.zookeeper.ephemerals import mark_missing_from_listing, use_ephemeral
 from quorate.simulation.workloads.zookeeper.large_requests import end_large_session, use_many_znodes
 from quorate.simulation.workloads.zookeeper.locks import use_lock
+from quorate.simulation.workloads.zookeeper.modeled.activities import (
+    QUOTA,
+    add_persistent_watch,
+    authenticate_behind_requests,
+    create_modeled_subtree,
+    probe_read_only_mode,
+    use_protected_siblings,
+    use_protected_znode,
+    use_quota,
+    use_ttl_node,
+    wait_for_ttl_nodes,
+)
+from quorate.simulation.workloads.zookeeper.modeled.command_log import CommandLog
 from quorate.simulation.workloads.zookeeper.session import RecordedSession
 from quorate.simulation.workloads.zookeeper.shared_paths import use_shared_path
 from quorate.simulation.workloads.zookeeper.values import (
@@ -74,6 +87,12 @@ BASE_WEIGHTS: Final[Mapping[Activity, float]] = MappingProxyType(
         reconnect_during_expiry: 0.02,
         use_many_znodes: 0.03,
         end_large_session: 0.015,
+        use_protected_znode: 3.5,
+        use_protected_siblings: 0.4,
+        authenticate_behind_requests: 0.08,
+        add_persistent_watch: 0.3,
+        use_ttl_node: 0.9,
+        use_quota: 0.7,
     }
 )
 """The relative frequency of each activity, for all clients."""
@@ -100,7 +119,9 @@ class ZooKeeperClients:
     """A set of simulated ZooKeeper clients that run random activities and record a history for the checker."""
 
     def __init__(self, workload: Workload) -> None:
-        self.recorder = Recorder(workload, History())
+        self.recorder = Recorder(workload, History(quota=QUOTA))
+        workload.checker.on_applied = CommandLog(self.recorder).on_applied
+        workload.checker.on_serving = lambda: self.recorder.history.server_starts.append(self.recorder.now_s())
         self.shared = SharedState(workload, self.recorder)
 
     def scenario(self) -> Scenario:
@@ -110,6 +131,8 @@ class ZooKeeperClients:
         """Run one client until the workload stops, then close its session."""
         client = WorkloadClient(self.shared, world)
         weights = client.activity_weights(BASE_WEIGHTS, ROLE_WEIGHTS)
+        is_first = world.number == self.shared.workload.client_numbers[0]
+        probes = asyncio.ensure_future(probe_read_only_mode(client)) if is_first else None
         while client.should_continue():
             session = await client.ensure_session()
             if session is not None:
@@ -123,13 +146,16 @@ class ZooKeeperClients:
         if client.session is not None and not client.session.has_ended():
             await client.read_watched_paths(client.session)
             await client.session.close()
+        if probes is not None:
+            await probes
 
     async def inspect(self, world: ClientWorld) -> None:
-        """Read all keys after the clients have ended, and check that all ephemeral znodes are eventually deleted."""
+        """Read all keys after the clients have ended, and check that ephemeral and TTL nodes are deleted."""
         client = WorkloadClient(self.shared, world)
         session = None
         while session is None:
             session = await client.ensure_session()
+        started_at_s = self.recorder.now_s()
         for path in [*REGISTERS, *TRANSIENT_KEYS]:
             await session.get(path, synced=True)
         loop = asyncio.get_running_loop()
@@ -148,6 +174,7 @@ class ZooKeeperClients:
         for path in remaining:
             text = f"{path} still exists {SESSION_EXPIRY_TIMEOUT_S} s after all clients ended their sessions"
             self.recorder.report_violation("ephemerals", text)
+        await wait_for_ttl_nodes(client, session, started_at_s)
         await session.close()
 
     def violations(self) -> Iterator[Violation]:
@@ -169,4 +196,4 @@ async def _create_initial_znodes(client: WorkloadClient, session: RecordedSessio
     for path in [*DIRECTORIES, *REGISTERS]:
         if session.has_ended() or not (await session.exists(path)).is_ok():
             return False
-    return True
+    return await create_modeled_subtree(session)
