@@ -24,6 +24,7 @@ from tests.mutation.service_mutants import (
     etcd_store,
     objects,
     recipes,
+    zookeeper_acls,
     zookeeper_frontend,
     zookeeper_store,
 )
@@ -40,6 +41,7 @@ ALL: Final[tuple[Mutant, ...]] = (
     *groups.MUTANTS,
     *zookeeper_store.MUTANTS,
     *zookeeper_frontend.MUTANTS,
+    *zookeeper_acls.MUTANTS,
     *etcd_store.MUTANTS,
     *etcd_frontend.MUTANTS,
     *etcd_auth.MUTANTS,

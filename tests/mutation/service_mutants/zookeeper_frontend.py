@@ -10,6 +10,9 @@ _EXPIRY: Final = "quorate.services.common.expiry"
 _CONNECTION: Final = "quorate.services.zookeeper.server.connection"
 _FRONTEND: Final = "quorate.services.zookeeper.frontend"
 _WATCHES: Final = "quorate.services.zookeeper.server.watches"
+_HANDLERS: Final = "quorate.services.zookeeper.server.handlers"
+_READ_ONLY: Final = "quorate.services.zookeeper.read_only"
+_REAPER: Final = "quorate.services.zookeeper.server.container_reaper"
 
 MUTANTS: Final = (
     Mutant(
@@ -126,5 +129,48 @@ MUTANTS: Final = (
 """,
             ),
         ),
+    ),
+    Mutant(
+        "reconnect_drops_recursive_watches",
+        "Watches survive reconnection: recursive watches are restored as plain persistent ones",
+        (
+            Change(
+                _HANDLERS,
+                "watches.watch_recursive(path, connection) and",
+                "watches.watch_persistent(path, connection) and",
+            ),
+        ),
+    ),
+    Mutant(
+        "overlapping_watches_fire_twice",
+        "A connection is notified once per change: each of its matching persistent watches sends the event",
+        (Change(_WATCHES, "dict.fromkeys([*watchers, *extra_watchers])", "[*watchers, *extra_watchers]"),),
+    ),
+    Mutant(
+        "ttl_age_from_log_time",
+        "A TTL node lasts for its TTL: its age is taken from timestamps, which jump with the leader's clock",
+        (
+            Change(
+                _REAPER,
+                "self._ages.age_ms(mzxid, mtime_ms, now_ms) >",
+                "max(self._ages.age_ms(mzxid, mtime_ms, now_ms), store.time_ms - mtime_ms) >",
+            ),
+        ),
+    ),
+    Mutant(
+        "set_does_not_renew_ttl",
+        "A write restarts the TTL: the age of a TTL node is measured from its creation",
+        (
+            Change(
+                _REAPER,
+                "self._ages.age_ms(mzxid, mtime_ms, now_ms)",
+                'self._ages.age_ms(int.from_bytes(tree.get(path).stat[:8], "big"), mtime_ms, now_ms)',
+            ),
+        ),
+    ),
+    Mutant(
+        "read_only_mode_resumes_sessions",
+        "Only a quorum confirms a session: a server in read-only mode resumes a replicated one",
+        (Change(_READ_ONLY, " and (is_resuming or request.session_id == 0):", ":"),),
     ),
 )

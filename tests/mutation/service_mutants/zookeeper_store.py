@@ -6,6 +6,7 @@ from typing import Final
 
 from tests.mutation.mutant import Change, Mutant
 
+_BULK: Final = "quorate.services.zookeeper.store.bulk_children"
 _MULTI: Final = "quorate.services.zookeeper.store.multi"
 _SNAPSHOT: Final = "quorate.services.zookeeper.store.snapshot"
 _STORE: Final = "quorate.services.zookeeper.store.store"
@@ -239,5 +240,34 @@ Handler = Callable[[bytes, int, Identities | None, int, int], Result]
                 'return (_OK, zxid, b"", ((DELETED, path, node.acl),))',
             ),
         ),
+    ),
+    Mutant(
+        "deleted_ttl_node_stays_listed",
+        "Only TTL nodes expire: a persistent znode inherits the TTL of a deleted one at the same path",
+        (
+            Change(
+                _TREE,
+                """        if self.ttls:
+            self.ttls.pop(path, None)
+        if owner:
+""",
+                "        if owner:\n",
+            ),
+        ),
+    ),
+    Mutant(
+        "rollback_loses_ttl",
+        "An expired TTL node is deleted: rolling back its deletion in a multi makes it persistent",
+        (Change(_TREE, "self.ttls[path] = ttl_ms\n            yield", "pass\n            yield"),),
+    ),
+    Mutant(
+        "session_end_keeps_quota_usage",
+        "A quota's usage is exact: the ephemeral znodes of an ended session still count",
+        (Change(_BULK, "yield from tree.quotas.remove_usage(paths)", "pass"),),
+    ),
+    Mutant(
+        "bulk_path_ignores_quota",
+        "A quota's usage is exact: the fast path for many siblings in a multi does not update it",
+        (Change(_MULTI, " and not tree.quotas.may_cover_siblings(run.paths[start]):", ":"),),
     ),
 )
