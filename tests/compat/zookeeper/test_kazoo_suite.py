@@ -1,0 +1,43 @@
+"""Runs the test suite that is installed with kazoo on a three-node cluster, one module at a time."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import subprocess
+import sys
+from pathlib import Path
+from xml.etree import ElementTree
+
+import kazoo
+import pytest
+
+from tests.support.paths import ROOT
+
+MODULES = sorted((Path(kazoo.__file__).parent / "tests").glob("test_*.py"))
+TIMEOUT_S = 1200
+EXPECTED_SKIPS = {"Kerberos support not available.", "Test Kerberos environ not setup."}
+
+pytestmark = [
+    pytest.mark.thorough,
+    pytest.mark.processes,
+    pytest.mark.timeout(TIMEOUT_S),
+    pytest.mark.skipif(
+        not MODULES or not all(map(importlib.util.find_spec, ("eventlet", "gevent", "objgraph", "puresasl"))),
+        reason="KAZOO'S TEST SUITE WAS NOT RUN: pip install --editable '.[thorough]'",
+    ),
+]
+
+
+@pytest.mark.parametrize("module", MODULES, ids=lambda module: module.stem)
+def test_kazoo_module_passes(module: Path, tmp_path: Path) -> None:
+    report = tmp_path / "report.xml"
+    # An empty configuration file keeps this project's pytest settings away from kazoo's tests.
+    (tmp_path / "pytest.ini").touch()
+    command = [sys.executable, "-m", "pytest", "-q", "-c", "pytest.ini", f"--junit-xml={report}", "--timeout=180"]
+    command += ["-p", "tests.support.zookeeper.kazoo_plugin", "--pyargs", f"kazoo.tests.{module.stem}"]
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    print(result.stdout, result.stderr)
+    assert result.returncode == 0
+    assert {skip.get("message") for skip in ElementTree.parse(report).iter("skipped")} <= EXPECTED_SKIPS
