@@ -33,12 +33,12 @@ CHANGES = {
         "self.time_ms = time_ms\n": (
             f"self.time_ms = time_ms if self.cluster_format < {NEXT} else time_ms // 1000 * 1000\n"
         ),
-        "self.zxid, self.time_ms)\n": f"self.zxid, self.time_ms, 2 if self.cluster_format < {NEXT} else 3)\n",
+        "self.zxid, self.time_ms)\n": f"self.zxid, self.time_ms, self.cluster_format >= {NEXT})\n",
     },
     "services/zookeeper/store/snapshot.py": {
-        "zxid: int, time_ms: int) -> None:": "zxid: int, time_ms: int, version: int) -> None:",
-        "HeaderChunk(FORMAT_VERSION, ": "HeaderChunk(version, ",
-        "READABLE_VERSIONS: Final = (1, 2)": "READABLE_VERSIONS: Final = (1, 2, 3)",
+        "zxid: int, time_ms: int) -> None:": "zxid: int, time_ms: int, is_next: bool) -> None:",
+        "layout_version(tree),": "4 if is_next else layout_version(tree),",
+        "READABLE_VERSIONS: Final = (1, 2, 3)": "READABLE_VERSIONS: Final = (1, 2, 3, 4)",
     },
 }
 """For each file, maps text in the current source to its replacement in the next release."""
