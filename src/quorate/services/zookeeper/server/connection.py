@@ -60,7 +60,7 @@ LARGE_REPLY_BYTES: Final = 16 << 10
 """Replies of at least this size are passed to the transport separately, to avoid copying them."""
 REPLY_BUDGET_BYTES: Final = 256 << 10
 """After producing this many reply bytes in one pass, parsing pauses until they are flushed."""
-QUORUM_OPS: Final = WRITE_OPS | {Op.SYNC, Op.CHECK, Op.RECONFIG, Op.CREATE_TTL, Op.DELETE_CONTAINER}
+QUORUM_OPS: Final = frozenset((*WRITE_OPS, Op.SYNC, Op.CHECK, Op.RECONFIG, Op.CREATE_TTL, Op.DELETE_CONTAINER))
 """The operations that a local session of read-only mode cannot pass on to the group."""
 MIN_LONG_ACL_BYTES: Final = 256
 ACL_BUDGET_BYTES: Final = 16 << 10
