@@ -112,6 +112,7 @@ UNUSUAL_IDS = [
     *((b"world", name) for name in (b"someone", b"")),
     *((b"digest", name) for name in (b"alice", b"alice:", b":hash", b"a:b:c", b"a:b:", b"")),
     *((b"ip", name) for name in (b"localhost", b"127.0.0.256", b"127.0.0", b"127.0.0.1/33", b"0.0.0.0/0")),
+    *((b"ip", name) for name in (b"127.000.000.002", b"+127.0.-0.1/+32", b"127.0.0.1/ 8", b"127.0.0.1.")),
     *((b"sasl", name) for name in (b"carol/host@REALM", b"a@b@c", b"super")),
     *((b"x509", name) for name in (b"alice", b"CN=alice, O=example")),
     *((scheme, b"") for scheme in (b"super", b"unknown", b"")),

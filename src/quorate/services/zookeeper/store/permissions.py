@@ -10,6 +10,7 @@ IPv6, and a SASL user named "super" has no special rights.
 from __future__ import annotations
 
 import ipaddress
+import re
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final
@@ -25,6 +26,7 @@ MAX_IDENTITIES_BYTES: Final = 4096
 _SUPER: Final = (b"super", b"")
 _AUTHENTICATED_SCHEMES: Final = (b"digest", b"sasl", b"x509")
 _MAX_SHORT_ACL_BYTES: Final = 1024
+_DECIMAL: Final = re.compile(rb"\+?0*([0-9]{1,3})|-0+")
 
 
 class Permission:
@@ -137,13 +139,23 @@ def parse_network(text: bytes) -> tuple[int, int] | None:
     """
     address, slash, prefix = text.partition(b"/")
     try:
+        if b":" not in address:
+            address = b".".join([b"%d" % _parse_decimal(part) for part in address.split(b".", 3)])
         parsed = ipaddress.ip_address(address.decode("ascii"))
-        host_bits = parsed.max_prefixlen - int(prefix.decode("ascii")) if slash else 0
+        host_bits = parsed.max_prefixlen - _parse_decimal(prefix) if slash else 0
     except ValueError:
         return None
     if not 0 <= host_bits <= parsed.max_prefixlen:
         return None
     return int(parsed) | (1 << 128 if parsed.version == 6 else 0), host_bits
+
+
+def _parse_decimal(text: bytes) -> int:
+    """Parse a number from 0 to 999. As in ZooKeeper, a sign and leading zeros are allowed, and spaces are not."""
+    match = _DECIMAL.fullmatch(text)
+    if match is None:
+        raise ValueError("not a decimal number from 0 to 999")
+    return int(match[1] or b"0")
 
 
 NO_IDENTITIES: Final = Identities()
