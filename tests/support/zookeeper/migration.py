@@ -47,7 +47,7 @@ Tree = dict[str, tuple[str, str]]
 
 
 @contextmanager
-def run_zookeeper(directory: Path, snap_count: int, compression: str = "") -> Iterator[str]:
+def run_zookeeper(directory: Path, snap_count: int, compression: str = "", preallocate_kib: int = 256) -> Iterator[str]:
     """Run a one-server ensemble, which starts a new epoch each time. Yield its endpoint, and end it with SIGKILL."""
     port = find_port_block(3)
     (directory / "data").mkdir(exist_ok=True)
@@ -59,7 +59,7 @@ def run_zookeeper(directory: Path, snap_count: int, compression: str = "") -> It
     )
     properties = {
         "snapCount": snap_count,
-        "preAllocSize": 1,
+        "preAllocSize": preallocate_kib,
         "forceSync": "no",
         "extendedTypesEnabled": "true",
         "snapshot.compression.method": compression,
@@ -209,9 +209,9 @@ def _generate_sample() -> None:
 
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
-        with run_zookeeper(directory, 100) as endpoint:
+        with run_zookeeper(directory, 100, preallocate_kib=1) as endpoint:
             asyncio.run(write(endpoint, 1))
-        with run_zookeeper(directory, 100) as endpoint:
+        with run_zookeeper(directory, 100, preallocate_kib=1) as endpoint:
             owner = asyncio.run(create_fixed_znodes(endpoint))
             asyncio.run(write(endpoint, 2))
             expected = {"session": owner.session, "password": owner.password.hex()}

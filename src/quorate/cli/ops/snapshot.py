@@ -48,6 +48,12 @@ A backup is a single checksummed file with a snapshot of every group. It is take
 running, and contains the state that the node had applied at that time.
 """
 
+skip_hash_check_option = click.option(
+    "--skip-hash-check",
+    is_flag=True,
+    help="Accept an etcd database that has no checksum, or ZooKeeper data that does not match its tree digest or "
+    "whose logs appear to be incomplete.",
+)
 log_dir_option = click.option(
     "--data-log-dir",
     "log_dir",
@@ -142,18 +148,21 @@ Examples:
 )
 @click.argument("file", metavar="FILE", type=click.Path(path_type=Path))
 @click.option("--json", "as_json", is_flag=True, help="Print the summary as JSON.")
+@skip_hash_check_option
 @log_dir_option
-def inspect(file: Path, as_json: bool, log_dir: Path | None) -> None:
+def inspect(file: Path, as_json: bool, skip_hash_check: bool, log_dir: Path | None) -> None:
     """Verify a backup and summarize its contents.
+
+    FILE can also be an etcd snapshot or a ZooKeeper data directory.
 
     Exits with code 1 if the backup cannot be restored.
     """
     if is_zookeeper_dir(file, log_dir):
-        loaded = load_zookeeper_dir(file, log_dir, skip_hash_check=False)
+        loaded = load_zookeeper_dir(file, log_dir, skip_hash_check=skip_hash_check)
         click.echo(json.dumps(loaded.summary, indent=2) if as_json else loaded.text)
         return
     if is_etcd_file(file):
-        store = load_etcd_file(file, skip_hash_check=False)
+        store = load_etcd_file(file, skip_hash_check=skip_hash_check)
         data, text = etcd_snapshot.snapshot_to_dict(file, store), etcd_snapshot.describe_snapshot(file, store)
         click.echo(json.dumps(data, indent=2) if as_json else f"{file}: the checksum is valid\n\n{text}")
         return
@@ -282,11 +291,7 @@ node, and then add more with `quorate member add`.
     metavar="NAME",
     help="Name of the new cluster.  [default: the name in the backup, or etcd or zookeeper for an import]",
 )
-@click.option(
-    "--skip-hash-check",
-    is_flag=True,
-    help="Accept an etcd database that has no checksum, or ZooKeeper data that does not match its tree digest.",
-)
+@skip_hash_check_option
 @log_dir_option
 @click.option(
     "--config",
@@ -311,6 +316,7 @@ def restore(
     # Verify the source before creating DIR.
     source: RecoverySource | ImportedStore
     if is_zookeeper_dir(file, log_dir):
+        require_empty_target(data)
         loaded = load_zookeeper_dir(file, log_dir, skip_hash_check=skip_hash_check)
         click.echo(f"{loaded.text}\n")
         source = ImportedStore("zookeeper", "ZooKeeper data directory", loaded.store)
@@ -322,6 +328,19 @@ def restore(
         cluster = cluster or source.service
     options = create_recovery_options(node_id, peer, revision_bump, cluster)
     click.echo(run_restore(file, data, options, source, template))
+
+
+def require_empty_target(data_dir: Path) -> None:
+    """Raise `CommandError` if the directory has other files, such as ZooKeeper's own, which a rollback needs.
+
+    The files of an earlier or interrupted restore are left for `run_restore` to check.
+    """
+    from quorate.storage.disk.posix import LOCK_FILE_NAME
+    from quorate.storage.rebuild import STAGING_DIR
+
+    names = {path.name for path in data_dir.glob("*")} - {LOCK_FILE_NAME, "lost+found"}
+    if names and STAGING_DIR not in names:
+        raise CommandError(f"{data_dir} is not empty: it contains {min(names)}. Choose a new or empty directory.")
 
 
 def run_restore(

@@ -52,6 +52,9 @@ def parse_address(address: str) -> tuple[list[str], str, str | None]:
         A list of `host:port`, the chroot or an empty string, and the percent-decoded `user:password` or `None`.
     """
     hosts, slash, chroot = address.removeprefix(SCHEME).partition("/")
+    if "@" in chroot and "@" not in hosts and not hosts.rpartition(":")[2].isdigit():
+        # Otherwise, the error about the port would show the beginning of the password.
+        raise ValueError("write a slash in the password as %2F, or give a port if the chroot contains @")
     userinfo, _, hosts = hosts.rpartition("@")
     user, _, password = userinfo.partition(":")
     endpoints = [

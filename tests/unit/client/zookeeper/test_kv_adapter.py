@@ -102,3 +102,9 @@ def test_stale_replace_and_non_empty_delete_raise_conflict(quorate_server: Serve
             assert await client.delete_prefix("/a") == 2
 
     asyncio.run(scenario())
+
+
+def test_error_does_not_show_a_password_with_a_slash() -> None:
+    with pytest.raises(ValueError, match="%2F") as raised:
+        ZooKeeperKVClient("zookeeper://ann:hunter/2@localhost:2181", "test")
+    assert "hunter" not in str(raised.value)

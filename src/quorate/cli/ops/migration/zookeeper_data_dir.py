@@ -38,7 +38,7 @@ def load_zookeeper_dir(data_dir: Path, log_dir: Path | None, *, skip_hash_check:
 
     try:
         with progress:
-            state = load_data_dir(data_dir, log_dir, check_digest=not skip_hash_check, on_progress=on_progress)
+            state = load_data_dir(data_dir, log_dir, force=skip_hash_check, on_progress=on_progress)
         with spinner(sys.stderr, f"converting {len(state.tree.nodes):,} znodes ..."):
             store = build_store(state)
     except DataDirError as error:

@@ -1,7 +1,8 @@
 """Loads a ZooKeeper data directory: the newest complete snapshot, and then every later transaction in the logs.
 
 The directory is only read. This module is stricter than ZooKeeper, which logs most of the following problems and starts
-anyway: a corrupt snapshot, a gap between zxids, a log that ends before its snapshot, and a wrong tree digest.
+anyway: a corrupt snapshot, a gap between zxids, a truncated log, logs that end before the snapshot, and a wrong tree
+digest.
 
 A zxid has an epoch in its upper 32 bits and a counter in the lower ones, which restarts at 1 in each epoch. The zxids
 therefore cannot show that the end of an epoch is missing. The tree digest of the last transaction does.
@@ -11,14 +12,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeAlias
 
 from quorate.services.zookeeper.backup.data_tree import DIGEST_VERSION, DataTree, format_path
 from quorate.services.zookeeper.backup.errors import DataDirError, IncompleteSnapshotError
-from quorate.services.zookeeper.backup.log_file import read_records
+from quorate.services.zookeeper.backup.log_file import LogEnd, read_records
 from quorate.services.zookeeper.backup.snapshot_file import load_snapshot
 from quorate.wire.zookeeper.jute import JuteError, JuteReader
 from quorate.wire.zookeeper.protocol import Op
@@ -51,18 +52,18 @@ class ReplayedState:
     transaction_count: int = 0
     logged_zxid: int = 0
     """The zxid of the last record in the logs, which can be older than the snapshot."""
-    logs: list[Path] = field(default_factory=list)
+    last_log: Path | None = None
+    is_last_log_truncated: bool = False
 
 
-def load_data_dir(
-    data_dir: Path, log_dir: Path | None, *, check_digest: bool, on_progress: ProgressCallback
-) -> ReplayedState:
+def load_data_dir(data_dir: Path, log_dir: Path | None, *, force: bool, on_progress: ProgressCallback) -> ReplayedState:
     """Load and verify the files of a stopped ZooKeeper server.
 
     Args:
         data_dir: ZooKeeper's `dataDir`, or its `version-2` subdirectory.
         log_dir: The same for `dataLogDir`, or `None` if the logs are in `data_dir`.
-        check_digest: Whether to compare the result with ZooKeeper's tree digest. File checksums are always verified.
+        force: Whether to ignore ZooKeeper's tree digest, and only warn if the logs appear to be incomplete. File
+            checksums and the order of zxids are always verified.
         on_progress: Called regularly while a file is read.
 
     Raises:
@@ -74,32 +75,28 @@ def load_data_dir(
     snapshots, logs = _list_files(data_dir, "snapshot"), _list_files(logs_in, "log")
     if not snapshots:
         raise DataDirError(f"{data_dir} is not a ZooKeeper data directory: it has no snapshot.* file")
-    if not logs and log_dir is None:
-        raise DataDirError(
-            f"{data_dir} has no log.* file, so the newest transactions would be lost. Pass ZooKeeper's dataLogDir "
-            "with --data-log-dir, or an empty directory to import only the snapshot"
-        )
     if not logs_in.samefile(data_dir) and (stray_logs := _list_files(data_dir, "log")):
         raise DataDirError(f"{stray_logs[-1][1]} is a transaction log outside the log directory {logs_in}")
     modified_ns = [file.stat().st_mtime_ns for _, file in logs]
 
     state, required_zxid, required_by = _load_newest_snapshot(snapshots, on_progress)
     snapshot_zxid = state.zxid
-    first_log = max((index for index, (zxid, _) in enumerate(logs) if zxid <= snapshot_zxid + 1), default=0)
+    first_log = max((index for index, (zxid, _) in enumerate(logs) if zxid <= snapshot_zxid), default=0)
     for first_zxid, file in logs[first_log:]:
         _replay_log(state, file, first_zxid, snapshot_zxid, on_progress)
-    if state.logged_zxid < snapshot_zxid:
-        # This is normal on a follower that has just received a snapshot from its leader.
-        state.warnings.append(f"no log in {logs_in} reaches the snapshot: check that no newer log is elsewhere")
     if logs != _list_files(logs_in, "log") or modified_ns != [file.stat().st_mtime_ns for _, file in logs]:
         raise DataDirError(f"the logs in {logs_in} changed during the import. Stop ZooKeeper first")
+    if problem := _find_incomplete_logs(state, logs_in):
+        if not force:
+            raise DataDirError(f"{problem}. To import the data anyway, add --skip-hash-check")
+        state.warnings.append(problem)
     if state.zxid < required_zxid:
         raise DataDirError(
             f"transactions are missing: {required_by} reaches zxid 0x{required_zxid:x}, but the logs in {logs_in} "
             f"end at 0x{state.zxid:x}"
         )
     _check_tree(state)
-    if not check_digest:
+    if force:
         state.digest = None
     _check_digest(state)
     if state.digest is None and state.zxid >> EPOCH_SHIFT != snapshot_zxid >> EPOCH_SHIFT:
@@ -154,18 +151,19 @@ def _load_newest_snapshot(
 def _replay_log(
     state: ReplayedState, file: Path, first_zxid: int, snapshot_zxid: int, on_progress: ProgressCallback
 ) -> None:
-    def on_torn(offset: int) -> None:
-        state.warnings.append(
-            f"{file} ends with an incomplete record at byte {offset:,}, which was ignored, as ZooKeeper does"
-        )
+    def on_end(end: LogEnd) -> None:
+        state.last_log, state.is_last_log_truncated = file, end.is_truncated
+        if end.is_torn:
+            state.warnings.append(
+                f"{file} ends with an incomplete record at byte {end.offset:,}, which was ignored, as ZooKeeper does"
+            )
 
     # The name reveals a gap even if the file has no record.
     if first_zxid > snapshot_zxid:
         _check_order(file, state.zxid, first_zxid)
     data = file.read_bytes()
-    state.logs.append(file)
     state.tree.current_file = str(file)
-    for index, (offset, transaction) in enumerate(read_records(str(file), data, on_torn)):
+    for index, (offset, transaction) in enumerate(read_records(str(file), data, on_end)):
         if not index % _PROGRESS_INTERVAL_TRANSACTIONS:
             on_progress(file, offset, len(data))
         reader = JuteReader(transaction)
@@ -199,6 +197,29 @@ def _check_order(file: Path, previous: int, zxid: int) -> None:
         raise DataDirError(f"{problem}: {file} continues with zxid 0x{zxid:x} after 0x{previous:x}")
 
 
+def _find_incomplete_logs(state: ReplayedState, log_dir: Path) -> str:
+    """Return why the newest transactions are probably missing, or an empty string.
+
+    An intact server can show these signs too, for example a follower that has just synchronized with its leader.
+    """
+    if state.last_log is None:
+        return (
+            f"{log_dir} has no log.* file, so the newest transactions are missing. Pass ZooKeeper's dataLogDir with "
+            "--data-log-dir"
+        )
+    if state.is_last_log_truncated:
+        return f"{state.last_log} is truncated, so the newest transactions may be missing. Copy it again"
+    # The snapshot's own zxid proves nothing, because the start of an epoch is not logged.
+    if not state.transaction_count:
+        changed_zxid = max((max(node.mzxid, node.pzxid) for node in state.tree.nodes.values()), default=0)
+        if state.logged_zxid < changed_zxid:
+            return (
+                f"the logs in {log_dir} end at zxid 0x{state.logged_zxid:x}, before {state.snapshot}: a log is "
+                "missing, or one of the files is from another ensemble"
+            )
+    return ""
+
+
 def _check_tree(state: ReplayedState) -> None:
     """Check that replay has resolved everything that was fuzzy in the snapshot."""
     tree, count = state.tree, 0
@@ -221,8 +242,8 @@ def _check_tree(state: ReplayedState) -> None:
 def _check_digest(state: ReplayedState) -> None:
     if state.digest is None or any(state.tree.digest(ascii_paths=mode) == state.digest for mode in (False, True)):
         return
-    files = " and ".join(map(str, [state.snapshot, *state.logs[-1:]]))
     raise DataDirError(
-        f"the tree from {files} does not match ZooKeeper's digest at zxid 0x{state.zxid:x}: a log is missing, or this "
-        "server had diverged from its leader. To import it anyway, add --skip-hash-check"
+        f"the tree from {state.snapshot} and {state.last_log} does not match ZooKeeper's digest at zxid "
+        f"0x{state.zxid:x}: a log is missing, a file is from another ensemble, or this server had diverged from its "
+        "leader. To import the data anyway, add --skip-hash-check"
     )

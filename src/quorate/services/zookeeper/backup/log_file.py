@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from struct import Struct
-from typing import Final
+from typing import Final, NamedTuple
 from zlib import adler32
 
 from quorate.services.zookeeper.backup.errors import DataDirError
@@ -28,8 +28,18 @@ _RECORD_BOUNDARY: Final = re.compile(rb"B\0\0\0\0")
 """An end marker and the upper half of the next record's checksum."""
 
 
-def read_records(file: str, data: bytes, on_torn: Callable[[int], None]) -> Iterator[tuple[int, bytes]]:
-    """Yield the offset and the transaction of each record. `on_torn` receives the offset of an incomplete last record.
+class LogEnd(NamedTuple):
+    """What follows the last complete record of a log."""
+
+    offset: int
+    is_torn: bool
+    """Whether an incomplete record starts at `offset`."""
+    is_truncated: bool
+    """Whether the preallocated zeros are missing. A crash rarely causes this, but an incomplete copy does."""
+
+
+def read_records(file: str, data: bytes, on_end: Callable[[LogEnd], None]) -> Iterator[tuple[int, bytes]]:
+    """Yield the offset and the transaction of each record, and then call `on_end`.
 
     Raises:
         DataDirError: The file is corrupt or not a transaction log.
@@ -37,18 +47,20 @@ def read_records(file: str, data: bytes, on_torn: Callable[[int], None]) -> Iter
     if not _MAGIC_AND_VERSION.startswith(data[: len(_MAGIC_AND_VERSION)]):
         raise DataDirError(f"{file} is not a ZooKeeper transaction log: it starts with {data[:8]!r}")
     if len(data) < _HEADER_BYTES:
-        on_torn(0)
+        on_end(LogEnd(0, is_torn=True, is_truncated=True))
         return
     offset = _HEADER_BYTES
     while (transaction := _read_record(data, offset)) is not None:
         yield offset, transaction
         offset += _RECORD_HEADER.size + len(transaction) + len(_END_MARKER)
     written_bytes = len(data.rstrip(b"\0"))
-    if written_bytes <= offset:
-        return
-    if not _is_torn(data, offset, written_bytes):
+    is_torn = written_bytes > offset
+    if is_torn and not _is_torn(data, offset, written_bytes):
         raise DataDirError(f"{file} is corrupt: the record at byte {offset:,} is invalid")
-    on_torn(offset)
+    # The next record, whose length is 0 in the preallocated space, must lie within the file.
+    start = offset + _RECORD_HEADER.size
+    is_truncated = start >= len(data) or start + _RECORD_HEADER.unpack_from(data, offset)[1] >= len(data)
+    on_end(LogEnd(offset, is_torn, is_truncated))
 
 
 def _read_record(data: bytes, offset: int) -> bytes | None:

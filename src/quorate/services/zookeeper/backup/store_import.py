@@ -65,9 +65,9 @@ def build_store(state: ReplayedState) -> Store:
     ]
     containers = [path for path, node in tree.nodes.items() if node.owner == CONTAINER_OWNER]
     ttls_ms = {path: ttl_ms for path, node in tree.nodes.items() if (ttl_ms := _ttl_ms(node, tree.sessions))}
-    header = HeaderChunk(
-        FORMAT_VERSION, zxid, state.time_ms, len(tree.nodes), len(sessions), len(containers), len(ttls_ms)
-    )
+    # The age of a TTL node is measured from this time, and `state` has none if no transaction follows the snapshot.
+    time_ms = state.time_ms or max(node.mtime for node in tree.nodes.values())
+    header = HeaderChunk(FORMAT_VERSION, zxid, time_ms, len(tree.nodes), len(sessions), len(containers), len(ttls_ms))
     store = Store()
     loader = store.restore()
     loader.load_chunk(header, SessionsChunk(sessions))

@@ -22,6 +22,7 @@ from quorate.cli.main import main
 from quorate.cli.ops.migration.zookeeper_data_dir import LoadedDataDir, load_zookeeper_dir
 from quorate.services.zookeeper.backup.log_file import read_records
 from quorate.services.zookeeper.backup.snapshot_file import load_snapshot
+from quorate.services.zookeeper.server.container_reaper import ContainerReaper
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.wire.zookeeper.protocol import AclEntry, Create, Op, PathAndWatch, SetACL, Stat
@@ -34,6 +35,7 @@ __all__ = ["make_cluster"]
 
 EXPECTED = json.loads((SAMPLE_DIR / "expected.json").read_text())
 TREE = {path: tuple(replies) for path, replies in EXPECTED["tree"].items()}
+PADDING = bytes(4096)
 TXN_HEADER = struct.Struct(">qiqqi")
 
 
@@ -47,7 +49,7 @@ def files(directory: Path, kind: str) -> list[Path]:
 
 
 def records(log: Path) -> list[tuple[int, bytes]]:
-    return list(read_records(log.name, log.read_bytes(), lambda offset: None))
+    return list(read_records(log.name, log.read_bytes(), lambda end: None))
 
 
 def load(directory: Path, log_dir: Path | None = None) -> LoadedDataDir:
@@ -72,7 +74,7 @@ def append(directory: Path, op: int, body: bytes, session: int = 1) -> Path:
     offset, last = records(log)[-1]
     transaction = TXN_HEADER.pack(session, 0, TXN_HEADER.unpack_from(last)[2] + 1, 0, op) + body
     record = struct.pack(">q", adler32(transaction)) + pack_buffer(transaction) + b"B"
-    log.write_bytes(log.read_bytes()[: offset + len(last) + 13] + record)
+    log.write_bytes(log.read_bytes()[: offset + len(last) + 13] + record + PADDING)
     return log
 
 
@@ -147,15 +149,25 @@ def test_incomplete_snapshot_is_skipped_and_reported(
         assert (f"WARNING: {newest} is incomplete" in loaded.text) == (size < len(content))
 
 
-@pytest.mark.parametrize("padding", [0, 4096])
-def test_torn_last_record_is_dropped_and_reported(directory: Path, padding: int) -> None:
+def test_torn_last_record_is_dropped_and_reported(directory: Path) -> None:
     log = append(directory, Op.DELETE, pack_buffer(b"/fixed/secret"))
-    content, (offset, _) = log.read_bytes(), records(log)[-1]
+    content, (offset, _) = log.read_bytes().removesuffix(PADDING), records(log)[-1]
     for size in (offset + 7, offset + 12, offset + 30, len(content) - 1):
-        log.write_bytes(content[:size] + bytes(padding))
+        log.write_bytes(content[:size] + PADDING)
         loaded = load(directory)
         assert tree_of(loaded.store) == TREE
         assert f"WARNING: {log} ends with an incomplete record at byte {offset:,}" in loaded.text
+
+
+def test_truncated_newest_log_is_refused_unless_forced(directory: Path) -> None:
+    log = files(directory, "log")[-1]
+    content, (offset, _) = log.read_bytes(), records(log)[-2]
+    for size in (0, 16, offset, offset + 4, offset + 12, offset + 30):
+        log.write_bytes(content[:size])
+        with pytest.raises(CommandError, match=f"{log} is truncated"):
+            load(directory)
+    result = CliRunner().invoke(main, ["snapshot", "inspect", str(directory), "--skip-hash-check"])
+    assert result.exit_code == 0 and f"WARNING: {log} is truncated" in result.output
 
 
 def test_no_flipped_bit_in_a_record_is_taken_for_the_end_of_the_log(directory: Path) -> None:
@@ -189,6 +201,13 @@ def remove_logs_after_incomplete_snapshot(directory: Path) -> Path:
     return snapshot
 
 
+def remove_logs_before_snapshot_ends(directory: Path) -> Path:
+    """This is also the result of adding a newer snapshot from another ensemble."""
+    for log in files(directory, "log")[-2:]:
+        log.unlink()
+    return files(directory, "snapshot")[-1]
+
+
 def remove_all(directory: Path, kind: str) -> Path:
     for file in files(directory, kind):
         file.unlink()
@@ -207,6 +226,7 @@ DAMAGE: dict[str, tuple[Callable[[Path], Path], str]] = {
     "log missing": (remove_log, "transactions are missing"),
     "end of epoch missing": (remove_end_of_epoch, "does not match ZooKeeper's digest"),
     "logs end before snapshot": (remove_logs_after_incomplete_snapshot, "transactions are missing"),
+    "snapshot newer than logs": (remove_logs_before_snapshot_ends, "from another ensemble"),
     "no logs": (lambda d: remove_all(d, "log"), "--data-log-dir"),
     "no snapshots": (lambda d: remove_all(d, "snapshot"), "not a ZooKeeper data directory"),
     "unknown transaction": (lambda d: append(d, 77, b""), "unknown transaction type 77"),
@@ -222,6 +242,28 @@ def test_damaged_directory_is_refused_without_writing(directory: Path, tmp_path:
     result = restore(directory, tmp_path / "new")
     assert result.exit_code == 1 and message in result.output and str(file) in result.output, result.output
     assert not (tmp_path / "new").exists()
+
+
+def test_log_directory_without_logs_is_refused(directory: Path, tmp_path: Path) -> None:
+    keep_first_snapshot(remove_all(directory, "log"))
+    with pytest.raises(CommandError, match="has no log"):
+        load(directory, tmp_path)
+
+
+def test_target_with_other_files_is_refused(directory: Path) -> None:
+    result = restore(directory.parent, directory.parent)
+    assert result.exit_code == 1 and "is not empty" in result.output
+    assert list(directory.parent.iterdir()) == [directory]
+
+
+def test_ttl_nodes_age_if_no_transaction_follows_the_snapshot(directory: Path) -> None:
+    files(directory, "log")[-1].unlink()
+    loaded = load(directory)
+    assert loaded.summary["transactions"] == 0
+    store, reaper = loaded.store, ContainerReaper()
+    reaper.start(store, 0)
+    deletions = [command for _ in range(2) for command in reaper.find_deletions(store, TTL_MS + 1)]
+    assert any(b"/fixed/ttl" in command for command in deletions)
 
 
 def test_separate_log_directory(directory: Path, tmp_path: Path) -> None:
