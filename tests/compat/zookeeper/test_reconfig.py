@@ -18,12 +18,14 @@ from kazoo.exceptions import (
     NewConfigNoQuorumError,
     NoAuthError,
 )
+from kazoo.security import OPEN_ACL_UNSAFE
 
+from quorate.node.config.address import Address
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.protocol import PING_XID, Op
 from tests.compat.zookeeper.test_curator import JARS
 from tests.support.e2e.cluster import Cluster, Node, eventually, pause, succeed
-from tests.support.e2e.raw_zookeeper_client import RawClient, buffer, frame, request_body
+from tests.support.e2e.raw_zookeeper_client import RawClient, buffer, frame, get_data_body, request_body
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
@@ -60,6 +62,7 @@ def test_observer_that_never_starts_is_added_and_removed(make_cluster: MakeClust
     before = anonymous.get(CONFIG, watch=lambda event: changed.set())[0]
     assert lines_of(before) == [line_of(node)]
     joining = "server.100=0.0.0.0:1:2:observer;0.0.0.0:3"
+    client.set_acls(CONFIG, OPEN_ACL_UNSAFE)  # Any client could do this before format 6, so it must grant nothing.
     for session, arguments, error in [
         (anonymous, (joining, None, None), NoAuthError),
         (anonymous, (joining, None, None, version_of(before) + 1), BadVersionError),
@@ -111,14 +114,27 @@ def test_only_one_of_concurrent_requests_succeeds(make_cluster: MakeCluster) -> 
 
 
 @pytest.mark.thorough
-def test_config_follows_member_commands_while_reconfig_is_disabled(cluster: Cluster) -> None:
+def test_config_lists_members_without_client_addresses_while_reconfig_is_disabled(cluster: Cluster) -> None:
+    """Curator would replace its connection string with the addresses, and Curator 5.4 would lose its chroot."""
     client = cluster.client()
     succeed(cluster.command("member", "add", "5", "127.0.0.1:1"))
-    expected = [*map(line_of, cluster.nodes), "server.5=127.0.0.1:1:0:observer"]
+    expected = [*(line_of(node).partition(";")[0] for node in cluster.nodes), "server.5=127.0.0.1:1:0:observer"]
     eventually(lambda: lines_of(client.get(CONFIG)[0]) == expected, "the learner is listed")
     with RawClient(cluster.nodes[0].config.listen["zookeeper"]) as raw:
         raw.open_session(10_000)
         assert raw.call(EMPTY_RECONFIG)[0] == ErrorCode.RECONFIG_DISABLED
+
+
+@pytest.mark.thorough
+def test_no_client_address_is_listed_if_remote_clients_would_get_a_loopback_address(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(1, {**SETTINGS, "insecure": ["zookeeper"]})
+    [node] = cluster.nodes
+    wildcard = Address("0.0.0.0", node.config.listen["zookeeper"].port)
+    node.config_path.write_text(node.config_path.read_text().replace(node.address, str(wildcard)))
+    client = cluster.start().client()
+    client.add_auth("digest", "super:test")
+    data, _ = client.reconfig("server.1=127.0.0.1:1:2:observer;3", None, None)
+    assert lines_of(data) == [f"server.0={node.peer}:0:participant", "server.1=127.0.0.1:1:2:observer"]
 
 
 @pytest.mark.thorough
@@ -134,9 +150,9 @@ def test_pings_are_answered_while_a_request_waits_for_a_stuck_change(make_cluste
         raw.open_session(10_000)
         raw.socket.sendall(frame(EMPTY_RECONFIG))
         pause(0.2)
-        raw.socket.sendall(frame(request_body(PING_XID, Op.PING, b"")))
-        replies = [struct.unpack_from(">i8xi", raw.read_frame()) for _ in range(2)]
-    assert replies == [(PING_XID, ErrorCode.OK), (1, ErrorCode.RECONFIG_IN_PROGRESS)]
+        raw.socket.sendall(frame(get_data_body(2, CONFIG)) + frame(request_body(PING_XID, Op.PING, b"")))
+        replies = [struct.unpack_from(">i8xi", raw.read_frame()) for _ in range(3)]
+    assert replies == [(PING_XID, ErrorCode.OK), (1, ErrorCode.RECONFIG_IN_PROGRESS), (2, ErrorCode.OK)]
     assert client.get(CONFIG)[0] == data
 
 

@@ -53,8 +53,8 @@ class ZooKeeperConfig(ServiceConfig):
     ZooKeeper port.
     """
     reconfig_enabled: bool = False
-    """Whether clients may change the cluster's members with `reconfig` (ZooKeeper's `reconfigEnabled`). They also need
-    write permission on `/zookeeper/config`, which by default only the superuser has.
+    """Whether superusers may change the cluster's members with `reconfig` (ZooKeeper's `reconfigEnabled`). It also
+    adds the client addresses to `/zookeeper/config`, and Curator then connects to those.
     """
 
     def required_schemes(self) -> tuple[str, ...]:

@@ -106,7 +106,12 @@ class ZooKeeperFrontend:
         self._publisher: ConfigPublisher | None = None
         if config.cluster is not None:
             self._publisher = ConfigPublisher(
-                store, group, config.cluster, config.host, lambda command: self._writes.submit_now([command], [None])
+                store,
+                group,
+                config.cluster,
+                lambda command: self._writes.submit_now([command], [None]),
+                listen_host=config.host,
+                is_reconfig_enabled=settings.reconfig_enabled,
             )
         self._reconfig = ReconfigHandler(self.context, self._publisher, settings.reconfig_enabled)
         self.opened_ms = 0

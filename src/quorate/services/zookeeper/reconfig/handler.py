@@ -5,6 +5,9 @@ connection is closed and the client sees ConnectionLoss.
 
 The checks run in the order of `PrepRequestProcessor` in ZooKeeper 3.8, where the permission comes last. The checks
 before it have no side effects and connect to no address from the request.
+
+Unlike in ZooKeeper, the ACL of `/zookeeper/config` cannot grant the permission. Any client could change that ACL before
+format 6, so only a superuser, whom the node's own configuration names, may change the members.
 """
 
 from __future__ import annotations
@@ -22,8 +25,6 @@ from quorate.services.zookeeper.reconfig.servers import plan_changes
 from quorate.services.zookeeper.server.connection import Connection, ConnectionState
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import RequestError
-from quorate.services.zookeeper.store.config_znode import CONFIG_PATH
-from quorate.services.zookeeper.store.permissions import Permission
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.protocol import ReconfigRequest
 
@@ -100,7 +101,7 @@ class ReconfigHandler:
         except ValueError as error:
             raise RequestError(ErrorCode.BAD_ARGUMENTS) from error
         cluster.check_changes(changes)
-        await self._authorize(connection, publisher)
+        await self._authorize(connection)
         await cluster.apply_changes(changes)
         deadline_ms = group.now_ms() + PUBLISH_TIMEOUT_MS
         while (znode := await publisher.publish(declared)) is None:
@@ -119,16 +120,15 @@ class ReconfigHandler:
             await asyncio.sleep(POLL_INTERVAL_S)
         return membership
 
-    async def _authorize(self, connection: Connection, publisher: ConfigPublisher) -> None:
-        """Check the session and the permission against the current state, as `apply` does for other writes."""
+    async def _authorize(self, connection: Connection) -> None:
+        """Check that the connection still owns its session, as `apply` does for other writes, and is a superuser."""
         confirmed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._context.group.read_index(lambda result: None if confirmed.done() else confirmed.set_result(result))
         if not await confirmed:
             raise ClusterChangeError(ClusterErrorCode.UNKNOWN, "no leader confirmed the read index")
-        znode = await publisher.read_znode()
         if connection.state is not ConnectionState.OPEN:
             raise RequestError(ErrorCode.SESSION_MOVED)
-        if not connection.identities.allows(znode.acl, Permission.WRITE):
+        if not connection.identities.is_superuser:
             raise RequestError(ErrorCode.NO_AUTH)
 
     def _audit(self, connection: Connection, request: ReconfigRequest, code: ErrorCode | None, reason: str) -> None:
@@ -141,10 +141,8 @@ class ReconfigHandler:
         }
         outcome = "unknown" if code is None else code.name.lower().replace("_", " ")
         outcome += f": {reason}" if reason else ""
-        znode = self._context.store.tree.get(CONFIG_PATH)
-        assert znode is not None
         # Any client can send a request that fails before the permission check, and only denials are rate-limited.
-        if code and not connection.identities.allows(znode.acl, Permission.WRITE):
+        if not connection.identities.is_superuser:
             audit.record_denial("zookeeper", connection.principal, connection.peer, "reconfig", outcome, details)
         else:
             audit.record("zookeeper", connection.principal, connection.peer, "reconfig", details, outcome)

@@ -11,6 +11,7 @@ another cluster is replaced too.
 from __future__ import annotations
 
 import asyncio
+import ipaddress
 from collections.abc import Callable, Mapping
 from typing import Final
 
@@ -33,15 +34,21 @@ class ConfigPublisher:
     """Proposes the data of `/zookeeper/config` when it differs from the membership."""
 
     def __init__(
-        self, store: Store, group: Group, cluster: ClusterAdmin, listen_host: str, submit: Callable[[bytes], None]
+        self,
+        store: Store,
+        group: Group,
+        cluster: ClusterAdmin,
+        submit: Callable[[bytes], None],
+        *,
+        listen_host: str,
+        is_reconfig_enabled: bool,
     ) -> None:
         self._store = store
         self._group = group
         self._cluster = cluster
         self._submit = submit
-        # A node that listens on all interfaces advertises its peer host. If that is a loopback address, as in a single
-        # container, Curator would replace a remote client's working connection string with it.
-        self._hide_loopback = listen_host in ("0.0.0.0", "::")
+        self._listens_on_all_interfaces = listen_host in ("0.0.0.0", "::")
+        self._is_reconfig_enabled = is_reconfig_enabled
         self._next_check_ms = 0
         self._checked: tuple[Membership, bytes] | None = None
         """The last membership and znode data that were found to match."""
@@ -81,7 +88,7 @@ class ConfigPublisher:
         Args:
             declared: The servers that a `reconfig` request described.
         """
-        before = await self.read_znode()
+        before = await self._read_znode()
         if not await self._cluster.sync_members():
             return None
         membership = self._cluster.membership()
@@ -91,13 +98,13 @@ class ConfigPublisher:
         if data != before.data_buffer[4:]:
             self._submit(commands.publish_config(modified_zxid(before), data))
         deadline_ms = self._group.now_ms() + RETRY_INTERVAL_MS
-        while (znode := await self.read_znode()).data_buffer[4:] != data:
+        while (znode := await self._read_znode()).data_buffer[4:] != data:
             if modified_zxid(znode) != modified_zxid(before) or self._group.now_ms() >= deadline_ms:
                 return None
             await asyncio.sleep(POLL_INTERVAL_S)
         return znode
 
-    async def read_znode(self) -> Znode:
+    async def _read_znode(self) -> Znode:
         """Return a copy of the znode as clients see it."""
         while True:
             try:
@@ -109,7 +116,29 @@ class ConfigPublisher:
                 return Znode(znode.data_buffer, znode.stat, znode.children, znode.acl)
 
     def _format(self, membership: Membership, znode: Znode, declared: Mapping[int, Server]) -> bytes:
-        return format_config(membership, {**parse_config(znode.data_buffer[4:]), **declared}, self._hide_loopback)
+        servers = {**parse_config(znode.data_buffer[4:]), **declared}
+        return format_config(membership, servers, self._lists_client_addresses(membership))
+
+    def _lists_client_addresses(self, membership: Membership) -> bool:
+        """Return whether to list client addresses. Listing only some would send every client to those servers.
+
+        Curator replaces its connection string with these addresses. That bypasses any NAT or proxy, and Curator 5.4
+        also loses its chroot, so they are listed only if the operator has chosen dynamic reconfiguration.
+        """
+        # A node that listens on all interfaces advertises its peer host. If that is a loopback address, as in a single
+        # container, remote clients cannot use it.
+        return self._is_reconfig_enabled and not (
+            self._listens_on_all_interfaces
+            and any(_is_loopback(member.client_address) for member in membership.members)
+        )
+
+
+def _is_loopback(address: str) -> bool:
+    host = address.rpartition(":")[0].strip("[]")
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"
 
 
 def _is_publishable(membership: Membership, znode: Znode) -> bool:

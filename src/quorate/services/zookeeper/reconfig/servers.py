@@ -8,7 +8,6 @@ Source: `QuorumPeer.QuorumServer` and `QuorumMaj` of ZooKeeper 3.8.
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import re
 from collections.abc import Mapping
 from types import MappingProxyType
@@ -74,24 +73,24 @@ def parse_config(data: bytes) -> dict[int, Server]:
     return servers
 
 
-def format_config(membership: Membership, declared: Mapping[int, Server], hide_loopback: bool) -> bytes:
+def format_config(membership: Membership, declared: Mapping[int, Server], with_client_addresses: bool) -> bytes:
     """Return the data of `/zookeeper/config`.
 
     Args:
         membership: The members and their version.
         declared: The servers as `reconfig` requests described them. They supply what the membership does not record:
             the spelling of the host, the election port, and the client address of a node that has not joined yet.
-        hide_loopback: Whether to omit the loopback client addresses that nodes report.
+        with_client_addresses: Whether to list the addresses at which clients reach the servers.
     """
     lines = []
     for member in sorted(membership.members, key=lambda member: member.node):
         server = _server_of(member, membership)
-        if hide_loopback and _is_loopback(server.client_address):
-            server = server._replace(client_address="")
         known = declared.get(member.node)
         if known is not None and known.peer_address() == server.peer_address():
             client_address = server.client_address if member.name else known.client_address
             server = known._replace(is_voter=server.is_voter, client_address=client_address)
+        if not with_client_addresses:
+            server = server._replace(client_address="")
         lines.append(server.line())
     return "\n".join([*lines, f"version={membership.version:x}"]).encode()
 
@@ -99,14 +98,6 @@ def format_config(membership: Membership, declared: Mapping[int, Server], hide_l
 def _server_of(member: Member, membership: Membership) -> Server:
     host, _, port = member.address.rpartition(":")
     return Server(member.node, host, int(port), 0, member.node in membership.voters, member.client_address)
-
-
-def _is_loopback(address: str) -> bool:
-    host = address.rpartition(":")[0].strip("[]")
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host.lower() == "localhost"
 
 
 def plan_changes(request: ReconfigRequest, membership: Membership) -> tuple[MembershipChanges, dict[int, Server]]:
@@ -122,7 +113,10 @@ def plan_changes(request: ReconfigRequest, membership: Membership) -> tuple[Memb
         leaving = set(current)
     else:
         servers = {server.node: server for server in map(parse_server, _split(request.joining))}
-        leaving = {int(item) for item in _split(request.leaving)}
+        ids = _split(request.leaving)
+        if not all(item.isdigit() for item in ids):  # `int` alone would read "1_0" as 10.
+            raise ValueError("leaving servers must be given by their numeric IDs")
+        leaving = set(map(int, ids))
         if not all(server.client_address for server in servers.values()):
             raise ValueError("a joining server needs a client port")
     target = {node: server for node, server in current.items() if node not in leaving} | servers

@@ -296,7 +296,7 @@ class Connection(asyncio.Protocol):
         if backlog or self.pause_reasons:
             backlog += data
             if self.pause_reasons & PauseReason.RECONFIG:
-                self._handle_leading_pings()
+                self._handle_queued_pings()
             if len(backlog) > MAX_BACKLOG_BYTES:
                 self._update_buffered_bytes(self.unsent_bytes, len(backlog))
             if self.pause_reasons or len(backlog) < self.needed_bytes:
@@ -514,11 +514,18 @@ class Connection(asyncio.Protocol):
             self.pause_reasons |= PauseReason.CLOSING
             self.fail("pings", f"has {self.pending_pings} unanswered pings, which is too many")
 
-    def _handle_leading_pings(self) -> None:
-        while self.state is ConnectionState.OPEN and self.backlog.startswith(PING_FRAME):
-            del self.backlog[: len(PING_FRAME)]
-            self._ping()
-            self.scheduler.schedule(self)
+    def _handle_queued_pings(self) -> None:
+        """Take the pings out of the backlog, even those behind other requests, and answer them."""
+        backlog, offset = self.backlog, 0
+        if not backlog.endswith(PING_FRAME):
+            return  # Avoid walking through the backlog for every other input.
+        while self.state is ConnectionState.OPEN and offset < len(backlog):
+            if backlog.startswith(PING_FRAME, offset):
+                del backlog[offset : offset + len(PING_FRAME)]
+                self._ping()
+                self.scheduler.schedule(self)
+            else:
+                offset += 4 + int.from_bytes(backlog[offset : offset + 4], "big")
 
     def _handle_incomplete_frame(self, data: bytes, offset: int) -> None:
         """Record how many bytes an incomplete frame needs, or abort the connection if its length is invalid."""

@@ -36,18 +36,18 @@ def plan(joining: bytes | None = None, leaving: bytes | None = None, members: by
 
 
 def test_members_are_listed_in_zookeepers_format() -> None:
-    assert format_config(MEMBERSHIP, {}, False) == TEXT
-    assert format_config(MEMBERSHIP, parse_config(TEXT), False) == TEXT
-    assert format_config(MEMBERSHIP, parse_config(TEXT), True) == TEXT.replace(b";[::1]:2181", b"")
+    assert format_config(MEMBERSHIP, {}, True) == TEXT
+    assert format_config(MEMBERSHIP, parse_config(TEXT), True) == TEXT
 
 
 def test_declared_client_address_applies_only_until_the_node_reports_one() -> None:
     declared = parse_config(b"server.0=a:3181:5;x:1\nserver.1=old:1:2;3\n\xff\nserver.7=0.0.0.0:3187:9;2187")
-    assert format_config(MEMBERSHIP, declared, False).splitlines()[:3] == [
+    assert format_config(MEMBERSHIP, declared, True).splitlines()[:3] == [
         b"server.0=a:3181:5:participant;a:2181",
         b"server.1=[::1]:3181:0:participant;[::1]:2181",
         b"server.7=0.0.0.0:3187:9:observer;0.0.0.0:2187",
     ]
+    assert b";" not in format_config(MEMBERSHIP, declared, False)
 
 
 def test_requests_become_changes() -> None:
@@ -72,6 +72,7 @@ def test_requests_become_changes() -> None:
         {"joining": b"server.0=b:3181:0;2181"},
         {"joining": b"server.0=a:3181:0;2182"},
         {"leaving": b"one"},
+        {"leaving": b"0_1"},
         {"leaving": b"0,1"},
         {"leaving": b"7," * 10_000},
         {"members": b""},
