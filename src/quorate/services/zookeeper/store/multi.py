@@ -43,6 +43,12 @@ from quorate.wire.zookeeper.protocol import MULTI_END, MULTI_HEADER, Op
 
 MAX_MULTI_EXPANSION_BYTES: Final = 1 << 20
 """Once `auth` entries have added this much to the distinct ACLs of a multi, further ones are invalid."""
+MAX_RECOUNTED_ZNODES: Final = 10_000
+"""A multi can create no further quota once its quotas have counted this many more znodes than the tree has.
+
+Quotas on disjoint subtrees never reach this limit. Without it, one request that creates and deletes the same quota
+thousands of times would block all writes for many minutes, and again whenever a node replays its log.
+"""
 _MIN_BULK_SIBLINGS: Final = 4
 """The bulk path is not worthwhile for fewer siblings than this."""
 _PARSE_BATCH_SIZE: Final = 200
@@ -206,7 +212,7 @@ def apply_multi(
     events: list[EventBatch] = []
     single_events: list[EventItem] = []
     """Events of the operations that were applied individually."""
-    applied = work = op = 0
+    applied = work = op = counted_znodes = 0
     header = b""
     tree.start_undo(zxid)
     tree.extra_work = 0
@@ -228,8 +234,11 @@ def apply_multi(
             if not bulk_count:
                 result = _try_single(tree, run, start, session_id, zxid, time_ms, identities)
                 if result is None:
-                    yield from tree.quotas.count()
-                    continue
+                    if counted_znodes <= tree.node_count + MAX_RECOUNTED_ZNODES:
+                        subtree_znodes = yield from tree.quotas.count()
+                        counted_znodes += subtree_znodes
+                        continue
+                    result = error_result(ErrorCode.BAD_ARGUMENTS, zxid)
                 error, _, body, op_events = result
                 if error:
                     yield from _roll_back(tree)

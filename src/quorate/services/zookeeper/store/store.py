@@ -99,7 +99,7 @@ class Store:
         """
         self._in_progress: Steps[Result] | None = None
         """The partly applied command that the next call of `apply` resumes."""
-        self._counting: Steps[None] | None = None
+        self._counting: Steps[object] | None = None
         """Counts the usage of subtree quotas. The next command waits until it has finished."""
         self.work_per_apply = WORK_PER_APPLY
         """The work budget of one call of `apply`. It must be the same on every replica."""
@@ -182,7 +182,7 @@ class Store:
                     break
         return results
 
-    def _continue_counting(self, steps: Steps[None]) -> bool:
+    def _continue_counting(self, steps: Steps[object]) -> bool:
         """Advance `_counting` within the budget, and return whether it has finished."""
         for work in steps:
             self._budget -= work

@@ -108,9 +108,14 @@ class SubtreeQuotas:
             raise UsageUnknown
         return usage
 
-    def count(self) -> Steps[None]:
-        """Count the usage for the create that raised `UsageUnknown`. The tree must not change until that is retried."""
-        self._counted = yield from _count_usage(self._get(self._path_to_count))
+    def count(self) -> Steps[int]:
+        """Count the usage for the create that raised `UsageUnknown`, and return the number of znodes.
+
+        The tree must not change until that create is retried.
+        """
+        usage = yield from _count_usage(self._get(self._path_to_count))
+        self._counted = usage
+        return _parse_usage(usage)[0]
 
     def may_cover_siblings(self, path: bytes) -> bool:
         """Return whether creating or deleting `path` or a sibling might affect a quota."""

@@ -209,6 +209,21 @@ def test_large_subtree_is_counted_in_steps(in_multi: bool) -> None:
     assert pauses >= 3 and usage(store, b"/a") == b"count=12001,bytes=12000"
 
 
+def test_multi_can_count_every_subtree_once_but_not_one_subtree_repeatedly() -> None:
+    writer = new_writer()
+    writer.write(Op.MULTI, pack_multi((Create(b"/a", b""), *(Create(b"/a/%d" % n, b"") for n in range(12_000)))))
+    for path in (b"/a", b"/c", b"/d"):
+        writer.create(QUOTA_ROOT + path)
+
+    def errors(*items: MultiItem) -> list[int]:
+        return [result.error for result in read_multi_results(JuteReader(writer.write(Op.MULTI, pack_multi(items))[2]))]
+
+    stats = QUOTA_ROOT + b"/a" + STATS
+    assert errors(*(Create(stats, b""), Delete(stats)) * 10)[:5] == [0, 0, 0, 0, ErrorCode.BAD_ARGUMENTS]
+    assert errors(*(Create(QUOTA_ROOT + path + STATS, b"") for path in (b"/a", b"/c", b"/d"))) == [0, 0, 0]
+    assert_usage_is_exact(writer.store)
+
+
 @given(st.integers(0, 2**32))
 def test_descendants_are_counted_at_one_zxid_while_the_tree_changes(seed: int) -> None:
     rng, writer = random.Random(seed), new_writer()
@@ -227,6 +242,7 @@ def test_descendants_are_counted_at_one_zxid_while_the_tree_changes(seed: int) -
 
     for _ in range(20):
         change(0)
+    writer.create(b"/a")  # A random command may have deleted it.
     top = tree.get(b"/a")
     assert top is not None
     expected = len([*walk(b"/a", top)]) - 1
