@@ -59,7 +59,7 @@ def test_only_a_container_that_lost_its_last_child_is_deleted(writer: Writer) ->
     writer.delete(b"/box/child")
     result = writer.apply(commands.delete_container(b"/box"))
     assert result[0] == ErrorCode.OK
-    assert result[3] == ((EventType.DELETED, b"/box"), (EventType.CHILDREN_CHANGED, b"/"))
+    assert [event[:2] for event in result[3]] == [(EventType.DELETED, b"/box"), (EventType.CHILDREN_CHANGED, b"/")]
     assert delete(b"/box") == ErrorCode.NOT_EMPTY
     writer.create(b"/box")
     writer.create(b"/box/child")
