@@ -101,7 +101,7 @@ def zookeeper_commands(version: int) -> list[bytes]:
             write_as(ann, Create(b"/private", b"", (AclEntry(31, b"auth", b""), AclEntry(1, b"sasl", b"bob")))),
             write_as(ann, SetData(b"/private", b"7")),
             write_as(Identities([(b"sasl", b"bob")]), SetData(b"/private", b"8")),
-            write(Op.SET_DATA, SetData(b"/private", b"9").encode()),
+            write_as(Identities(), SetData(b"/private", b"9")),
             write(Op.CREATE_TTL, CreateTTL(b"/a/ttl-", b"10", 60_000, flags=6).encode()),
             zookeeper.delete_ttl_node(b"/a/ttl-0000000002", 22),
             write(Op.CREATE, Create(b"/zookeeper/quota/a", b"").encode()),
@@ -110,6 +110,8 @@ def zookeeper_commands(version: int) -> list[bytes]:
             write(Op.CREATE, Create(b"/a/over-quota", b"").encode()),
             zookeeper.publish_config(0, b"server.1=a:3181:0:participant;a:2181\nversion=1"),
             zookeeper.publish_config(0, b"version=2"),
+            write(Op.SET_DATA, SetData(b"/private", b"11").encode()),
+            write_as(ann, SetData(b"/private", b"12")),
         ]
     return samples
 

@@ -35,7 +35,7 @@ MUTANTS: Final = (
         "A permitted write succeeds: credentials that are added after a connection's first write are ignored",
         (
             Change(
-                _CONNECTION, "elif self.prefix_identities is not self.identities:", "elif not self.prefix_identities:"
+                _CONNECTION, "if self.prefix_identities is not self.identities and", "if not self.prefix_identities and"
             ),
         ),
     ),

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.services.zookeeper.store import commands
+from quorate.services.zookeeper.store.permissions import NO_IDENTITIES
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.tree import Result
 from quorate.wire.zookeeper.protocol import STAT, Check, Create, CreateTTL, Delete, SetACL, SetData, Stat
@@ -35,7 +37,8 @@ class Writer:
         return apply_all(self.store, [command], self.store.time_ms + 1)[0]
 
     def write(self, op: int, body: bytes) -> Result:
-        return self.apply(commands.write(self.session_id, self.epoch, op, body))
+        identities = NO_IDENTITIES if self.store.cluster_format >= ZOOKEEPER_ACL_FORMAT else None
+        return self.apply(commands.write(self.session_id, self.epoch, op, body, identities))
 
     def create(self, path: bytes, data: bytes | None = b"", flags: int = 0) -> Result:
         return self.write(1, Create(path, data, flags=flags).encode())

@@ -26,7 +26,6 @@ from typing import Final
 
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.listener import Listener
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.zookeeper.admin import four_letter
 from quorate.services.zookeeper.admin.browse import ZnodeBrowser
@@ -234,8 +233,8 @@ class ZooKeeperFrontend:
                     "a result arrived before the result of an earlier write on the same connection"
                 )
                 continue
-            if not waiter.has_identities and self._needed_identities(error, body):
-                # The client may well have the permission. Clients retry after a lost connection, but not after NO_AUTH.
+            if error and error == ErrorCode.CONNECTION_LOSS:
+                # The write was built before format 6 and was denied. The store has fenced off this connection.
                 self._writes.discard_writes({connection: None})
                 self.connections.abort([connection], "ACL enforcement began while a write was in flight")
                 continue
@@ -256,11 +255,6 @@ class ZooKeeperFrontend:
                 scheduler.schedule(connection)
         if scheduler.store_waiters:
             scheduler.resume_store_waiters()
-
-    def _needed_identities(self, error: int, body: bytes) -> bool:
-        """Return whether a write that was built before format 6 may have failed only because it had no identities."""
-        is_enforced = self.store.cluster_format >= ZOOKEEPER_ACL_FORMAT
-        return is_enforced and (error or multi_error(body)) in (ErrorCode.NO_AUTH, ErrorCode.INVALID_ACL)
 
     def _finish_session_command(self, waiter: PendingConnect | PendingExpiry | None, error: int, body: bytes) -> None:
         if isinstance(waiter, PendingConnect):

@@ -37,6 +37,7 @@ from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, WRITE_OPS, ReplyParts, RequestError
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
 from quorate.services.zookeeper.store.commands import read_operation, write_prefix
+from quorate.services.zookeeper.store.costs import MIN_LONG_ACL_BYTES
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, OPEN_ACL, Identities, Permission
 from quorate.services.zookeeper.store.tree import StoreBusy
 from quorate.wire.zookeeper.errors import ErrorCode
@@ -62,7 +63,6 @@ REPLY_BUDGET_BYTES: Final = 256 << 10
 """After producing this many reply bytes in one pass, parsing pauses until they are flushed."""
 QUORUM_OPS: Final = frozenset((*WRITE_OPS, Op.SYNC, Op.CHECK, Op.RECONFIG, Op.CREATE_TTL, Op.DELETE_CONTAINER))
 """The operations that a local session of read-only mode cannot pass on to the group."""
-MIN_LONG_ACL_BYTES: Final = 256
 ACL_BUDGET_BYTES: Final = 16 << 10
 """After checking this many bytes of long ACLs, parsing pauses too, because an ACL that is not cached must be parsed."""
 
@@ -108,7 +108,7 @@ class PauseReason:
 class PendingWrite:
     """A ZooKeeper client's write that was submitted to the consensus group and is waiting for its result."""
 
-    __slots__ = ("audited", "command", "connection", "has_identities", "reply", "xid")
+    __slots__ = ("audited", "command", "connection", "reply", "xid")
 
     def __init__(self, connection: Connection, xid: int) -> None:
         self.connection = connection
@@ -119,8 +119,6 @@ class PendingWrite:
         """The encoded reply, if the write was rejected while an earlier write of the connection was still in flight."""
         self.audited: AuditedRequest | None = None
         """Set while the audit log waits for the write's outcome."""
-        self.has_identities = True
-        """Whether the command carries the connection's identities, which it cannot before format 6."""
 
 
 class ConnectionHost(Protocol):
@@ -495,9 +493,7 @@ class Connection(asyncio.Protocol):
         """Describe a write for the audit log, and put the current identities into `command_prefix` from format 6 on."""
         if self.audit is not None:
             write.audited = describe_request(self.audit, op, record)
-        if self.context.group.format() < ZOOKEEPER_ACL_FORMAT:
-            write.has_identities = False
-        elif self.prefix_identities is not self.identities:
+        if self.prefix_identities is not self.identities and self.context.group.format() >= ZOOKEEPER_ACL_FORMAT:
             self.prefix_identities = self.identities
             self.command_prefix = write_prefix(self.session, self.epoch, self.identities)
 

@@ -22,8 +22,8 @@ from quorate.wire.zookeeper.protocol import MAX_ACL_ENTRIES, AclEntry, pack_acl,
 
 MAX_EXPANSION_BYTES: Final = 16 << 10
 """An ACL is invalid if its `auth` entries expand to more than this, so that a small request cannot use much memory."""
+MAX_CACHED_ACL_BYTES: Final = 1024
 _MAX_CACHED_ACLS: Final = 4096
-_MAX_CACHED_ACL_BYTES: Final = 1024
 _SCHEMES_WITH_ID: Final = (b"world", b"digest", b"ip", b"sasl", b"x509")
 # No possessive quantifiers: their results differ between releases of Python 3.11, so replicas would diverge.
 _KERBEROS_NAME: Final = re.compile(rb"[^@]*|[^/@]*(?:/[^/@]*)?@[^/@]*")
@@ -95,14 +95,14 @@ class AclCache:
 
     def intern(self, validated: bytes) -> bytes:
         """Return the shared copy of an ACL that has already been validated."""
-        if len(validated) > _MAX_CACHED_ACL_BYTES:
+        if len(validated) > MAX_CACHED_ACL_BYTES:
             return validated
         if len(self._shared) >= _MAX_CACHED_ACLS:
             self._shared.clear()
         return self._shared.setdefault(validated, validated)
 
     def _remember(self, key: bytes | tuple[bytes, bytes], key_bytes: int, acl: bytes) -> None:
-        if max(key_bytes, len(acl)) <= _MAX_CACHED_ACL_BYTES:
+        if max(key_bytes, len(acl)) <= MAX_CACHED_ACL_BYTES:
             if len(self._requested) >= _MAX_CACHED_ACLS:
                 self._requested.clear()
             self._requested[key] = acl

@@ -16,8 +16,10 @@ WORK_PER_APPLY: Final = 250
 """`Store.apply` returns after about this many work units, or roughly 2 ms."""
 SORT_CHUNK_COST: Final = 100
 """The work units for sorting one chunk of paths in `quorate.runtime.steps`."""
-ACL_BYTES_PER_WORK_UNIT: Final = 100
-"""Checking an ACL costs one work unit for this many bytes."""
+ACL_BYTES_PER_WORK_UNIT: Final = 32
+"""Parsing an ACL costs one work unit for this many bytes, which is the size of an `ip` entry."""
+MIN_LONG_ACL_BYTES: Final = 256
+"""Checking a shorter ACL is not counted as work."""
 EVENT_BATCH_SIZE: Final = 500
 """Maximum events of one command that are delivered together. Each may have to be sent to hundreds of clients."""
 

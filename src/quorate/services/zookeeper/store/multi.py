@@ -24,7 +24,7 @@ from quorate.services.zookeeper.store.bulk_children import (
     delete_siblings,
     last_sibling_events,
 )
-from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_STEP
+from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, EVENT_BATCH_SIZE, WORK_PER_STEP
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Identities, Permission
 from quorate.services.zookeeper.store.subtree_quotas import UsageUnknown
 from quorate.services.zookeeper.store.tree import (
@@ -132,7 +132,7 @@ def parse_multi(
                             acl = distinct_acls.setdefault(acl, acl)
                             if expansion_bytes > MAX_MULTI_EXPANSION_BYTES:
                                 identities = NO_IDENTITIES
-                        yield (len(raw_acl) + growth) // 32
+                        yield (len(raw_acl) + growth) // ACL_BYTES_PER_WORK_UNIT
                     offset += len(raw_acl)
                 run = OperationRun(op, acl if op in _CREATE_OPS else None, _unpack_int(command, offset)[0])
                 runs.append(run)
@@ -203,8 +203,8 @@ def _read_length(command: bytes, offset: int, minimum: int, field: str) -> int:
 
 def apply_multi(
     tree: ZnodeTree, runs: list[OperationRun], session_id: int, zxid: int, time_ms: int, identities: Identities | None
-) -> Steps[tuple[bytes, list[EventBatch]]]:
-    """Apply all operations, or roll back if one fails. Return the reply body and the events.
+) -> Steps[tuple[int, bytes, list[EventBatch]]]:
+    """Apply all operations, or roll back if one fails. Return its error code or 0, the reply body and the events.
 
     The caller must call `tree.stop_undo` afterwards.
     """
@@ -215,7 +215,6 @@ def apply_multi(
     applied = work = op = counted_znodes = 0
     header = b""
     tree.start_undo(zxid)
-    tree.extra_work = 0
     for run in runs:
         if run.op != op:
             op = run.op
@@ -244,7 +243,7 @@ def apply_multi(
                     yield from _roll_back(tree)
                     skipped = sum([len(other_run.paths) for other_run in runs]) - applied - start - 1
                     error_body = _pack_error(0) * (applied + start) + _pack_error(error)
-                    return error_body + _pack_error(ErrorCode.RUNTIME_INCONSISTENCY) * skipped + MULTI_END, []
+                    return error, error_body + _pack_error(ErrorCode.RUNTIME_INCONSISTENCY) * skipped + MULTI_END, []
                 parts += (header, body)
                 single_events += op_events
                 if len(single_events) >= EVENT_BATCH_SIZE // 2:
@@ -262,7 +261,7 @@ def apply_multi(
     events.append((len(single_events), single_events))
     parts.append(MULTI_END)
     yield work
-    return b"".join(parts), events
+    return 0, b"".join(parts), events
 
 
 def _roll_back(tree: ZnodeTree) -> Steps[None]:

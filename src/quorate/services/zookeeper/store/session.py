@@ -18,4 +18,4 @@ class Session(msgspec.Struct, frozen=True, array_like=True, gc=False):
     owner: int
     """The node that the client is, or was last, connected to."""
     epoch: int
-    """The session epoch, which is the zxid of the `create_session` or `attach` command that set `owner`."""
+    """The session epoch, which is the zxid of the last command that opened, attached or fenced the session."""

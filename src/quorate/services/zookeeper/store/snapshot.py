@@ -140,7 +140,10 @@ class _ChunkBuilder:
         nodes.names.append(name)
         nodes.data_buffers.append(data_buffer)
         nodes.stats.append(stat)
-        nodes.acl_indexes.append(self._acl_indexes.setdefault(acl, len(self._acl_indexes)))
+        if acl not in self._acl_indexes:
+            self._acl_indexes[acl] = len(self._acl_indexes)
+            self.data_bytes += len(acl)
+        nodes.acl_indexes.append(self._acl_indexes[acl])
         self.data_bytes += len(data_buffer)
 
     def is_full(self) -> bool:

@@ -9,7 +9,7 @@ attached there. A command with any other epoch has no effect and fails with SESS
 the requests that it sent over its previous connection can therefore no longer take effect.
 
 From format 6 on, ACLs are checked against the identities in the command. A command that was built before the format
-changed has none, so it may do only what `world:anyone` may do.
+changed has none, so it may do only what `world:anyone` may do (see `Store._fence_if_denied`).
 
 A multi or the end of a session can change very many znodes, so these commands are applied incrementally, over several
 calls (see `costs`). Until such a command completes, clients read the previous state (`ZnodeTree.read`), and the store's
@@ -26,9 +26,11 @@ from struct import error as struct_error
 from typing import Final
 from zlib import crc32
 
+from msgspec.structs import replace
+
 from quorate.runtime import format_version
 from quorate.runtime.steps import Steps
-from quorate.services.zookeeper.store.acls import AclCache
+from quorate.services.zookeeper.store.acls import MAX_CACHED_ACL_BYTES, AclCache
 from quorate.services.zookeeper.store.bulk_children import delete_ephemerals, ephemeral_events
 from quorate.services.zookeeper.store.commands import (
     ATTACH,
@@ -45,7 +47,7 @@ from quorate.services.zookeeper.store.commands import (
     session_event,
 )
 from quorate.services.zookeeper.store.config_znode import clear_config, write_config
-from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_APPLY
+from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, EVENT_BATCH_SIZE, WORK_PER_APPLY
 from quorate.services.zookeeper.store.multi import EventBatch, apply_multi, parse_multi
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Identities
 from quorate.services.zookeeper.store.session import Session
@@ -64,7 +66,7 @@ _HEADER_BYTES: Final = COMMAND_HEADER.size
 _MAX_CALLER_CACHE_BYTES: Final = 8 << 20
 _CHECKSUM_PART_ZNODES: Final = 500
 _CHECKSUM_PART_BYTES: Final = 1 << 20
-"""A checksum part ends once its znodes have this much data."""
+"""A checksum part ends once the data and ACLs of its znodes have this size."""
 
 Handler = Callable[[bytes, int, Identities | None, int, int], Result]
 """(command, offset of its body, identities or `None` before format 6, session id, zxid) -> result.
@@ -136,26 +138,33 @@ class Store:
         self._budget = self.work_per_apply
         results: list[Result] = []
         handlers = self._handlers
-        sessions, callers = self.sessions, self._callers
+        tree, sessions, callers = self.tree, self.sessions, self._callers
+        tree.extra_work = 0
         is_enforced = self.cluster_format >= format_version.ZOOKEEPER_ACL_FORMAT
         if is_enforced and not self.tree.quotas.is_active and self._counting is None:
             self._counting = self.tree.quotas.activate()
         if self._counting is not None and not self._continue_counting(self._counting):
             return results
+        # The bytes before the previous command's body. Pipelined writes repeat them, so they are decoded only once.
+        prefix: bytes | None = None
+        offset = 0
         for command in commands:
             self.zxid = zxid = self.zxid + 1
-            try:
-                session_id, epoch, op = _unpack_header(command)
-                if op == WITH_IDENTITIES:
-                    offset = _unpack_size(command, 20)[0] + 28  # The header, the size and the operation.
-                    caller, op = callers.get(command[20:offset]) or self._read_caller(command, offset)
-                else:
-                    caller, offset = NO_IDENTITIES, _HEADER_BYTES
-            except (struct_error, JuteError):
-                results.append(error_result(ErrorCode.MARSHALLING_ERROR, zxid))
-                continue
-            identities = caller if is_enforced else None
-            handler = handlers.get(op)
+            if command[:offset] != prefix:
+                try:
+                    session_id, epoch, op = _unpack_header(command)
+                    if op == WITH_IDENTITIES:
+                        offset = _unpack_size(command, 20)[0] + 28  # The header, the size and the operation.
+                        caller, op = callers.get(command[20:offset]) or self._read_caller(command, offset)
+                    else:
+                        caller, offset = NO_IDENTITIES, _HEADER_BYTES
+                except (struct_error, JuteError):
+                    results.append(error_result(ErrorCode.MARSHALLING_ERROR, zxid))
+                    prefix = None
+                    continue
+                prefix = command[:offset]
+                identities = caller if is_enforced else None
+                handler = handlers.get(op)
             if handler is None:
                 result = self._apply_other(command, offset, identities, session_id, epoch, op, zxid)
                 if result is None:
@@ -172,15 +181,39 @@ class Store:
                 results.append(error_result(ErrorCode.SESSION_MOVED, 0))
             else:
                 try:
-                    results.append(handler(command, offset, identities, session_id, zxid))
+                    result = handler(command, offset, identities, session_id, zxid)
                 except JuteError:
                     # This is raised during decoding, so nothing has been changed.
-                    results.append(error_result(ErrorCode.MARSHALLING_ERROR, zxid))
+                    result = error_result(ErrorCode.MARSHALLING_ERROR, zxid)
                 except UsageUnknown:
                     self._counting = self.tree.quotas.count()
                     self.zxid = zxid - 1
                     break
+                if result[0]:
+                    result = self._fence_if_denied(result[0], offset, session_id, zxid) or result
+                results.append(result)
+                if tree.extra_work:
+                    self._charge_extra_work()
+                    if self._budget <= 0:
+                        break
         return results
+
+    def _charge_extra_work(self) -> None:
+        self._budget -= self.tree.extra_work
+        self.tree.extra_work = 0
+
+    def _fence_if_denied(self, error: int, body_offset: int, session_id: int, zxid: int) -> Result | None:
+        """Start a new session epoch if a write may have failed only because it was built before format 6.
+
+        The client may well have the permission, so the result is CONNECTION_LOSS, after which clients retry. The new
+        epoch rejects the connection's later writes, which would otherwise leave a gap in the client's sequence.
+        Return `None` if the write failed for another reason.
+        """
+        lacks_identities = body_offset == _HEADER_BYTES and self.cluster_format >= format_version.ZOOKEEPER_ACL_FORMAT
+        if not lacks_identities or error not in (ErrorCode.NO_AUTH, ErrorCode.INVALID_ACL):
+            return None
+        self.sessions[session_id] = replace(self.sessions[session_id], epoch=zxid)
+        return error_result(ErrorCode.CONNECTION_LOSS, zxid)
 
     def _continue_counting(self, steps: Steps[object]) -> bool:
         """Advance `_counting` within the budget, and return whether it has finished."""
@@ -253,6 +286,7 @@ class Store:
         except JuteError:
             result = error_result(ErrorCode.MARSHALLING_ERROR, zxid)
         self._in_progress = None
+        self._charge_extra_work()
         if self.tree.undo is not None:
             self.tree.stop_undo()
         if is_resumed:
@@ -311,7 +345,7 @@ class Store:
             if data_end > len(command):
                 raise JuteError(f"data: expected {data_size} bytes, found fewer")
             reader = JuteReader(command, data_end)
-            acl = self.acls.read(reader, identities)
+            acl = self._read_acl(reader, identities)
             flags = reader.int32("flags")
         return self.tree.create(
             command[path_start:path_end],
@@ -332,7 +366,7 @@ class Store:
             return error_result(ErrorCode.UNIMPLEMENTED, zxid)
         reader = JuteReader(command, offset)
         path, data_buffer = reader.string("path"), pack_buffer(reader.buffer("data"))
-        acl = self.acls.read(reader, identities)
+        acl = self._read_acl(reader, identities)
         flags, ttl_ms = reader.int32("flags"), reader.int64("ttl")
         return self.tree.create_ttl_node(path, data_buffer, acl, flags, ttl_ms, zxid, self.time_ms, identities)
 
@@ -346,14 +380,26 @@ class Store:
     ) -> Result:
         reader = JuteReader(command, offset)
         path = reader.string("path")
-        acl = self.acls.read(reader, identities)
+        acl = self._read_acl(reader, identities)
         return self.tree.set_acl(path, acl, reader.int32("version"), zxid, identities)
+
+    def _read_acl(self, reader: JuteReader, identities: Identities | None) -> bytes | None:
+        """Read the ACL of a single write, and count the work if it is long."""
+        start = reader.offset
+        acl = self.acls.read(reader, identities)
+        size = max(reader.offset - start, len(acl or b""))
+        # A shorter ACL may be cached on only some replicas, and the work must be the same on all of them.
+        if size > MAX_CACHED_ACL_BYTES:
+            self.tree.extra_work += size // ACL_BYTES_PER_WORK_UNIT
+        return acl
 
     def _multi(
         self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int
     ) -> Steps[Result]:
         runs = yield from parse_multi(command, offset, self.acls, identities)
-        body, events = yield from apply_multi(self.tree, runs, session_id, zxid, self.time_ms, identities)
+        error, body, events = yield from apply_multi(self.tree, runs, session_id, zxid, self.time_ms, identities)
+        if error and (fenced := self._fence_if_denied(error, offset, session_id, zxid)):
+            return fenced
         return (yield from self._finish_with_events(zxid, body, events))
 
     def _finish_with_events(self, zxid: int, body: bytes, events: list[EventBatch]) -> Steps[Result]:
@@ -491,7 +537,7 @@ class Store:
                 if child is None:
                     continue
                 paths.append(parent_path + b"/" + name)
-                remaining_bytes -= len(child.data_buffer)
+                remaining_bytes -= len(child.data_buffer) + len(child.acl)
                 if child.children:
                     parents.append(paths[-1])
                 if len(paths) >= _CHECKSUM_PART_ZNODES or remaining_bytes <= 0:

@@ -34,7 +34,7 @@ from struct import Struct
 from typing import Final, TypeAlias
 
 from quorate.services.zookeeper.store.acls import READ_ONLY_ACL
-from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, WORK_PER_STEP
+from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, MIN_LONG_ACL_BYTES, WORK_PER_APPLY
 from quorate.services.zookeeper.store.paths import MAX_PATH_BYTES, is_valid_name, is_valid_path
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, Identities, Permission
 from quorate.services.zookeeper.store.subtree_quotas import Quota, SubtreeQuotas, subtree_of_stats
@@ -184,7 +184,7 @@ class ZnodeTree:
         self.acl_bytes = sum([len(node.acl) for node in (root, system, quota, config)])
         """Total size of all ACLs. A shared ACL counts once for each znode."""
         self.extra_work = 0
-        """Work units that long ACLs and subtree quotas have cost. A multi resets and reads this counter."""
+        """Work units that long ACLs and subtree quotas have cost. The store charges them to its work budget."""
         self.ephemerals: dict[int, dict[bytes, None]] = {}
         """The paths of ephemeral znodes by session id. No inner dict is empty.
 
@@ -385,12 +385,13 @@ class ZnodeTree:
     # --- operations -------------------------------------------------------------------------------------
 
     def denies(self, identities: Identities | None, node: Znode, permission: int) -> bool:
-        """Return whether the znode's ACL withholds `permission` from a client."""
+        """Return whether the znode's ACL withholds `permission` from a client. Hot paths skip this for the open ACL."""
         acl = node.acl
         if identities is None or acl == OPEN_ACL:
             return False
-        # The cost must be the same on every replica, so it assumes that the ACL is not cached.
-        self.extra_work += min(len(acl) // ACL_BYTES_PER_WORK_UNIT, WORK_PER_STEP)
+        if len(acl) >= MIN_LONG_ACL_BYTES:
+            # The cost must be the same on every replica, so it assumes that the ACL is not cached.
+            self.extra_work += min(len(acl) // ACL_BYTES_PER_WORK_UNIT, WORK_PER_APPLY)
         return not identities.allows(acl, permission)
 
     def create(
@@ -423,7 +424,7 @@ class ZnodeTree:
                 return _no_auth(path, zxid)
             is_invalid = b"\0" in path or parent_path == b"/"
             return error_result(ErrorCode.BAD_ARGUMENTS if is_invalid else ErrorCode.NO_NODE, zxid)
-        if self.denies(identities, parent, Permission.CREATE):
+        if parent.acl != OPEN_ACL and self.denies(identities, parent, Permission.CREATE):
             return _no_auth(path, zxid)
         czxid, mzxid, ctime, mtime, version, cversion, aversion, owner, size, num_children, _ = _unpack_stat(
             parent.stat
@@ -499,7 +500,7 @@ class ZnodeTree:
         try:
             for part in parent_path.split(b"/"):
                 parent = parent.children[part]
-            if self.denies(identities, parent, Permission.DELETE):
+            if parent.acl != OPEN_ACL and self.denies(identities, parent, Permission.DELETE):
                 return _no_auth(path, zxid)
             node = parent.children[name]
         except KeyError:
@@ -568,7 +569,7 @@ class ZnodeTree:
         node = self.get(path)
         if node is None or not path:
             return error_result(_lookup_error(path), zxid)
-        if self.denies(identities, node, Permission.WRITE):
+        if node.acl != OPEN_ACL and self.denies(identities, node, Permission.WRITE):
             return error_result(ErrorCode.NO_AUTH, zxid)
         czxid, _, ctime, _, version, cversion, aversion, owner, old_size, num_children, pzxid = _unpack_stat(node.stat)
         quotas: list[Quota] | None = None

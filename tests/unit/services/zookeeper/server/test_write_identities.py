@@ -63,3 +63,34 @@ def test_write_in_flight_at_the_format_change_neither_bypasses_acls_nor_gets_no_
             assert (await public.call(2, Op.SET_DATA, SetData(b"/private", b"", 0).encode()))[0] == 0
 
     on_simulated_loop(work)
+
+
+@pytest.mark.parametrize(
+    ("op", "record"),
+    [(Op.SET_DATA, SET_PRIVATE.encode()), (Op.MULTI, pack_multi((SET_PRIVATE,))), (Op.CREATE, CREATE_PRIVATE)],
+    ids=["setData", "multi", "create"],
+)
+def test_write_lost_to_the_format_change_leaves_no_gap(monkeypatch: pytest.MonkeyPatch, op: Op, record: bytes) -> None:
+    """A client that writes its data and then a "ready" znode relies on the order of its pipelined writes."""
+
+    async def work() -> None:
+        async with Cluster() as cluster:
+            node = cluster.nodes[1]
+            node.store.cluster_format = ZOOKEEPER_ACL_FORMAT - 1
+            monkeypatch.setattr(FakeGroup, "format", lambda _: node.store.cluster_format)
+            raw = await log_in(await RawClient.open(node.endpoint))
+            assert (await raw.call(1, Op.CREATE, CREATE_PRIVATE))[0] == 0
+            cluster.hold()
+            raw.send(2, op, record)
+            raw.send_create(3, b"/ready-without-identities")
+            await asyncio.sleep(0.1)
+            node.store.cluster_format = ZOOKEEPER_ACL_FORMAT
+            raw.send_create(4, b"/ready-with-identities")
+            await asyncio.sleep(0.1)
+            cluster.release()
+            with pytest.raises((asyncio.IncompleteReadError, ConnectionResetError)):
+                await raw.reply()
+            assert node.store.tree.root.children.keys() == {b"zookeeper", b"private"}
+            assert len(node.store.sessions) == 1
+
+    on_simulated_loop(work)

@@ -23,7 +23,7 @@ from quorate.wire.zookeeper.protocol import (
     pack_acl,
     pack_multi,
 )
-from tests.support.zookeeper.store_helpers import Writer
+from tests.support.zookeeper.store_helpers import Writer, apply_all
 
 ANN = Identities([(b"ip", b"10.1.2.3"), (b"digest", b"ann:hash")])
 BOB = Identities([(b"ip", b"2001:db8::1"), (b"sasl", b"bob"), (b"x509", b"CN=bob")])
@@ -102,7 +102,7 @@ def test_write_needs_exactly_its_permission(permission: int, requests: list[Requ
     acl = (AclEntry(permission, b"digest", b"ann:hash"), AclEntry(31 & ~permission, b"world", b"anyone"))
     children = [Create(b"/p/%d" % number, b"") for number in range(8)]
     assert client.multi(SUPERUSER, Create(b"/p", b"", acl), *children) == 0
-    for identities in (BOB, None):
+    for identities in (BOB, NO_IDENTITIES):
         assert client.run(identities, requests[0]) == ErrorCode.NO_AUTH
         if not isinstance(requests[0], SetACL):
             assert client.multi(identities, Create(b"/first", b""), *requests) == ErrorCode.NO_AUTH
@@ -200,11 +200,13 @@ def test_enforcement_starts_with_format_6_on_running_and_restored_replicas() -> 
     for client in (running, restored):
         client.store.cluster_format = ZOOKEEPER_ACL_FORMAT
         assert client.run(None, Create(b"/open", b"")) == 0
-        assert client.run(None, SetData(b"/ann", b"")) == client.run(BOB, SetData(b"/ann", b"")) == ErrorCode.NO_AUTH
+        assert client.run(BOB, SetData(b"/ann", b"")) == ErrorCode.NO_AUTH
         assert client.run(GUEST, SetData(b"/literal", b"")) == ErrorCode.NO_AUTH
         assert client.run(BOB, SetData(b"/literal", b"")) == 0
         assert client.run(ANN, Create(b"/expanded", b"", CREATOR)) == 0
         assert client.acl(b"/expanded") == pack_acl(ANN_ONLY)
+        assert client.run(None, SetData(b"/ann", b"")) == ErrorCode.CONNECTION_LOSS
+        assert client.run(ANN, SetData(b"/ann", b"")) == ErrorCode.SESSION_MOVED
     assert running.store.digest() == restored.store.digest()
 
 
@@ -212,3 +214,45 @@ def test_truncated_command_with_identities_is_an_error() -> None:
     client = Client()
     command = commands.write(client.session_id, client.epoch, Op.CREATE, Create(b"/a", b"").encode(), ANN)
     assert {client.apply(command[:size])[0] for size in range(len(command))} == {ErrorCode.MARSHALLING_ERROR}
+
+
+def test_batch_checks_each_write_with_its_own_identities() -> None:
+    client = Client()
+    assert client.run(ANN, Create(b"/a", b"", CREATOR)) == 0
+    impostor = Identities([(b"ip", b"10.1.2.3"), (b"digest", b"ann:hasH")])
+    body = SetData(b"/a", b"").encode()
+    good, bad = [commands.write(client.session_id, client.epoch, Op.SET_DATA, body, who) for who in (ANN, impostor)]
+    results = apply_all(client.store, [good, good, bad, bad, good, bad[:30], good], client.store.time_ms)
+    expected = [0, 0, ErrorCode.NO_AUTH, ErrorCode.NO_AUTH, 0, ErrorCode.MARSHALLING_ERROR, 0]
+    assert [result[0] for result in results] == expected
+
+
+def many_networks(number: int) -> tuple[AclEntry, ...]:
+    """Return an ACL that takes about a millisecond to parse."""
+    return tuple(AclEntry(31, b"ip", b"1:2:3:4:5:6:%x:%x" % (number, host)) for host in range(100))
+
+
+@pytest.mark.parametrize(
+    ("op", "body"),
+    [
+        (Op.SET_DATA, SetData(b"/a", b"").encode()),
+        (Op.MULTI, pack_multi((SetData(b"/a", b""),))),
+        (Op.CREATE, Create(b"/b", b"", many_networks(1)).encode()),
+        (Op.SET_ACL, SetACL(b"/b", many_networks(1)).encode()),
+    ],
+    ids=["setData", "multi", "create", "setACL"],
+)
+def test_long_acls_count_against_the_work_budget(op: Op, body: bytes) -> None:
+    client = Client()
+    assert client.run(GUEST, Create(b"/a", b"", many_networks(0))) == 0
+    batch = [commands.write(client.session_id, client.epoch, op, body, GUEST)] * 64
+    assert 0 < len(client.store.apply(batch, client.store.time_ms)) <= 4
+
+
+def test_long_acls_count_against_the_size_of_snapshot_chunks_and_checksum_parts() -> None:
+    client = Client()
+    for number in range(12):
+        acl = (AclEntry(31, b"digest", b"%d:" % number + bytes(1 << 19)),)
+        assert client.run(GUEST, Create(b"/%d" % number, b"", acl)) == 0
+    assert max(map(len, client.store.snapshot())) < 2 << 20
+    assert max(part.count(b"\0") for part in client.store.checksum_parts()) < 6
