@@ -21,9 +21,9 @@ MUTANTS: Final = (
         (Change(_MULTI, "if _parent_denies(tree, run.paths[start], identities, Permission.CREATE):", "if False:"),),
     ),
     Mutant(
-        "bulk_delete_checks_create_permission",
-        "A write needs its permission: the fast path for many deletes in a multi checks CREATE instead of DELETE",
-        (Change(_MULTI, "identities, Permission.DELETE):", "identities, Permission.CREATE):"),),
+        "bulk_delete_ignores_acl",
+        "A write needs its permission: the fast path for many deletes in a multi does not check the parent's ACL",
+        (Change(_MULTI, "if _parent_denies(tree, run.paths[start], identities, Permission.DELETE):", "if False:"),),
     ),
     Mutant(
         "auth_acl_cached_for_all_clients",
