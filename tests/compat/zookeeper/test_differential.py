@@ -355,6 +355,7 @@ async def collect_responses(endpoint: str, requests: list[Request]) -> list[Resp
     return responses
 
 
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("seeds", [range(6), *thorough(range(6, 150))])
 def test_responses_match_real_zookeeper(zookeeper: str, seeds: range) -> None:
     policy = AuthPolicy(ZooKeeperConfig(super_digest=SUPER_DIGEST), {SASL_USER: SASL_PASSWORD}.get, random.Random(0))
