@@ -1,5 +1,5 @@
-"""The ZooKeeper workload's use of the modeled subtree, in which the checker predicts every reply and event exactly.
+"""Support for the ZooKeeper workload's modeled subtree, in which the checker predicts every reply and event exactly.
 
-`activities` covers ACLs, persistent watches, TTL nodes, quotas and read-only mode. `requests` sends the operations, and
-`users` lists the credentials. `command_log` and `observed_reaper` record what the checker needs from the servers.
+`requests` sends the operations, and `users` lists the credentials. `command_log` and `observed_reaper` record what the
+checker needs from the servers. The activities are in `modeled_subtree`, next to this package.
 """
