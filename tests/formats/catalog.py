@@ -38,7 +38,7 @@ from quorate.storage import backup
 from quorate.storage.datadir import atomic_rename, metadata
 from quorate.storage.disk.memory import MemoryDisk
 from quorate.storage.snapshots import SnapshotInfo, SnapshotStore, snapshot_path
-from quorate.storage.wal.format import DiscardGroup, SaveMetadata
+from quorate.storage.wal.format import AppliedThrough, DiscardGroup, SaveMetadata
 from quorate.storage.wal.log import WriteAheadLog
 from quorate.storage.wal.recovery import read_wal_contents
 from quorate.wire.zookeeper.protocol import Op
@@ -92,6 +92,8 @@ def write_wal(version: int) -> bytes:
     log.append(2, [SaveEntry(Entry(1, 7, b""))])
     if version >= 5:
         log.append(3, [SaveMetadata(b"old"), SaveState(b"old"), DiscardGroup(), SaveMetadata(b"new")])
+    if version >= 6:
+        log.append(1, [AppliedThrough(2)])
     log.close()
     return disk.read(SEGMENT)
 

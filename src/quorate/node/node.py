@@ -82,7 +82,7 @@ from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.context import SecurityContext
 from quorate.runtime.memory import MemoryBudget
 from quorate.runtime.scheduler import Scheduler
-from quorate.services.api import FrontendConfig, Group, Service, StorageAccess
+from quorate.services.api import FrontendConfig, Group, Service
 from quorate.services.membership.directory import replica_identity
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
@@ -332,9 +332,8 @@ class Node:
             connections=budget.add(hosted.service.name) if budget is not None and hosted.host else ConnectionShare(),
             credentials=self._security.credentials(hosted.service.name),
             audit=self._security.audit,
-            storage=StorageAccess(
-                str(config.data), self._wal.size_bytes, lambda: self.snapshotter.request(hosted.service.name)
-            ),
+            data_dir=str(config.data),
+            wal_size_bytes=self._wal.size_bytes,
             heartbeat_interval_ms=config.timing.heartbeat_interval_ms,
             election_timeout_ms=config.timing.election_timeout_ms,
         )

@@ -26,6 +26,9 @@ DIRECTORY_FORMAT: Final = 5
 ZOOKEEPER_ACL_FORMAT: Final = 6
 """The format from which ZooKeeper's ACLs are enforced, and that added TTL nodes, quotas and reconfiguration."""
 
+APPLIED_INDEX_FORMAT: Final = 6
+"""The format from which the WAL records how far each service's log has been applied."""
+
 UNVERSIONED: Final = 3
 """The format that is assumed for entries, snapshots and peers that do not state one."""
 

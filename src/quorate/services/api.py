@@ -828,17 +828,6 @@ class ClusterAdmin(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class StorageAccess:
-    """A frontend's access to the storage of its node. The defaults describe a frontend that runs without a node."""
-
-    data_dir: str = ""
-    wal_size_bytes: Callable[[], int] = lambda: 0
-    """Returns the size of the WAL, which all groups of the node share."""
-    request_snapshot: Callable[[], None] = lambda: None
-    """Requests a snapshot of the frontend's store, unless the latest one is current."""
-
-
-@dataclass(frozen=True, slots=True)
 class FrontendConfig:
     """A frontend's listening address, its limits, and the node facilities that it may use.
 
@@ -879,7 +868,9 @@ class FrontendConfig:
     """This listener's part of the node's tree of memory budgets."""
     connections: ConnectionShare = field(default_factory=ConnectionShare)
     """This listener's part of the open file limit, which can lower `limits.max_connections` at any time."""
-    storage: StorageAccess = field(default_factory=StorageAccess)
+    data_dir: str = ""
+    wal_size_bytes: Callable[[], int] = lambda: 0
+    """Returns the size of the WAL, which all groups of the node share."""
     heartbeat_interval_ms: int = 80
     election_timeout_ms: int = 300
     """The node's timing, which the frontend reports to clients on request."""

@@ -36,7 +36,6 @@ def test_isolated_node_serves_reads_across_a_restart_until_the_quorum_returns(cl
         with pytest.raises(NotReadOnlyCallError):
             reader.create("/new")
 
-        survivor.wait_for_log("took a snapshot")
         survivor.kill()
         eventually(lambda: not reader.connected, "the reader notices the crash")
         cluster.start_node(survivor)

@@ -86,3 +86,7 @@ class RecoveredState(msgspec.Struct, frozen=True):
     state: bytes | None = None
     compacted: CompactedThrough = CompactedThrough(0, 0)
     entries: tuple[Entry, ...] = ()
+    applied_index: int = 0
+    """An index that the node had applied before the restart, or 0. The entries up to it are committed, and they were
+    durable before the index was recorded. The replica delivers them without waiting for a leader.
+    """

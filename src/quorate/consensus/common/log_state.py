@@ -26,6 +26,8 @@ class LogState(ReplicaState):
         log = Log(compacted.index, compacted.term, recovered.entries)
         super().__init__(config, recovered, random, now_ms, log)
         self.durable_index = log.last_index
+        assert recovered.applied_index <= log.last_index, (recovered.applied_index, log.last_index)
+        self.commit_index = max(self.commit_index, recovered.applied_index)
         self._log_changed = False
         self._unpersisted: deque[tuple[int, int]] = deque()
         """Pending writes as (ticket, last index). Once the ticket is persisted, the log is durable up to that index."""

@@ -47,10 +47,12 @@ class PreVoteFollower(BaseFollower[StateT]):
         )
 
     def tick(self) -> bool:
-        """Return whether it is time to campaign."""
+        """Return whether it is time to campaign. A server that cannot campaign forgets its silent leader instead."""
         if not super().tick():
             return False
         if not self.state.can_campaign():
+            self.leader = None
+            self.fail_reads()
             self.reset_election_timer()
             return False
         return True

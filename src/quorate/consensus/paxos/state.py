@@ -51,7 +51,7 @@ class PaxosState(ReplicaState):
         round.
         """
         self._reaccepted = dict(hard_state.reaccepted)
-        self.commit_index = self._recover_commit_index(hard_state.chosen_index)
+        self.commit_index = self._recover_commit_index(max(hard_state.chosen_index, recovered.applied_index))
         self._delivered_term = compacted.term
         """The term with which the entry at `delivered_index` was delivered."""
         self.contiguous_index = self.commit_index

@@ -18,6 +18,10 @@ An iteration that produced no records applies entries first, so that responses d
 
 A flush visits only the *ready set*: the groups that were stepped since the last flush, or that have commands, reads or
 entries queued. The replicas' deadlines share one heap and one timer. Neither costs anything for the other groups.
+
+A service's applied index is saved with the next block, or in a block of its own once the WAL is idle. A node that
+restarts without a quorum can then apply its log up to that index, as etcd does with `HardState.Commit`. Nothing waits
+for this record, and losing it only makes such a node serve older data.
 """
 
 from __future__ import annotations
@@ -30,18 +34,22 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from quorate.consensus.api.replica import Effects, Event, Persisted, Send, SendSnapshot, Tick
+from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.monitoring.stall_detector import StallDetector
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.outbox import IMMEDIATE, LATER, Outbox
 from quorate.node.replication.quiescence import Quiescence
+from quorate.runtime.format_version import APPLIED_INDEX_FORMAT
 from quorate.storage.disk.api import DiskFullError
-from quorate.storage.wal.format import WalRecord
+from quorate.storage.wal.format import AppliedThrough, WalRecord
 from quorate.storage.wal.log import WriteAheadLog
 from quorate.storage.wal.sync_policy import SyncPolicy
 
 _log = logging.getLogger(__name__)
 
 DISK_FULL_RETRY_S = 1.0
+WAL_IDLE_S = 0.25
+"""Unsaved applied indexes get a block of their own after one to two times this period without another block."""
 LATE_TICK_MS = 50
 """A tick that is later than this is deferred until the sockets have been read, because they may hold messages from the
 leader.
@@ -102,6 +110,9 @@ class Driver:
         """The block of the last WAL write, whose fsync may still be in flight."""
         self._next_block = _FsyncBatch()
         """The effects that have accumulated since the last WAL write."""
+        self._unsaved_applied_indexes: dict[int, int] = {}
+        """The applied indexes that have advanced since the last WAL write, by group ID."""
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._flush_scheduled = False
         self._suppress_scheduling = False
         """Set while the current flush will handle the effects of further steps, so that they do not schedule another
@@ -140,6 +151,7 @@ class Driver:
         del self._groups[group_id]
         self._ready.pop(group_id, None)
         self._deadlines_ms.pop(group_id, None)
+        self._unsaved_applied_indexes.pop(group_id, None)
         for block in (self._written_block, self._next_block):
             block.tickets = {other: ticket for other, ticket in block.tickets.items() if other != group_id}
             block.messages = [item for item in block.messages if item[0] != group_id]
@@ -152,8 +164,10 @@ class Driver:
 
     async def stop(self) -> None:
         """Halt, cancel the timers, and wait for any fsync or segment allocation in progress."""
+        if not (self._halted or self._wal.is_full):
+            self._append_applied_indexes()  # Closing the WAL writes them.
         self.halt()
-        for handle in (self._tick_timer, self._flush_timer, self._write_retry_timer):
+        for handle in (self._tick_timer, self._flush_timer, self._write_retry_timer, self._idle_timer):
             if handle is not None:
                 handle.cancel()
         for task in (self._sync_task, self._allocate_task):
@@ -384,7 +398,10 @@ class Driver:
             group_id = group.group_id
             if group_id in self._yielded_groups:
                 continue
+            previous_index = group.applied_index
             has_more = group.apply()
+            if group.applied_index != previous_index:
+                self._save_applied_index_later(group)
             any_has_more |= has_more
             if has_more and group.is_mid_entry():
                 if not self._yielded_groups:
@@ -399,6 +416,7 @@ class Driver:
 
     def _try_write(self) -> bool:
         """Write the block to the WAL. If the disk has no space even for that, schedule a retry and return False."""
+        self._append_applied_indexes()
         try:
             self._wal.write()
         except DiskFullError as error:
@@ -416,6 +434,31 @@ class Driver:
         if not self._halted:
             self.halt()
             self._on_failure(error)
+
+    # --- applied indexes ---------------------------------------------------------------------
+
+    def _save_applied_index_later(self, group: ReplicatedGroup) -> None:
+        """Queue the group's applied index for the next block. The cluster group has no clients that would need it."""
+        if group.group_id != CLUSTER_GROUP and group.format() >= APPLIED_INDEX_FORMAT:
+            self._unsaved_applied_indexes[group.group_id] = group.applied_index
+            if self._idle_timer is None:
+                self._idle_timer = self._loop.call_later(WAL_IDLE_S, self._on_idle_timer, self._next_block)
+
+    def _on_idle_timer(self, block: _FsyncBatch) -> None:
+        """Force a write of the unsaved applied indexes if `block` is still the next block, or else keep waiting."""
+        self._idle_timer = None
+        if not self._unsaved_applied_indexes:
+            return
+        if block is self._next_block:
+            block.has_records = True
+            self.schedule()
+        else:
+            self._idle_timer = self._loop.call_later(WAL_IDLE_S, self._on_idle_timer, self._next_block)
+
+    def _append_applied_indexes(self) -> None:
+        for group_id, index in self._unsaved_applied_indexes.items():
+            self._wal.append(group_id, [AppliedThrough(index)])
+        self._unsaved_applied_indexes.clear()
 
     # --- timers ------------------------------------------------------------------------------
 

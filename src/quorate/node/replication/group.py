@@ -99,6 +99,7 @@ class ReplicatedGroup:
         self.leadership = Leadership(Role.FOLLOWER, None, 0)
         self.applied_index = 0
         self.applied_term = 0
+        self._recovered_applied_index = recovered.applied_index
         self.is_asleep = False
         """Whether the replica receives no ticks, because the group is idle (see `node.replication.quiescence`)."""
         self.is_transferring = False
@@ -172,7 +173,8 @@ class ReplicatedGroup:
         """Open the frontend to clients once this node has applied everything that was committed before this call.
 
         If no leader is known for `timeout_ms`, or a full disk blocks writes for that long, the commit index cannot be
-        determined. The frontend is then opened anyway, so that clients receive errors that explain the problem.
+        determined. The frontend is then opened anyway, so that clients receive errors that explain the problem. Even
+        then, the node first replays the entries that it had applied before a restart, whose events are not new.
         """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_ms / 1000
@@ -184,6 +186,8 @@ class ReplicatedGroup:
                 break
             if self.leadership.leader is not None and not self._host.rejects_writes():
                 deadline_s = loop.time() + timeout_ms / 1000
+            await asyncio.sleep(READ_INDEX_RETRY_S)
+        while self.applied_index < self._recovered_applied_index:  # noqa: ASYNC110 - only at start-up
             await asyncio.sleep(READ_INDEX_RETRY_S)
         await self.frontend.open()
         self.opened.set()

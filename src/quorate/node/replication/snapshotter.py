@@ -125,12 +125,6 @@ class Snapshotter:
         """Return False if the replica was removed. A later replica of the same group may have taken its place."""
         return self._groups.get(group.group_id) is group
 
-    def request(self, service_name: str) -> None:
-        """Request a snapshot of the current state of one service. The next tick starts it."""
-        for group_id, group in self._groups.items():
-            if group.service_name == service_name and self._is_snapshot_useful(group):
-                self._requested[group_id] = group.applied_index
-
     def request_all(self) -> list[int]:
         """Request a snapshot of each group's current state, to be taken one at a time.
 

@@ -3,9 +3,9 @@
 Such a client gets a *local session*, which exists only as its connection. It never reaches the log, owns no znodes, and
 leaves `Connection.session` at 0, so nothing that it sends can count as a keep-alive.
 
-A replicated session is never resumed in this mode. Its client would report that it is connected, and would trust its
-locks, while the majority expires the session. The connect request takes the usual path instead, where it fails without
-a response, so the client keeps its session and tries again.
+A replicated session is never served in this mode. Its client would report that it is connected, and would trust its
+locks, while the majority expires the session. Its connection is therefore closed when the mode starts. A request to
+resume it takes the usual path, where it fails without a response, so the client keeps its session and tries again.
 
 When the quorum returns, the connections are closed. The Java client then requests a new session. kazoo tries to resume
 the local one, is told that it has expired, and requests a new one too.
@@ -79,8 +79,8 @@ class ReadOnlyMode:
     def _start(self) -> None:
         LOG.warning("no leader for %d ms; serving possibly stale data to read-only clients", self._delay_ms)
         self.is_active = True
-        # Without a leader, a restarted node cannot tell which log entries after its snapshot are committed.
-        self._context.config.storage.request_snapshot()
+        replicated = [connection for connection in self._connections if connection.session]
+        self._connections.abort(replicated, "this node has no quorum, so their sessions must move to another node")
 
     def on_leader_found(self) -> None:
         """End the mode and close its connections, so that their clients open replicated sessions."""

@@ -44,6 +44,8 @@ RECORD_HEADER_BYTES: Final = _RECORD_HEADER.size
 _STATE_RECORD, _ENTRY_RECORD, _TRUNCATE_RECORD, _COMPACTED_RECORD, _OLDEST_NEEDED_RECORD = 1, 2, 3, 4, 5
 _METADATA_RECORD, _DISCARD_RECORD = 6, 7
 """These need cluster format 5."""
+_APPLIED_RECORD: Final = 8
+"""This needs cluster format 6."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +70,14 @@ class DiscardGroup:
     """A WAL record that discards all earlier records of a group. Later ones belong to a new replica."""
 
 
-WalRecord = Record | OldestNeeded | SaveMetadata | DiscardGroup
+@dataclass(frozen=True, slots=True)
+class AppliedThrough:
+    """A WAL record stating that the node has applied a group's entries up to and including `index`."""
+
+    index: int
+
+
+WalRecord = Record | OldestNeeded | SaveMetadata | DiscardGroup | AppliedThrough
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +163,8 @@ class BlockBuilder:
                 entry = record.entry
                 data = entry.payload
                 record_header = _RECORD_HEADER.pack(_ENTRY_RECORD, group, entry.index, entry.term, len(data))
+            elif isinstance(record, AppliedThrough):
+                record_header = _RECORD_HEADER.pack(_APPLIED_RECORD, group, record.index, 0, 0)
             elif isinstance(record, SaveState):
                 data = record.data
                 record_header = _RECORD_HEADER.pack(_STATE_RECORD, group, 0, 0, len(data))
@@ -240,6 +251,8 @@ def decode_records(block: Block) -> Iterator[tuple[int, int, WalRecord]]:
         record: WalRecord
         if kind == _ENTRY_RECORD:
             record = SaveEntry(Entry(index, term, body[start : start + size]))
+        elif kind == _APPLIED_RECORD:
+            record = AppliedThrough(index)
         elif kind == _STATE_RECORD:
             record = SaveState(body[start : start + size])
         elif kind == _TRUNCATE_RECORD:

@@ -13,6 +13,7 @@ from quorate.storage.disk.api import Disk
 from quorate.storage.wal.format import (
     CLOSING_BLOCK,
     SEGMENT_HEADER_BYTES,
+    AppliedThrough,
     Block,
     DecodeFailure,
     DiscardGroup,
@@ -47,9 +48,10 @@ class InspectedSegment:
 class InspectedRecord:
     """Summarizes a WAL record from a block with a valid checksum.
 
-    `kind` is "state", "entry", "truncate", "compacted", "metadata" or "discard" for a group's records. The WAL's own
-    kinds are "oldest" (the segments before `index` may be missing) and "closed" (a clean shutdown). Fields that do not
-    apply to a kind are 0. `length` is the size in bytes of the state, payload, configuration or metadata.
+    `kind` is "state", "entry", "truncate", "compacted", "applied", "metadata" or "discard" for a group's records. The
+    WAL's own kinds are "oldest" (the segments before `index` may be missing) and "closed" (a clean shutdown). Fields
+    that do not apply to a kind are 0. `length` is the size in bytes of the state, payload, configuration or
+    metadata.
     """
 
     file: str
@@ -152,6 +154,8 @@ def _describe(record: WalRecord) -> tuple[str, int, int, int]:
         return "compacted", record.index, record.term, len(record.configuration)
     if isinstance(record, SaveMetadata):
         return "metadata", 0, 0, len(record.data)
+    if isinstance(record, AppliedThrough):
+        return "applied", record.index, 0, 0
     if isinstance(record, DiscardGroup):
         return "discard", 0, 0, 0
     return "oldest", record.sequence, 0, 0

@@ -26,6 +26,7 @@ from quorate.storage.wal.format import (
     OPENING_BLOCK,
     RECORDS_BLOCK,
     SEGMENT_HEADER_BYTES,
+    AppliedThrough,
     Block,
     DecodeFailure,
     DiscardGroup,
@@ -262,7 +263,7 @@ class _WalReplayer:
         self._compacted_indexes = compacted_indexes
         self._entries: dict[int, dict[int, Entry]] = {}
 
-    def add(self, group: int, record: Record | SaveMetadata | DiscardGroup, sequence: int) -> None:
+    def add(self, group: int, record: Record | SaveMetadata | DiscardGroup | AppliedThrough, sequence: int) -> None:
         if isinstance(record, DiscardGroup):
             self._retention.pop(group, None)
             self._entries.pop(group, None)
@@ -290,5 +291,5 @@ class _WalReplayer:
             sorted_entries = sorted(self._entries[group].items())
             entries = tuple(entry for index, entry in sorted_entries if index > retention.compacted.index)
             if entries or retention.state is not None or retention.compacted != CompactedThrough(0, 0):
-                groups[group] = RecoveredState(retention.state, retention.compacted, entries)
+                groups[group] = RecoveredState(retention.state, retention.compacted, entries, retention.applied_index)
         return groups

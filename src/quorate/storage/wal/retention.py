@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from quorate.consensus.api.records import CompactedThrough, Record, SaveEntry, SaveState, TruncateFrom
-from quorate.storage.wal.format import SaveMetadata, WalRecord
+from quorate.storage.wal.format import AppliedThrough, SaveMetadata, WalRecord
 
 
 class GroupRetention:
@@ -14,20 +14,24 @@ class GroupRetention:
     is compacted. Deleting late is safe, and avoids tracking individual entries.
     """
 
-    __slots__ = ("_max_index_by_segment", "compacted", "metadata", "state")
+    __slots__ = ("_max_index_by_segment", "applied_index", "compacted", "metadata", "state")
 
     def __init__(self) -> None:
         self.state: bytes | None = None
         self.metadata: bytes | None = None
         self.compacted = CompactedThrough(0, 0)
+        self.applied_index = 0
         self._max_index_by_segment: dict[int, int] = {}
 
-    def observe(self, record: Record | SaveMetadata, sequence: int) -> None:
+    def observe(self, record: Record | SaveMetadata | AppliedThrough, sequence: int) -> None:
         """Account for a record that was written to segment `sequence`."""
         if isinstance(record, SaveEntry):
             index = record.entry.index
             if index > self.compacted.index and index > self._max_index_by_segment.get(sequence, 0):
                 self._max_index_by_segment[sequence] = index
+        elif isinstance(record, AppliedThrough):
+            # The index starts again from the snapshot while a restarted node replays its log.
+            self.applied_index = max(self.applied_index, record.index)
         elif isinstance(record, SaveState):
             self.state = record.data
         elif isinstance(record, SaveMetadata):
@@ -53,6 +57,8 @@ class GroupRetention:
             records.append(SaveState(self.state))
         if self.compacted != CompactedThrough(0, 0):
             records.append(self.compacted)
+        if self.applied_index:
+            records.append(AppliedThrough(self.applied_index))
         return records
 
     def _keep_uncompacted(self, max_index_by_segment: dict[int, int]) -> None:

@@ -101,6 +101,7 @@ def test_writes_forwarded_by_a_non_member_are_ignored() -> None:
     async def deliver(sender: int, forward: Forward) -> None:
         cluster.nodes[leader].on_messages(sender, [(SERVICE_GROUP, forward)])
 
+    cluster.pass_time(3)  # The leader publishes /zookeeper/config.
     before = group.replica.status().last_index
     assert last_index_after_forward(NON_MEMBER) == before
     assert last_index_after_forward((leader + 1) % 3) == before + 1

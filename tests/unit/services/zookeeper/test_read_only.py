@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import struct
 
 import pytest
 
@@ -178,39 +179,117 @@ def test_local_sessions_are_limited_and_time_out_without_pings() -> None:
     on_simulated_loop(work)
 
 
-@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
-def test_partitioned_leader_follower_and_learner_serve_reads_across_a_restart(protocol: str) -> None:
+def test_resetting_connection_statistics_does_not_hide_pings() -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            await lose_quorum(cluster)
+            raw = await connect(cluster)
+            for _ in range(8):
+                await asyncio.sleep(1)
+                assert await raw.call(PING_XID, Op.PING) == (0, b"")
+                await send_command(cluster.endpoints[0], b"crst")
+
+    on_simulated_loop(work)
+
+
+def test_open_connections_close_when_the_mode_starts_and_keep_their_sessions() -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            raw = await RawClient.dial(cluster.endpoints[0])
+            await raw.handshake(ConnectRequest(0, 40_000, 0, bytes(16), read_only=True))
+            await lose_quorum(cluster, 0)
+            assert not await raw.is_closed(1.5)
+            assert await raw.is_closed(2)
+            regain_quorum(cluster)
+            request = ConnectRequest(0, 40_000, raw.session, raw.password, read_only=True)
+            response = await (await RawClient.dial(cluster.endpoints[0])).handshake(request)
+            assert response.session_id == raw.session
+
+    on_simulated_loop(work)
+
+
+# --- complete nodes ---------------------------------------------------------------------------------------
+
+each_protocol = pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
+
+
+async def create_znodes(*paths: bytes) -> None:
+    raw = await RawClient.open(endpoint_of(0))
+    for path in paths:
+        assert (await raw.call(1, Op.CREATE, Create(path, b"value").encode()))[0] == 0
+    await raw.call(2, Op.CLOSE_SESSION)
+
+
+async def check_read(node: int, path: bytes, *, is_read_only: bool = True) -> None:
+    raw = await RawClient.dial(endpoint_of(node))
+    assert (await raw.handshake(NEW_SESSION)).read_only is is_read_only
+    code, record = await raw.call(1, Op.GET_DATA, PathAndWatch(path, False).encode())
+    assert code == 0 and data_of(record) == b"value"
+
+
+@each_protocol
+def test_learner_that_still_reaches_the_former_leader_serves_reads_until_the_quorum_returns(protocol: str) -> None:
     cluster = ZooKeeperCluster(spares=1, protocol=protocol)
     cluster.start_all()
     cluster.start(3)
     cluster.change_membership(Add(0, 3, cluster.peer_address(3)))
-    links = [(node, peer) for node in range(4) for peer in range(node)]
-
-    async def write() -> None:
-        raw = await RawClient.open(endpoint_of(0))
-        await raw.call(1, Op.CREATE, Create(b"/a", b"value").encode())
-        await raw.call(2, Op.CLOSE_SESSION)
-
-    async def check(is_read_only: bool) -> None:
-        for node in range(4):
-            raw = await RawClient.dial(endpoint_of(node))
-            assert (await raw.handshake(NEW_SESSION)).read_only is is_read_only
-            _, record = await raw.call(1, Op.GET_DATA, PathAndWatch(b"/a", False).encode())
-            assert data_of(record) == b"value"
-
-    cluster.run(write())
+    links = [(node, peer) for node in range(3) for peer in range(node)]
+    cluster.run(create_znodes(b"/a"))
     cluster.pass_time(5)  # The idle group falls asleep.
     for link in links:
         cluster.partition(*link)
-    cluster.pass_time(10)  # A Raft or Paxos learner forgets its leader only when the link times out.
-    cluster.run(check(True))
-    for node in range(4):
-        cluster.lose_power(node)
-        cluster.start(node)
     cluster.pass_time(5)
-    cluster.run(check(True))
+    for node in range(4):
+        cluster.run(check_read(node, b"/a"))
     for link in links:
         cluster.heal(*link)
     cluster.pass_time(10)
-    cluster.run(check(False))
+    for node in range(4):
+        cluster.run(check_read(node, b"/a", is_read_only=False))
+    cluster.close()
+
+
+@each_protocol
+@pytest.mark.parametrize("outage", ["idle", "busy", "shutdown"])
+def test_node_that_restarts_alone_serves_the_entries_that_it_had_applied(protocol: str, outage: str) -> None:
+    cluster = ZooKeeperCluster(protocol=protocol)
+    cluster.start_all()
+    cluster.pass_time(3)  # The leader publishes /zookeeper/config.
+    cluster.run(create_znodes(b"/a", b"/b", b"/c"))
+    zxid = cluster.stores[0].zxid
+    if outage == "idle":
+        cluster.pass_time(0.51)
+    elif outage == "shutdown":
+        cluster.close()
+    for node in [*cluster.nodes]:
+        cluster.lose_power(node)
+    cluster.start(0)
+    cluster.pass_time(5)
+    cluster.run(check_read(0, b"/a"))
+    assert outage == "busy" or cluster.stores[0].zxid == zxid
+    cluster.close()
+
+
+@each_protocol
+def test_node_that_restarts_alone_does_not_serve_uncommitted_entries(protocol: str) -> None:
+    cluster = ZooKeeperCluster(protocol=protocol)
+    leader = cluster.start_all()
+    raw = cluster.run(RawClient.open(endpoint_of(leader)))
+    for peer in {0, 1, 2} - {leader}:
+        cluster.partition(leader, peer)
+
+    async def send_write() -> None:
+        raw.send_frame(struct.pack(">ii", 1, Op.CREATE) + Create(b"/lost", b"").encode())
+
+    cluster.run(send_write())
+    cluster.pass_time(1)
+    cluster.lose_power(leader)
+    cluster.start(leader)
+    cluster.pass_time(5)
+    status = cluster.nodes[leader].groups()[0].describe()
+    assert 0 < status["applied_index"] < status["last_index"]
+    assert cluster.stores[leader].tree.get(b"/lost") is None
+    for peer in {0, 1, 2} - {leader}:
+        cluster.heal(leader, peer)
+    cluster.wait_for(lambda: len(cluster.store_digests()) == 1 or None)
     cluster.close()

@@ -221,7 +221,7 @@ def _envi(server: ServerView) -> Iterator[str]:
 
 def _dirs(server: ServerView) -> Iterator[str]:
     yield f"datadir_size: {server.group.describe()['snapshot_bytes']}\n"
-    yield f"logdir_size: {server.config.storage.wal_size_bytes()}\n"
+    yield f"logdir_size: {server.config.wal_size_bytes()}\n"
 
 
 def _conf(server: ServerView) -> Iterator[str]:
@@ -231,10 +231,10 @@ def _conf(server: ServerView) -> Iterator[str]:
     settings = {
         "clientPort": config.port,
         "secureClientPort": -1 if config.credentials is None else config.port,
-        "dataDir": config.storage.data_dir,
+        "dataDir": config.data_dir,
         "dataDirSize": status["snapshot_bytes"],
-        "dataLogDir": config.storage.data_dir,
-        "dataLogSize": config.storage.wal_size_bytes(),
+        "dataLogDir": config.data_dir,
+        "dataLogSize": config.wal_size_bytes(),
         "tickTime": config.heartbeat_interval_ms,
         "maxClientCnxns": config.connections.limit(config.limits.max_connections),
         "minSessionTimeout": server.settings.min_session_timeout_ms,
@@ -267,7 +267,7 @@ def _session_of(client: Connection) -> str:
 
 def _describe_connection(client: Connection) -> str:
     """Describe a connection in ZooKeeper's format. The caller adds the closing parenthesis."""
-    queued, received = len(client.in_flight), client.request_count
+    queued, received = len(client.in_flight), client.request_count - client.request_count_at_reset
     return f"/{client.peer}[{client.is_reading:d}](queued={queued},recved={received},sent={received - queued}"
 
 
@@ -286,7 +286,7 @@ def _cons(server: ServerView) -> Iterator[str]:
 
 def _crst(server: ServerView) -> Iterator[str]:
     for client in server.connections:
-        client.request_count = len(client.in_flight)
+        client.request_count_at_reset = client.request_count - len(client.in_flight)
     yield "Connection stats reset.\n"
 
 

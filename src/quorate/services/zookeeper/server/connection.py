@@ -175,6 +175,7 @@ class Connection(asyncio.Protocol):
         "prefix_identities",
         "principal",
         "request_count",
+        "request_count_at_reset",
         "scheduler",
         "session",
         "state",
@@ -230,6 +231,8 @@ class Connection(asyncio.Protocol):
         """Size of a large backlog. This and `unsent_bytes` count against the shared output budget."""
         self.pending_pings = 0
         self.request_count = 0
+        self.request_count_at_reset = 0
+        """The requests that had been answered at the last `crst` command."""
         self.checked_acl_bytes = 0
         """The size of the long ACLs that were checked since parsing last paused because of them."""
         self.authenticator = Authenticator(context.auth_policy)
