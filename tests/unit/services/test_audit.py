@@ -25,7 +25,17 @@ from quorate.services.objects.http import HttpListener
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.zookeeper.jute import pack_buffer
-from quorate.wire.zookeeper.protocol import AclEntry, AuthPacket, Create, Delete, Op, pack_multi
+from quorate.wire.zookeeper.protocol import (
+    MULTI_END,
+    MULTI_HEADER,
+    AclEntry,
+    AuthPacket,
+    Create,
+    Delete,
+    Op,
+    PathAndWatch,
+    pack_multi,
+)
 from tests.support.etcd.frontend_cluster import running_frontends
 from tests.support.zookeeper.frontend_cluster import Cluster, on_simulated_loop
 from tests.support.zookeeper.raw_client import RawClient
@@ -319,3 +329,23 @@ def test_zookeeper_log_names_the_claimed_user_and_always_has_denials(credentials
     on_simulated_loop(scenario)
     assert sink.records == [("getACL", "/a", "no auth"), ("multi", ["create /b", "create /a/c"], "no auth")]
     assert sink.principals == {user}
+
+
+def test_zookeeper_log_has_the_denied_operations_of_a_multi_read() -> None:
+    sink = RecordingAuditSink(reads=False, writes=False)
+
+    async def scenario() -> None:
+        async with Cluster(audit=sink) as cluster:
+            cluster.nodes[1].store.cluster_format = ZOOKEEPER_ACL_FORMAT
+            raw = await RawClient.open(cluster.endpoints[0])
+            await raw.call(1, Op.CREATE, Create(b"/a", b"", (AclEntry(31, b"ip", b"10.0.0.1"),)).encode())
+            header = MULTI_HEADER.pack(Op.GET_DATA, False, -1)
+            for paths in ([b"/", b"/missing"], [b"/"] * 30 + [b"/a"], [b"/a"] * 30):
+                reads = [header + PathAndWatch(path, False).encode() for path in paths]
+                await raw.call(2, Op.MULTI_READ, b"".join([*reads, MULTI_END]))
+
+    on_simulated_loop(scenario)
+    assert sink.records == [
+        ("multiRead", ["getData /a"], "no auth"),
+        ("multiRead", [*["getData /a"] * 20, "..."], "no auth"),
+    ]

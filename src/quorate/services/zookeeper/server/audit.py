@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -63,14 +63,23 @@ def describe_denial(op: int, record: bytes) -> AuditedRequest:
     return AuditedRequest(name, _describe_target(op, JuteReader(record))) if name else AuditedRequest(str(op), None)
 
 
+def describe_denied_reads(reads: Iterable[tuple[int, bytes]]) -> AuditedRequest:
+    """Return what the audit log records about the (operation, path) pairs of a multiRead that failed with NO_AUTH."""
+    return AuditedRequest("multiRead", _truncate(f"{READ_OP_NAMES[op]} {_format_path(path)}" for op, path in reads))
+
+
 def _describe_target(op: int, reader: JuteReader) -> object:
     try:
         if op not in (Op.MULTI, Op.MULTI_READ):
             return _format_path(reader.string("path"))
-        operations = list(islice(_describe_operations(reader), MAX_LOGGED_OPERATIONS + 1))
+        return _truncate(_describe_operations(reader))
     except JuteError:
         return None  # The connection reports the error to the client.
-    return [*operations[:MAX_LOGGED_OPERATIONS], *(["..."] if len(operations) > MAX_LOGGED_OPERATIONS else [])]
+
+
+def _truncate(operations: Iterator[str]) -> list[str]:
+    logged = [*islice(operations, MAX_LOGGED_OPERATIONS)]
+    return logged if next(operations, None) is None else [*logged, "..."]
 
 
 def _describe_operations(reader: JuteReader) -> Iterator[str]:

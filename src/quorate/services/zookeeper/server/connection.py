@@ -32,7 +32,13 @@ from quorate.security.principal import ANONYMOUS, OBSERVER_DENIED_MESSAGE
 from quorate.services.api import AuditSink
 from quorate.services.zookeeper.auth.authenticator import AuthenticationError, Authenticator
 from quorate.services.zookeeper.config import FOUR_LETTER_COMMANDS
-from quorate.services.zookeeper.server.audit import AuditedRequest, describe_denial, describe_outcome, describe_request
+from quorate.services.zookeeper.server.audit import (
+    AuditedRequest,
+    describe_denial,
+    describe_denied_reads,
+    describe_outcome,
+    describe_request,
+)
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, WRITE_OPS, ReplyParts, RequestError
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
@@ -291,7 +297,7 @@ class Connection(asyncio.Protocol):
 
     def process_input(self, data: bytes) -> None:
         """Parse received bytes, or add them to the backlog while parsing is paused or a frame is incomplete."""
-        if self.session:
+        if self.session and self.authenticator.is_admitted:
             self.context.keepalives.active[self.session] = None
         backlog = self.backlog
         if backlog or self.pause_reasons:
@@ -387,7 +393,7 @@ class Connection(asyncio.Protocol):
     def _parse_credentials(self, data: bytes) -> int:
         """Handle the requests of a client that must authenticate first, and return the number of bytes consumed.
 
-        As in ZooKeeper, any other request ends the connection, even a ping.
+        As in ZooKeeper, any other request ends the connection, even a ping, and these requests are no keep-alives.
         """
         offset = self.needed_bytes = 0
         while not self.pause_reasons:
@@ -757,6 +763,12 @@ class Connection(asyncio.Protocol):
         """Record a write that failed with NO_AUTH, although the audit log does not record all writes."""
         op, offset = read_operation(write.command)
         self._audit_denial(op, write.command[offset:])
+
+    def audit_denied_reads(self, reads: list[tuple[int, bytes]]) -> None:
+        """Record the (operation, path) pairs of a multiRead that failed with NO_AUTH."""
+        if self.audit is not None:
+            operation, target = describe_denied_reads(reads)
+            self.audit.record_denial("zookeeper", self.principal, self.peer, operation, "no auth", target)
 
     def _audit_denial(self, op: int, record: bytes) -> None:
         if self.audit is not None:

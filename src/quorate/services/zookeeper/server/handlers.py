@@ -22,7 +22,7 @@ from quorate.runtime.steps import Steps
 from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.watches import WatchKind
-from quorate.services.zookeeper.store.costs import sort_in_steps
+from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, sort_in_steps
 from quorate.services.zookeeper.store.descendant_count import MAX_CONCURRENT_COUNTS, count_descendants
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, Identities, Permission
 from quorate.services.zookeeper.store.tree import StoreBusy
@@ -86,6 +86,9 @@ class ClientConnection(Protocol):
 
     def has_permission(self, acl: bytes, permission: int) -> bool:
         """Return whether `acl` grants the client one of the bits in `permission`."""
+
+    def audit_denied_reads(self, reads: list[tuple[int, bytes]]) -> None:
+        """Record the (operation, path) pairs of a multiRead that failed with NO_AUTH."""
 
     def sync(self, xid: int, body: bytes) -> None:
         """Respond once this node has applied all writes that were committed before the call."""
@@ -213,12 +216,15 @@ def _multi_read(connection: ClientConnection, xid: int, reader: JuteReader) -> b
     """The bytes since the last shared part."""
     parts: list[bytes | Steps[bytes]] = []
     is_readable = {OPEN_ACL: True}
+    denied: list[tuple[int, bytes]] = []
     copied_bytes = shared_bytes = 0
     for _ in range(MAX_MULTI_READ_OPERATIONS + 1):
         op = reader.int32("type")
         done = reader.boolean("done")
         reader.int32("err")
         if done:
+            if denied:
+                connection.audit_denied_reads(denied)
             tail = b"".join([*copied, MULTI_END])
             return _build_parts([*parts, tail]) if parts else tail
         request = PathAndWatch.decode(reader)
@@ -232,6 +238,8 @@ def _multi_read(connection: ClientConnection, xid: int, reader: JuteReader) -> b
         if znode is None or not is_readable[znode.acl]:
             code = int(ErrorCode.NO_NODE if znode is None else ErrorCode.NO_AUTH)
             copied.append(MULTI_HEADER.pack(Op.ERROR, False, code) + _INT.pack(code))
+            if znode is not None:
+                denied.append((op, request.path))
         elif op == Op.GET_DATA and len(znode.data_buffer) < MIN_SHARED_VALUE_BYTES:
             copied.append(header + znode.data_buffer + znode.stat)
         elif op == Op.GET_DATA:
@@ -306,25 +314,25 @@ def _restore_watches(connection: ClientConnection, request: SetWatches) -> Steps
         all_added = watches.watch_recursive(path, connection) and all_added
         yield 1
 
-    enforces_acls = connection.context.enforces_acls()
-    unreadable: set[bytes] = set()
-
-    def get_zxids(path: bytes) -> tuple[int, int] | None:
+    def look_up(path: bytes) -> tuple[int, int, bytes] | None:
         znode = tree.read(path)
         if znode is None:
             return None
-        if enforces_acls and not connection.identities.allows(znode.acl, Permission.READ):
-            unreadable.add(path)
         fields = STAT.unpack(znode.stat)
-        return fields[1], fields[10]
+        return fields[1], fields[10], znode.acl
 
     missed = yield from watches.restore(
-        connection, request.relative_zxid, get_zxids, request.data, request.exist, request.child
+        connection, request.relative_zxid, look_up, request.data, request.exist, request.child
     )
     if missed is None or not all_added:
         connection.fail("watches", "tried to restore more watches than the limit allows")
         return ()
-    return (b"".join([encode_event(event_type, path) for event_type, path in missed if path not in unreadable]),)
+    frames: list[bytes] = []
+    for event_type, path, acl in missed:
+        if connection.identities.allows(acl, Permission.READ) or not connection.context.enforces_acls():
+            frames.append(encode_event(event_type, path))
+        yield 1 + len(acl) // ACL_BYTES_PER_WORK_UNIT
+    return (b"".join(frames),)
 
 
 def _add_watch(connection: ClientConnection, xid: int, reader: JuteReader) -> bytes:

@@ -20,10 +20,12 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, Generic, TypeAlias, TypeVar
+from typing import Final, Generic, TypeVar
 
 from quorate.runtime.memory import WATCHES, MemoryBudget
 from quorate.runtime.steps import Steps
+from quorate.services.zookeeper.store.permissions import OPEN_ACL
+from quorate.services.zookeeper.store.tree import EventItem
 
 W = TypeVar("W")
 
@@ -31,9 +33,6 @@ NODE_CREATED = 1
 NODE_DELETED = 2
 NODE_DATA_CHANGED = 3
 NODE_CHILDREN_CHANGED = 4
-
-Event: TypeAlias = tuple[int, bytes]
-"""(event type, path)"""
 
 
 WATCH_OVERHEAD_BYTES: Final = 600
@@ -189,42 +188,43 @@ class WatchManager(Generic[W]):
         self,
         watcher: W,
         seen_zxid: int,
-        get_zxids: Callable[[bytes], tuple[int, int] | None],
+        look_up: Callable[[bytes], tuple[int, int, bytes] | None],
         data: Iterable[bytes],
         exist: Iterable[bytes],
         child: Iterable[bytes],
-    ) -> Steps[list[Event] | None]:
+    ) -> Steps[list[EventItem] | None]:
         """Restore the watches of a client that has reconnected and has seen all changes up to `seen_zxid`.
 
-        `get_zxids(path)` returns the (mzxid, pzxid) of a znode, or `None` if it does not exist. A watch that missed an
-        event fires instead of being set.
+        `look_up(path)` returns the (mzxid, pzxid, ACL) of a znode, or `None` if it does not exist. A watch that missed
+        an event fires instead of being set. The event of a deleted znode has the open ACL.
 
         Returns:
             The missed events in the order of the client's lists, or `None` if the watches exceed the memory budget.
         """
-        missed: list[Event] = []
+        missed: list[EventItem] = []
         all_added = True
         for path in data:
-            zxids = get_zxids(path)
-            if zxids is None:
-                missed.append((NODE_DELETED, path))
-            elif zxids[0] > seen_zxid:
-                missed.append((NODE_DATA_CHANGED, path))
+            znode = look_up(path)
+            if znode is None:
+                missed.append((NODE_DELETED, path, OPEN_ACL))
+            elif znode[0] > seen_zxid:
+                missed.append((NODE_DATA_CHANGED, path, znode[2]))
             else:
                 all_added = self._data.add(path, watcher) and all_added
             yield 1
         for path in exist:
-            if get_zxids(path) is None:
+            znode = look_up(path)
+            if znode is None:
                 all_added = self._data.add(path, watcher) and all_added
             else:
-                missed.append((NODE_CREATED, path))
+                missed.append((NODE_CREATED, path, znode[2]))
             yield 1
         for path in child:
-            zxids = get_zxids(path)
-            if zxids is None:
-                missed.append((NODE_DELETED, path))
-            elif zxids[1] > seen_zxid:
-                missed.append((NODE_CHILDREN_CHANGED, path))
+            znode = look_up(path)
+            if znode is None:
+                missed.append((NODE_DELETED, path, OPEN_ACL))
+            elif znode[1] > seen_zxid:
+                missed.append((NODE_CHILDREN_CHANGED, path, znode[2]))
             else:
                 all_added = self._child.add(path, watcher) and all_added
             yield 1

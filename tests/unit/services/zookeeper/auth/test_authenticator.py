@@ -137,3 +137,15 @@ def test_requests_that_follow_a_required_authentication_are_served() -> None:
             assert await cluster.nodes[1].frontend.data_browser().delete(b"/a") is None
 
     on_simulated_loop(scenario)
+
+
+def test_client_without_a_required_scheme_cannot_keep_its_session_alive() -> None:
+    async def scenario() -> None:
+        async with connect(require_authentication=("sasl",)) as (cluster, raw):
+            for _ in range(2 * raw.timeout_ms // 1000):
+                raw.send(-4, Op.AUTH, AuthPacket(b"ip", b"").encode())
+                if await raw.is_closed(1):
+                    break
+            assert raw.session not in cluster.nodes[1].store.sessions
+
+    on_simulated_loop(scenario)

@@ -10,7 +10,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.runtime.steps import TURN_WORK, Steps, run_to_completion
 from quorate.services.zookeeper.server.child_lists import NAME_BATCH_SIZE
+from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, ReplyParts, encode_event
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
 from quorate.wire.zookeeper.protocol import (
@@ -193,6 +195,36 @@ def test_restored_watches_replay_only_readable_changes() -> None:
             assert [await stranger.event_or_code() for _ in range(3)] == [(CHANGED, b"/b"), (DELETED, b"/gone"), 0]
             owner.send(-8, Op.SET_WATCHES, request)
             assert len(await pending_events(owner)) == 5
+
+    on_simulated_loop(scenario)
+
+
+def start_set_watches(cluster: Cluster, raw: RawClient, request: SetWatches) -> Steps[ReplyParts]:
+    """Return the steps of a setWatches request, so that a test can write between them."""
+    (connection,) = [other for other in cluster.nodes[1].frontend.connections if other.session == raw.session]
+    steps = LOCAL_HANDLERS[Op.SET_WATCHES](connection, -8, JuteReader(request.encode(Op.SET_WATCHES)))
+    assert steps is not None and not isinstance(steps, bytes)
+    return steps
+
+
+def test_restored_watch_replays_a_change_to_a_znode_that_became_readable_between_steps() -> None:
+    async def scenario() -> None:
+        async with clients() as (cluster, owner, stranger):
+            await write(owner, Create(b"/a", b"", PRIVATE))
+            steps = start_set_watches(cluster, stranger, SetWatches(0, [b"/a"], [], [b"/a"]))
+            next(steps)
+            await owner.call(1, Op.SET_ACL, SetACL(b"/a", OPEN_ACL_UNSAFE).encode())
+            await write(owner, Create(b"/a/b", b""))
+            assert run_to_completion(steps) == (encode_event(CHILDREN, b"/a"),)
+
+    on_simulated_loop(scenario)
+
+
+def test_restoring_watches_is_charged_for_long_acls() -> None:
+    async def scenario() -> None:
+        async with clients() as (cluster, owner, stranger):
+            await write(owner, Create(b"/a", b"", (AclEntry(31, b"digest", b"x" * 100_000 + b":x"),)))
+            assert sum(start_set_watches(cluster, stranger, SetWatches(0, [b"/a"], [], []))) >= TURN_WORK
 
     on_simulated_loop(scenario)
 

@@ -12,6 +12,7 @@ from quorate.services.zookeeper.server.watches import (
     WatchKind,
     WatchManager,
 )
+from quorate.services.zookeeper.store.permissions import OPEN_ACL
 
 
 def test_a_watch_fires_once() -> None:
@@ -110,22 +111,22 @@ def test_watches_are_removed_by_type() -> None:
 
 def test_restore_returns_missed_events_and_registers_remaining_watches() -> None:
     watches: WatchManager[str] = WatchManager(MemoryBudget())
-    zxids = {b"/old": (5, 5), b"/new": (9, 5), b"/kids": (5, 9)}
+    znodes = {b"/old": (5, 5, b"old acl"), b"/new": (9, 5, b"new acl"), b"/kids": (5, 9, b"kids acl")}
     restore_steps = watches.restore(
         "ann",
         7,
-        zxids.get,
+        znodes.get,
         data=[b"/old", b"/new", b"/gone"],
         exist=[b"/absent", b"/old"],
         child=[b"/old", b"/kids", b"/gone"],
     )
     missed = run_to_completion(restore_steps)
     assert missed == [
-        (NODE_DATA_CHANGED, b"/new"),
-        (NODE_DELETED, b"/gone"),
-        (NODE_CREATED, b"/old"),
-        (NODE_CHILDREN_CHANGED, b"/kids"),
-        (NODE_DELETED, b"/gone"),
+        (NODE_DATA_CHANGED, b"/new", b"new acl"),
+        (NODE_DELETED, b"/gone", OPEN_ACL),
+        (NODE_CREATED, b"/old", b"old acl"),
+        (NODE_CHILDREN_CHANGED, b"/kids", b"kids acl"),
+        (NODE_DELETED, b"/gone", OPEN_ACL),
     ]
     assert list(watches.fire(NODE_DATA_CHANGED, b"/old")) == ["ann"]
     assert list(watches.fire(NODE_CREATED, b"/absent")) == ["ann"]
