@@ -16,17 +16,19 @@ Source: `ContainerManager` of ZooKeeper 3.8.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator
-from itertools import chain, islice
+from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import Final
 
 from quorate.services.zookeeper.store import commands
 from quorate.services.zookeeper.store.store import Store
 
 SCAN_INTERVAL_MS: Final = 30_000
-"""Minimum time between the starts of two scans. A scan of very many znodes takes longer."""
+"""Minimum time between the starts of two scans of the containers. A scan of very many znodes takes longer."""
+TTL_SCAN_INTERVAL_MS: Final = 500
+"""The same for TTL nodes, which need no grace period."""
 SCAN_BATCH_SIZE: Final = 200
-"""Maximum number of znodes that are checked, and therefore deleted, in one tick."""
+"""Maximum number of containers, and of TTL nodes, that are checked, and therefore deleted, in one tick."""
 _THINNING_INTERVAL: Final = 256
 """`WriteAges` drops unneeded samples whenever it has added this many."""
 _AGE_RESOLUTION: Final = 50
@@ -70,18 +72,41 @@ class WriteAges:
         return age_at_start_ms + now_ms - self._samples[index][1]
 
 
+class _Scan:
+    """A periodic pass over a set of paths, in batches."""
+
+    __slots__ = ("_next_start_ms", "_remaining")
+
+    def __init__(self) -> None:
+        self._next_start_ms = 0
+        self._remaining: Iterator[bytes] | None = None
+        """The paths that the current pass has not reached yet, or `None` between passes."""
+
+    def start_if_due(self, paths: Iterable[bytes], now_ms: int, interval_ms: int) -> bool:
+        """Start a new pass and return True, if the last one has ended and started at least `interval_ms` ago."""
+        if self._remaining is not None or now_ms < self._next_start_ms:
+            return False
+        self._next_start_ms, self._remaining = now_ms + interval_ms, iter([*paths])
+        return True
+
+    def next_batch(self) -> list[bytes]:
+        batch = [*islice(self._remaining or (), SCAN_BATCH_SIZE)]
+        if len(batch) < SCAN_BATCH_SIZE:
+            self._remaining = None
+        return batch
+
+
 class ContainerReaper:
     """Periodically scans the containers and TTL nodes in batches for those that can be deleted."""
 
-    __slots__ = ("_ages", "_next_scan_ms", "_previous_scan_zxid", "_remaining", "_scan_zxid", "scan_interval_ms")
+    __slots__ = ("_ages", "_container_scan", "_previous_scan_zxid", "_scan_zxid", "_ttl_scan", "scan_interval_ms")
 
     def __init__(self) -> None:
         self.scan_interval_ms = SCAN_INTERVAL_MS
         """The simulator shortens this, because its clusters are short-lived."""
         self._ages: WriteAges | None = None
-        self._next_scan_ms = 0
-        self._remaining: Iterator[bytes] = iter(())
-        """The paths that the current scan has not reached yet."""
+        self._container_scan = _Scan()
+        self._ttl_scan = _Scan()
         self._scan_zxid = 0
         self._previous_scan_zxid = 0
         """The zxid at which the previous scan started. Only containers that were empty by then are deleted."""
@@ -98,16 +123,15 @@ class ContainerReaper:
     def find_deletions(self, store: Store, now_ms: int) -> list[bytes]:
         """Check the next batch of znodes, and return a command for each one that can be deleted."""
         tree = store.tree
-        paths = [*islice(self._remaining, SCAN_BATCH_SIZE)]
-        if not paths and now_ms >= self._next_scan_ms:
-            self._next_scan_ms = now_ms + self.scan_interval_ms
+        if self._container_scan.start_if_due(tree.containers, now_ms, self.scan_interval_ms):
             self._previous_scan_zxid, self._scan_zxid = self._scan_zxid, store.zxid
-            self._remaining = chain([*tree.containers], [*tree.ttls])
+        self._ttl_scan.start_if_due(tree.ttls, now_ms, TTL_SCAN_INTERVAL_MS)
         deletions: list[bytes] = []
-        for path in paths:
+        for path in self._container_scan.next_batch():
             if (zxid := tree.emptied_at(path)) is not None and zxid <= self._previous_scan_zxid:
                 deletions.append(commands.delete_container(path))
-            elif (write := tree.last_ttl_write(path)) is not None:
+        for path in self._ttl_scan.next_batch():
+            if (write := tree.last_ttl_write(path)) is not None:
                 mzxid, mtime_ms = write
                 if self._ages is not None and self._ages.age_ms(mzxid, mtime_ms, now_ms) > tree.ttls[path]:
                     deletions.append(commands.delete_ttl_node(path, mzxid))

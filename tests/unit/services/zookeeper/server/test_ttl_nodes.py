@@ -99,7 +99,6 @@ def test_snapshot_and_checksums_include_ttls(writer: Writer) -> None:
 
 
 def first_deletion_ms(reaper: ContainerReaper, store: Store, leads_from_ms: int) -> int:
-    reaper.scan_interval_ms = 1
     for now_ms in range(0, 3 * TTL_MS, 500):
         reaper.tick(store, now_ms)
         if now_ms >= leads_from_ms and reaper.find_deletions(store, now_ms):
