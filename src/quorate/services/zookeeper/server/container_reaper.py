@@ -126,10 +126,11 @@ class ContainerReaper:
         if self._container_scan.start_if_due(tree.containers, now_ms, self.scan_interval_ms):
             self._previous_scan_zxid, self._scan_zxid = self._scan_zxid, store.zxid
         self._ttl_scan.start_if_due(tree.ttls, now_ms, TTL_SCAN_INTERVAL_MS)
-        deletions: list[bytes] = []
-        for path in self._container_scan.next_batch():
-            if (zxid := tree.emptied_at(path)) is not None and zxid <= self._previous_scan_zxid:
-                deletions.append(commands.delete_container(path))
+        deletions = [
+            commands.delete_container(path)
+            for path in self._container_scan.next_batch()
+            if (zxid := tree.emptied_at(path)) is not None and zxid <= self._previous_scan_zxid
+        ]
         for path in self._ttl_scan.next_batch():
             if (write := tree.last_ttl_write(path)) is not None:
                 mzxid, mtime_ms = write
