@@ -1,4 +1,4 @@
-"""Checks that each connection receives exactly the events of the modeled subtree that it watches and may read.
+"""Checks that each ZooKeeper connection receives exactly the watch events that `TreeModel` predicts for it.
 
 The events must arrive in the model's order, once each, and before any reply at or after their zxid. As in ZooKeeper, a
 change that a watcher may not read still uses up its one-shot watch, and persistent watches miss the changes that happen
@@ -42,7 +42,7 @@ _OneShotWatch: TypeAlias = tuple[WatchKind, str]
 
 
 class _Expected(NamedTuple):
-    """A change that triggers a connection's watches. If it is not readable, it only explains a violation."""
+    """A change that triggers a connection's watches. An unreadable one is kept only for error messages."""
 
     event: ModelEvent
     is_required: bool
@@ -50,7 +50,7 @@ class _Expected(NamedTuple):
 
 
 class _ExpectedEvents:
-    """The changes that trigger one connection's watches. A position is the number of them that have been passed."""
+    """The changes that trigger one connection's watches. A position is the index of the next change to match."""
 
     def __init__(self, changes: list[_Expected]) -> None:
         self.changes = changes

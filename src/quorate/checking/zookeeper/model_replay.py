@@ -1,8 +1,9 @@
 """Runs the calls on the modeled subtree through `TreeModel` in zxid order, and compares every reply with the model's.
 
-Whether a request is allowed depends on all earlier ACL changes, including those with an unknown outcome. Bounding these
-would excuse most errors, so the log decides whether and when each write was applied. It supplies only that order:
-operations and identities come from the clients' records, and results from the model.
+Whether a request is allowed depends on all earlier ACL changes, including those with an unknown outcome. A checker that
+allowed every possible outcome of those would miss most errors, so the replicated log decides whether and when each
+write was applied. The log supplies only that order: operations and identities come from the clients' records, and
+results from the model.
 """
 
 from __future__ import annotations

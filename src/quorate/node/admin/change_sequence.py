@@ -115,7 +115,11 @@ class ChangeSequence:
         running = await self._probe_new_nodes()
         members = self._node.members
         try:
-            await (submit(replace(self._steps[0], expected_version=self._version)) if self._steps else self._renew())
+            await (
+                submit(replace(self._steps[0], expected_version=self._version))
+                if self._steps
+                else self._increment_version()
+            )
         except ClusterChangeError as error:
             if error.code is not ClusterErrorCode.UNKNOWN:
                 self._check_version()
@@ -135,8 +139,8 @@ class ChangeSequence:
             raise ClusterChangeError(ClusterErrorCode.UNKNOWN, "the change is committed, but is still in progress")
         self._check_roles()
 
-    async def _renew(self) -> None:
-        """Use up the version, so that a request that changes no member also excludes concurrent requests."""
+    async def _increment_version(self) -> None:
+        """Increment the membership version, so that concurrent requests fail even if this one changes no member."""
         assert self._node.cluster_frontend is not None
         try:
             result = await self._node.cluster_frontend.submit(IncrementVersion(self._version))

@@ -8,6 +8,9 @@ The frontend connects these parts:
 - `ConnectionRegistry` tracks the open connections.
 - `SessionManager` opens sessions, and its `ExpiryManager` keeps them alive and expires them.
 - `ReadOnlyMode` opens local sessions while the node has no quorum.
+- `AuthPolicy` holds the settings by which connections authenticate.
+- `ContainerReaper` finds the empty containers and expired TTL nodes that the leader deletes.
+- `ReconfigHandler` changes the membership, and `ConfigPublisher` writes it to `/zookeeper/config`.
 
 `on_applied` delivers the watch events and responses of a batch, result by result, before any later read is answered. A
 client is therefore notified of a change before it can read it. This requires the group to call `on_applied` in the same
@@ -34,7 +37,7 @@ from quorate.services.zookeeper.config import ZooKeeperConfig
 from quorate.services.zookeeper.read_only import ReadOnlyMode
 from quorate.services.zookeeper.reconfig.handler import ReconfigHandler
 from quorate.services.zookeeper.reconfig.publisher import ConfigPublisher
-from quorate.services.zookeeper.server import quota
+from quorate.services.zookeeper.server import storage_quota
 from quorate.services.zookeeper.server.audit import multi_error
 from quorate.services.zookeeper.server.connection import (
     REPLY_FRAME_HEADER,
@@ -177,7 +180,7 @@ class ZooKeeperFrontend:
             "events": self.counters.events,
             "soft_quota_violations": self.store.tree.quotas.soft_violations,
             "hard_quota_violations": self.store.tree.quotas.hard_violations,
-            "alarm": int(quota.is_exceeded(self.store.tree, self.config.limits.quota_bytes)),
+            "alarm": int(storage_quota.is_exceeded(self.store.tree, self.config.limits.quota_bytes)),
         }
 
     def data_browser(self) -> ZnodeBrowser:

@@ -67,7 +67,7 @@ def load_data_dir(data_dir: Path, log_dir: Path | None, *, force: bool, on_progr
         on_progress: Called regularly while a file is read.
 
     Raises:
-        DataDirError: A file is corrupt, foreign or missing.
+        DataDirError: A file is corrupt, missing or not a ZooKeeper file.
         OSError: A file cannot be read.
     """
     data_dir = _version_dir(data_dir)
@@ -221,7 +221,7 @@ def _find_incomplete_logs(state: ReplayedState, log_dir: Path) -> str:
 
 
 def _check_tree(state: ReplayedState) -> None:
-    """Check that replay has resolved everything that was fuzzy in the snapshot."""
+    """Check that replay has resolved every inconsistency of the fuzzy snapshot (see `data_tree`)."""
     tree, count = state.tree, 0
     for path, node in tree.walk():
         count += 1

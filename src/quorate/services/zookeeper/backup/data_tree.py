@@ -1,10 +1,10 @@
-"""ZooKeeper's own model of the tree, on which an import replays the transaction log.
+"""A temporary znode tree with the semantics of ZooKeeper's `DataTree`, on which an import replays transactions.
 
 A ZooKeeper snapshot is *fuzzy*: the server keeps applying transactions while it writes one, so each znode may be from a
 different moment. Replay starts at the zxid at which the snapshot began, and therefore meets changes that are already
 present. Transactions carry absolute versions, which makes repeating them harmless. In between, the tree can be
-inconsistent: a znode can be deleted while it has children from the future. Znodes are therefore kept in a flat table by
-path, and Quorate's store, which would reject such changes, is built only at the end.
+inconsistent: a znode can be deleted while it has children that later transactions create. Znodes are therefore kept in
+a flat table by path, and Quorate's store, which would reject such changes, is built only at the end.
 
 Source: `DataTree.processTxn` and `DigestCalculator` of ZooKeeper 3.8.
 """

@@ -142,5 +142,5 @@ def _is_loopback(address: str) -> bool:
 
 
 def _is_publishable(membership: Membership, znode: Znode) -> bool:
-    """Return whether the membership is in effect. A change can be stuck, so an empty znode does not wait for that."""
+    """Return whether the membership is in effect. An empty znode is filled anyway, as a change can stall."""
     return membership.version > 0 and (not membership.is_changing or len(znode.data_buffer) == 4)

@@ -6,9 +6,9 @@ interval, and each scan is spread over many ticks.
 
 A TTL node expires when it has no children and its data has not been set for its TTL. ZooKeeper compares the mtime with
 the leader's wall clock, so a new leader with a fast clock deletes TTL nodes early. Here, the TTL passes on the
-leader's monotonic clock. The log's time would not do, because it stands still after a fast clock has been corrected.
-Every node notes when it applied which zxid, so a leader change restarts no TTL. Only for the time before a node started
-does it have to trust the timestamps in the log.
+leader's monotonic clock. The log's timestamps are unsuitable, because they stop advancing after a fast clock has been
+corrected. Every node records when it applied each zxid, so a leader change does not restart a TTL. A node relies on the
+log's timestamps only for the time before it started.
 
 Source: `ContainerManager` of ZooKeeper 3.8.
 """

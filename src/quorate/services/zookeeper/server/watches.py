@@ -9,8 +9,9 @@ data watch and a child watch. A *recursive* watch receives the create, delete an
 descendants. A connection is notified once per change, however many of its watches fire.
 
 A watch belongs to a connection, not to a session. After reconnecting, the client sets its watches again
-(`WatchManager.restore`). Watchers are opaque to this module and only need to be hashable. Dicts are used as ordered
-sets, so that watches always fire in the order in which they were set.
+(`WatchManager.restore`). Watchers are opaque to this module and only need to be hashable, so the callers check ACLs
+before they deliver an event. Dicts are used as ordered sets, so that watches always fire in the order in which they
+were set.
 
 Source: `WatchManager` and `DataTree` of ZooKeeper 3.9. In 3.8, a connection can have only one kind of watch on a path,
 and the newest replaces the others.

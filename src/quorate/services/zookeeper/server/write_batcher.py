@@ -1,4 +1,4 @@
-"""Submits a ZooKeeper frontend's commands in one batch per event loop iteration, and enforces the quota.
+"""Submits a ZooKeeper frontend's commands in one batch per event loop iteration, and enforces the storage quota.
 
 Each connection is a flow, so the group keeps its writes in order. This module keeps them free of gaps: once a write is
 lost or withdrawn, the connection's later writes are never submitted.
@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from quorate.services.api import Cost, Flows
-from quorate.services.zookeeper.server import quota
+from quorate.services.zookeeper.server import storage_quota
 from quorate.services.zookeeper.server.connection import Connection, PauseReason, PendingWrite
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.pending_requests import Waiter
@@ -65,7 +65,7 @@ class WriteBatcher:
             self._failed.update(connections)
 
     def _exceeds_quota(self) -> bool:
-        return quota.is_exceeded(self._context.store.tree, self._context.config.limits.quota_bytes)
+        return storage_quota.is_exceeded(self._context.store.tree, self._context.config.limits.quota_bytes)
 
     def _accept(self, command: bytes, waiter: Waiter) -> bool:
         """Return whether a command may proceed. A write that the quota forbids gets its error here."""
@@ -76,7 +76,7 @@ class WriteBatcher:
         if not self._exceeds_quota():
             return True
         self._context.log_throttled("quota", "the znodes have reached limits.quota_bytes; only deletions are accepted")
-        return not quota.reject_if_growing(command, waiter)
+        return not storage_quota.reject_if_growing(command, waiter)
 
     def _recheck(self, command: bytes, waiter: Waiter) -> bool:
         """Withdraw a queued write if its client has disconnected, or the quota was reached in the meantime."""

@@ -3,8 +3,8 @@
 The frontend checks reads, and the store checks writes when it applies them. Both call `Identities.allows`, which
 depends only on its arguments. The caches in this module never change a result.
 
-Source: ZooKeeperServer.checkACL and the authentication providers of ZooKeeper 3.8. Unlike there, `ip` entries may be
-IPv6, and a SASL user named "super" has no special rights.
+Source: ZooKeeperServer.checkACL and the authentication providers of ZooKeeper 3.8. Unlike in ZooKeeper, `ip` entries
+may be IPv6, and a SASL user named "super" has no special rights.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """ZooKeeper's quotas, which limit the number of znodes and the data bytes in a subtree.
 
-They are unrelated to the storage quota (`server/quota.py`), which is a node's setting for the size of the whole tree.
+They are unrelated to the storage quota (`server/storage_quota.py`), which is a node's setting for the size of the whole
+tree.
 
 A quota on PATH consists of two znodes that a client creates under `/zookeeper/quota/PATH`. `zookeeper_limits` holds the
 limits, and the server keeps the usage in the data of `zookeeper_stats`. As in ZooKeeper, a change of the usage neither
@@ -45,7 +46,7 @@ Quota: TypeAlias = tuple[bytes, Znode]
 
 
 class UsageUnknown(Exception):
-    """Raised, before any change, by the create of a `zookeeper_stats`. Run `SubtreeQuotas.count`, and create again."""
+    """Creating a `zookeeper_stats` znode needs its usage. Nothing has changed: run `SubtreeQuotas.count` and retry."""
 
 
 class SubtreeQuotas:

@@ -115,7 +115,7 @@ async def use_protected_siblings(client: WorkloadClient, session: RecordedSessio
 
 
 async def authenticate_behind_requests(client: WorkloadClient, session: RecordedSession) -> None:
-    """Add credentials directly behind a write and a read, which must still be checked without them."""
+    """Pipeline a write, a read and new credentials. The credentials must not apply to the two earlier requests."""
     random = client.random
     ops = (_random_write(client, random.choice(_WRITE_TYPES)), _random_read(random, session))
     tasks = [asyncio.ensure_future(session.send(op)) for op in ops]
@@ -156,7 +156,7 @@ def _random_write(client: WorkloadClient, kind: CallType) -> ModeledOp:
 
 
 def _random_acl(random: Random) -> Acl:
-    """Return an ACL whose first entry lets some clients change it again. There are few, so that caches are hit."""
+    """Return one of a few ACLs, so that caches are hit. Its first entry lets some clients change it again."""
     roll = random.random()
     if roll < 0.15:
         return OPEN_ACL
@@ -180,7 +180,7 @@ async def probe_read_only_mode(client: WorkloadClient) -> None:
 
 
 async def _use_read_only_mode(client: WorkloadClient) -> None:
-    """Open an extra session that accepts read-only mode. If it gets that, read and try to write."""
+    """Open an extra session that accepts read-only mode. If the server is in that mode, read and try to write."""
     extra = client.new_session(READ_ONLY_TIMEOUT_MS)
     extra.zk.accepts_read_only = True
     extra.authenticate(client.random.choice(USERS))
