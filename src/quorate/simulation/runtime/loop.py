@@ -153,7 +153,8 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         self.schedule_iteration()
 
     def _report_callback_error(self, handle: Handle, error: BaseException) -> None:
-        message = f"Exception in callback {handle.callback!r}"
+        # Prefer the name, because the `repr` of a compiled method differs and contains an address.
+        message = f"Exception in callback {getattr(handle.callback, '__qualname__', handle.callback)}"
         self.call_exception_handler({"message": message, "exception": error, "handle": handle})
 
     def run_forever(self) -> None:
