@@ -50,7 +50,7 @@ MUTANTS: Final = (
         (
             Change(
                 _CONNECTION,
-                "elif znode.acl != OPEN_ACL and not self.has_permission(znode.acl, Permission.READ):",
+                "elif znode.acl != readable_acl and not self.has_permission(znode.acl, Permission.READ):",
                 "elif False:",
             ),
         ),

@@ -426,7 +426,7 @@ class Connection(asyncio.Protocol):
         append_output = self.output.append
         max_frame_bytes = context.config.limits.max_request_bytes
         unpack_header_and_length = FRAME_HEADER_AND_PATH_LENGTH.unpack_from
-        size = len(data)
+        size, readable_acl = len(data), OPEN_ACL  # The last ACL that allowed a read needs no second check.
         offset = produced_bytes = count = self.needed_bytes = 0
         while True:
             if size - offset >= 16:
@@ -450,12 +450,12 @@ class Connection(asyncio.Protocol):
                 if znode is None:
                     append_output(REPLY_FRAME_HEADER.pack(16, xid, zxid, -101))
                     produced_bytes += 20
-                elif znode.acl != OPEN_ACL and not self.has_permission(znode.acl, Permission.READ):
+                elif znode.acl != readable_acl and not self.has_permission(znode.acl, Permission.READ):
                     produced_bytes += self._handle_local(xid, op, data[offset + 12 : end])
                 elif data[end - 1] and not context.watches.watch_data(data[offset + 16 : end - 1], self):
                     self.reply(xid, ErrorCode.THROTTLED_OP)
                 else:
-                    reply_bytes = 84 + len(znode.data_buffer)
+                    reply_bytes, readable_acl = 84 + len(znode.data_buffer), znode.acl
                     append_output(REPLY_FRAME_HEADER.pack(reply_bytes, xid, zxid, 0))
                     append_output(znode.data_buffer)
                     append_output(znode.stat)

@@ -46,7 +46,7 @@ class Identities:
     A `digest` id is `user:base64-sha1`, which is a secret, so `repr` shows only the schemes. An `ip` id is an address.
     """
 
-    __slots__ = ("_addresses", "authenticated", "encoded", "is_superuser", "pairs")
+    __slots__ = ("_addresses", "_last_acl", "_last_permissions", "authenticated", "encoded", "is_superuser", "pairs")
 
     def __init__(self, pairs: Iterable[tuple[bytes, bytes]] = ()) -> None:
         self.pairs: Final = tuple(dict.fromkeys(pairs))
@@ -57,6 +57,9 @@ class Identities:
         """The pairs that the client has proved, and that replace an `auth` entry. An IP address is not one of them."""
         networks = [parse_network(name) for scheme, name in self.pairs if scheme == b"ip"]
         self._addresses: Final = tuple([network[0] for network in networks if network is not None])
+        self._last_acl: bytes | None = None
+        """The ACL of the previous check, which granted `_last_permissions`. A client's znodes usually share one."""
+        self._last_permissions = 0
 
     @staticmethod
     def decode(encoded: bytes) -> Identities:
@@ -75,18 +78,20 @@ class Identities:
         """Return whether a znode's encoded ACL grants at least one of the bits in `permission`."""
         if acl == OPEN_ACL or self.is_superuser:
             return True
+        if acl is not self._last_acl:
+            self._last_acl, self._last_permissions = acl, self._permissions_in(acl)
+        return self._last_permissions & permission != 0
+
+    def _permissions_in(self, acl: bytes) -> int:
         grants = _short_acl_grants(acl) if len(acl) <= _MAX_SHORT_ACL_BYTES else _long_acl_grants(acl)
-        if grants.anyone & permission or (grants.authenticated & permission and self.authenticated):
-            return True
+        granted = grants.anyone | (grants.authenticated if self.authenticated else 0)
         for pair in self.authenticated:
-            if grants.by_identity.get(pair, 0) & permission:
-                return True
+            granted |= grants.by_identity.get(pair, 0)
         for network, host_bits, permissions in grants.networks:
-            if permissions & permission:
-                for address in self._addresses:
-                    if address >> host_bits == network >> host_bits:
-                        return True
-        return False
+            for address in self._addresses:
+                if address >> host_bits == network >> host_bits:
+                    granted |= permissions
+        return granted
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Identities) and self.encoded == other.encoded
