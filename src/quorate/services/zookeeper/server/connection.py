@@ -419,8 +419,7 @@ class Connection(asyncio.Protocol):
         is ping, 14 is multi and -11 is closeSession.
         """
         context = self.context
-        read_znode = context.store.tree.read
-        zxid = context.store.zxid
+        read_znode, zxid = context.store.tree.read, context.store.zxid
         in_flight = self.in_flight
         inline_read_op = 4 if self.audit is None or not self.audit.logs_reads else None  # See `_handle_local`.
         append_output = self.output.append
@@ -455,7 +454,8 @@ class Connection(asyncio.Protocol):
                 elif data[end - 1] and not context.watches.watch_data(data[offset + 16 : end - 1], self):
                     self.reply(xid, ErrorCode.THROTTLED_OP)
                 else:
-                    reply_bytes, readable_acl = 84 + len(znode.data_buffer), znode.acl
+                    readable_acl = znode.acl
+                    reply_bytes = 84 + len(znode.data_buffer)
                     append_output(REPLY_FRAME_HEADER.pack(reply_bytes, xid, zxid, 0))
                     append_output(znode.data_buffer)
                     append_output(znode.stat)
