@@ -22,7 +22,6 @@ from quorate.services.zookeeper.backup.data_tree import (
 )
 from quorate.services.zookeeper.backup.errors import DataDirError
 from quorate.services.zookeeper.store.acls import AclCache
-from quorate.services.zookeeper.store.paths import MAX_PATH_BYTES, is_valid_path
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES
 from quorate.services.zookeeper.store.session import Session
 from quorate.services.zookeeper.store.snapshot import (
@@ -36,6 +35,7 @@ from quorate.services.zookeeper.store.snapshot import (
 )
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.tree import MAX_TTL_MS, RESERVED_PATHS
+from quorate.services.zookeeper.store.znode import MAX_PATH_BYTES, is_valid_path
 from quorate.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
 from quorate.wire.zookeeper.protocol import PASSWORD_BYTES, STAT, pack_acl, read_acl
 

@@ -14,7 +14,6 @@ from typing import Final
 
 from quorate.runtime.steps import Steps
 from quorate.services.zookeeper.store.costs import sort_in_steps
-from quorate.services.zookeeper.store.paths import is_valid_name
 from quorate.services.zookeeper.store.tree import (
     CHILDREN_CHANGED,
     CREATED,
@@ -27,7 +26,7 @@ from quorate.services.zookeeper.store.tree import (
     ephemeral_owner,
     record_child_deletions,
 )
-from quorate.services.zookeeper.store.znode import NO_CHILDREN, Znode
+from quorate.services.zookeeper.store.znode import NO_CHILDREN, Znode, is_valid_name
 from quorate.wire.zookeeper.protocol import STAT
 
 SIBLING_BATCH_SIZE: Final = 150

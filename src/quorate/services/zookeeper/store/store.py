@@ -30,7 +30,7 @@ from msgspec.structs import replace
 
 from quorate.runtime import format_version
 from quorate.runtime.steps import Steps
-from quorate.services.zookeeper.store.acls import MAX_CACHED_ACL_BYTES, AclCache
+from quorate.services.zookeeper.store.acls import AclCache
 from quorate.services.zookeeper.store.bulk_children import delete_ephemerals, ephemeral_events
 from quorate.services.zookeeper.store.commands import (
     ATTACH,
@@ -47,7 +47,8 @@ from quorate.services.zookeeper.store.commands import (
     session_event,
 )
 from quorate.services.zookeeper.store.config_znode import clear_config, write_config
-from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, EVENT_BATCH_SIZE, WORK_PER_APPLY
+from quorate.services.zookeeper.store.costs import EVENT_BATCH_SIZE, WORK_PER_APPLY
+from quorate.services.zookeeper.store.frequent_writes import FrequentWrites
 from quorate.services.zookeeper.store.multi import EventBatch, apply_multi, parse_multi
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Identities
 from quorate.services.zookeeper.store.session import Session
@@ -107,13 +108,14 @@ class Store:
         """The work budget of one call of `apply`. It must be the same on every replica."""
         self._budget = 0
         """The work units that remain in the current call."""
+        self._frequent: Final = FrequentWrites(self.tree, self.acls)
         self._handlers: Final[dict[int, Handler]] = {
-            Op.CREATE: self._create,
-            Op.CREATE2: self._create2,
-            Op.CREATE_CONTAINER: self._create2,
+            Op.CREATE: self._frequent.create,
+            Op.CREATE2: self._frequent.create2,
+            Op.CREATE_CONTAINER: self._frequent.create2,
             Op.CREATE_TTL: self._create_ttl_node,
             Op.DELETE: self._delete,
-            Op.SET_DATA: self._set_data,
+            Op.SET_DATA: self._frequent.set_data,
             Op.SET_ACL: self._set_acl,
         }
         """Handlers of operations that require an existing session with the epoch in the command header."""
@@ -134,7 +136,7 @@ class Store:
         If the work budget runs out, only the results of the completed commands are returned, and the caller must pass
         the remaining commands again.
         """
-        self.time_ms = time_ms
+        self.time_ms = self._frequent.time_ms = time_ms
         self._budget = self.work_per_apply
         results: list[Result] = []
         handlers = self._handlers
@@ -296,69 +298,6 @@ class Store:
 
     # --- writes -------------------------------------------------------------------------------
 
-    def _set_data(
-        self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int
-    ) -> Result:
-        path_start = offset + 4
-        try:
-            path_end = path_start + _unpack_int(command, offset)[0]
-            if path_end < path_start:
-                raise JuteError("path: expected a string, found null")
-            data_size = _unpack_int(command, path_end)[0]
-            if data_size < -1:
-                raise JuteError(f"length of data: expected -1 or more, found {data_size}")
-            data_end = path_end + 4 + data_size if data_size > 0 else path_end + 4
-            version = _unpack_int(command, data_end)[0]
-        except struct_error as error:
-            raise JuteError("setData: the record is truncated") from error
-        return self.tree.set_data(
-            command[path_start:path_end], command[path_end:data_end], version, zxid, self.time_ms, identities
-        )
-
-    def _create(self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int) -> Result:
-        return self._create_znode(command, offset, identities, session_id, zxid, False)
-
-    def _create2(
-        self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int
-    ) -> Result:
-        return self._create_znode(command, offset, identities, session_id, zxid, True)
-
-    def _create_znode(
-        self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int, with_stat: bool
-    ) -> Result:
-        path_start = offset + 4
-        try:
-            path_end = path_start + _unpack_int(command, offset)[0]
-            if path_end < path_start:
-                raise JuteError("path: expected a string, found null")
-            data_size = _unpack_int(command, path_end)[0]
-            if data_size < -1:
-                raise JuteError(f"length of data: expected -1 or more, found {data_size}")
-        except struct_error as error:
-            raise JuteError("create: the record is truncated") from error
-        data_end = path_end + 4 + data_size if data_size > 0 else path_end + 4
-        # The bytes between the data and the flags are almost always an ACL that is already cached.
-        acl = self.acls.lookup(command[data_end:-4], identities)
-        if acl is not None:
-            flags = _unpack_int(command, len(command) - 4)[0]
-        else:
-            if data_end > len(command):
-                raise JuteError(f"data: expected {data_size} bytes, found fewer")
-            reader = JuteReader(command, data_end)
-            acl = self._read_acl(reader, identities)
-            flags = reader.int32("flags")
-        return self.tree.create(
-            command[path_start:path_end],
-            command[path_end:data_end],
-            acl,
-            flags,
-            session_id,
-            zxid,
-            self.time_ms,
-            with_stat,
-            identities,
-        )
-
     def _create_ttl_node(
         self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int
     ) -> Result:
@@ -366,7 +305,7 @@ class Store:
             return error_result(ErrorCode.UNIMPLEMENTED, zxid)
         reader = JuteReader(command, offset)
         path, data_buffer = reader.string("path"), pack_buffer(reader.buffer("data"))
-        acl = self._read_acl(reader, identities)
+        acl = self._frequent.read_acl(reader, identities)
         flags, ttl_ms = reader.int32("flags"), reader.int64("ttl")
         return self.tree.create_ttl_node(path, data_buffer, acl, flags, ttl_ms, zxid, self.time_ms, identities)
 
@@ -380,18 +319,8 @@ class Store:
     ) -> Result:
         reader = JuteReader(command, offset)
         path = reader.string("path")
-        acl = self._read_acl(reader, identities)
+        acl = self._frequent.read_acl(reader, identities)
         return self.tree.set_acl(path, acl, reader.int32("version"), zxid, identities)
-
-    def _read_acl(self, reader: JuteReader, identities: Identities | None) -> bytes | None:
-        """Read the ACL of a single write, and count the work if it is long."""
-        start = reader.offset
-        acl = self.acls.read(reader, identities)
-        size = max(reader.offset - start, len(acl or b""))
-        # A shorter ACL may be cached on only some replicas, and the work must be the same on all of them.
-        if size > MAX_CACHED_ACL_BYTES:
-            self.tree.extra_work += size // ACL_BYTES_PER_WORK_UNIT
-        return acl
 
     def _multi(
         self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int

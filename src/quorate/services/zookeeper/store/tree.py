@@ -35,10 +35,16 @@ from typing import Final, TypeAlias
 
 from quorate.services.zookeeper.store.acls import READ_ONLY_ACL
 from quorate.services.zookeeper.store.costs import ACL_BYTES_PER_WORK_UNIT, MIN_LONG_ACL_BYTES, WORK_PER_APPLY
-from quorate.services.zookeeper.store.paths import MAX_PATH_BYTES, is_valid_name, is_valid_path
 from quorate.services.zookeeper.store.permissions import OPEN_ACL, Identities, Permission
 from quorate.services.zookeeper.store.subtree_quotas import Quota, SubtreeQuotas, subtree_of_stats
-from quorate.services.zookeeper.store.znode import NO_CHILDREN, Preimage, Znode
+from quorate.services.zookeeper.store.znode import (
+    MAX_PATH_BYTES,
+    NO_CHILDREN,
+    Preimage,
+    Znode,
+    is_valid_name,
+    is_valid_path,
+)
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.protocol import STAT, EventType
 

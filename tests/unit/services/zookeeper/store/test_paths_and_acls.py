@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from quorate.services.zookeeper.store.acls import AclCache
-from quorate.services.zookeeper.store.paths import is_valid_path
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, OPEN_ACL
+from quorate.services.zookeeper.store.znode import is_valid_path
 from quorate.wire.zookeeper.jute import NULL, JuteReader
 from quorate.wire.zookeeper.protocol import OPEN_ACL_UNSAFE, AclEntry, pack_acl
 
