@@ -36,7 +36,9 @@ class StateHashChecker:
         """Called with the number of changes in one call to a store's `apply`, and whether it stopped in the middle of a
         command.
         """
-        self.on_applied: Callable[[int, Sequence[bytes], Sequence[Any], int], None] = lambda *batch: None
+        self.on_applied: Callable[[int, Sequence[bytes], Sequence[Any], int], None] = (
+            lambda state, commands, results, time_ms: None
+        )
         """A store may call this with (state number, commands, results, time in ms) after each batch. A workload sets it
         if its checks need the order of the commands.
         """
