@@ -136,13 +136,13 @@ def test_retry_after_unknown_outcome_is_detected() -> None:
             seeds=20,
             duration_s=6,
             faults=["crash", "partition-isolation"],
-            shrink_tries=2,
+            shrink_tries=6,
         )
     text = str(failed.value)
     assert "check    user check" in text
     assert "and 0 are in doubt" in text
     assert "rerun    pytest here --simulate-seed" in text
-    assert "Shrunk in 2 runs:" in text
+    assert "Shrunk in 6 runs:" in text
     assert "return: read: ok" in text, "the diagram must show client operations"
     assert max(map(len, text.splitlines())) < 200
     assert "WARNING" not in text

@@ -40,6 +40,8 @@ REPORT_TIMEOUT_S: Final = 1.0
 """How long a listing waits for the members. A check before enabling waits longer, because it imports the service."""
 SUCCESSOR_SEARCH_INTERVAL_MS: Final = 2_000
 """How often a leader that cannot serve its service looks for a voter that can."""
+SETTLE_TIMEOUT_S: Final = 3.0
+"""How long a change waits for a leader and for connections to all members."""
 
 
 class _EnableRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -146,8 +148,14 @@ class ServiceOperations:
         cluster_group = next((group for group in node.groups() if group.group_id == CLUSTER_GROUP), None)
         if cluster_group is None:
             raise _RejectedError("this node is not a member of a cluster yet")
-        if not await wait_until_caught_up(cluster_group):
-            raise _RejectedError("the cluster group has no leader with a quorum")
+        # Just after a start, the election may be unfinished, and some members may not have connected yet.
+        deadline_s = loop.time() + SETTLE_TIMEOUT_S
+        while not await wait_until_caught_up(cluster_group):
+            if loop.time() >= deadline_s:
+                raise _RejectedError("the cluster group has no leader with a quorum")
+            await asyncio.sleep(0.05)
+        while any(map(self._format_obstacle, node.members.members)) and loop.time() < deadline_s:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
         # The directory appears shortly after the cluster has formed, or after its last member was upgraded.
         deadline_s = loop.time() + CHANGE_WAIT_TIMEOUT_S
         while not node.members.directory.version:
