@@ -2,6 +2,6 @@
 
 Start with `workload`, which runs the clients and lists their activities. `client` holds the state of one client, and
 `session` wraps a ZooKeeper session to record every call. `observed_store` checks invariants inside the servers. The
-other modules and the `modeled` package define the activities. The history format and its checks are in
+other modules define the activities. The history format and its checks are in
 `quorate.checking.zookeeper`.
 """

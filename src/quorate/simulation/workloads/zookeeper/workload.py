@@ -37,7 +37,8 @@ from quorate.simulation.workloads.zookeeper.containers import use_container
 from quorate.simulation.workloads.zookeeper.ephemerals import mark_missing_from_listing, use_ephemeral
 from quorate.simulation.workloads.zookeeper.large_requests import end_large_session, use_many_znodes
 from quorate.simulation.workloads.zookeeper.locks import use_lock
-from quorate.simulation.workloads.zookeeper.modeled.activities import (
+from quorate.simulation.workloads.zookeeper.modeled.command_log import CommandLog
+from quorate.simulation.workloads.zookeeper.modeled_activities import (
     QUOTA,
     add_persistent_watch,
     authenticate_behind_requests,
@@ -49,7 +50,6 @@ from quorate.simulation.workloads.zookeeper.modeled.activities import (
     use_ttl_node,
     wait_for_ttl_nodes,
 )
-from quorate.simulation.workloads.zookeeper.modeled.command_log import CommandLog
 from quorate.simulation.workloads.zookeeper.session import RecordedSession
 from quorate.simulation.workloads.zookeeper.shared_paths import use_shared_path
 from quorate.simulation.workloads.zookeeper.values import (

@@ -2,6 +2,6 @@
 
 It runs in the *modeled subtree*, where the checker's sequential model predicts every reply and event exactly.
 
-Start with `activities`. `requests` sends the operations, and `users` lists the credentials. `command_log` and
-`observed_reaper` record what the checker needs from the servers.
+This package supports `modeled_activities`. `requests` sends operations, and `users` lists credentials.
+`command_log` and `observed_reaper` record what the checker needs from the servers.
 """
