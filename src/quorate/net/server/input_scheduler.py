@@ -132,7 +132,7 @@ class InputScheduler:
         self._backlogs[connection] = backlog
         connection.has_queued_input = True
         is_large = len(backlog) > SMALL_INPUT_BYTES
-        priority = Priority.BULK if is_large else Priority.FOREGROUND
+        priority = Priority.BULK if is_new or is_large else Priority.FOREGROUND
         backlog.job = self.scheduler.spawn(self._process(connection, backlog), priority, (self, is_new))
         # Keep reading after small input. It is served soon, and pausing and resuming would cost more than the little
         # data that may follow.

@@ -130,7 +130,7 @@ def test_many_new_connections_do_not_delay_established_ones() -> None:
     other = FakeConnection(loop, "other")
     other.receive(b"x")
     assert loop.served == [("new", 1)] * 4
-    assert ("other", 1) in loop.run_once()[:2]
+    assert loop.run_once()[0] == ("other", 1)
     while loop.ready:
         loop.run_once()
     assert loop.all_served.count(("new", 1)) == 20 and all(client.is_reading for client in new_clients)
