@@ -17,7 +17,7 @@ import msgspec
 from quorate._version import __version__
 
 OLDEST: Final = 3
-NEWEST: Final = 6
+NEWEST: Final = 7
 """The newest supported format. docs/internals/formats.md lists what each format adds."""
 
 DIRECTORY_FORMAT: Final = 5
@@ -28,6 +28,9 @@ ZOOKEEPER_ACL_FORMAT: Final = 6
 
 APPLIED_INDEX_FORMAT: Final = 6
 """The format from which the WAL records how far each service's log has been applied."""
+
+SHARDING_FORMAT: Final = 7
+"""The format that added shards, cross-shard transactions and node labels."""
 
 UNVERSIONED: Final = 3
 """The format that is assumed for entries, snapshots and peers that do not state one."""

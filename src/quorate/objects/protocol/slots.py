@@ -1,0 +1,50 @@
+"""Maps object keys and requests to slots, the units in which objects are distributed over shards.
+
+A key's slot is computed as in Redis Cluster: the CRC16 (XMODEM) of the key, modulo 16,384. If the key contains a *hash
+tag* such as `{ann}`, only the tag is hashed, so that related objects can share a slot. The class is not hashed.
+"""
+
+from __future__ import annotations
+
+import re
+from binascii import crc_hqx
+from typing import Final
+
+import msgspec
+
+SLOT_COUNT: Final = 16_384
+
+_JSON_STRING_WITH_BRACE: Final = re.compile(rb'"(?:[^"\\{]|\\[^u]|\\u(?!007[bB]))*+"|("(?:[^"\\]|\\.)*+")|"', re.DOTALL)
+"""Matches each string of a JSON text, and captures it only if it may contain an opening brace."""
+MAX_TAG_SEARCH_BYTES: Final = 64 << 10
+"""Only this much of a transaction's arguments is searched for a hash tag, to bound the time that routing takes."""
+
+
+def hash_tag(key: str) -> str:
+    """Return the text between the first `{` and the next `}`, or an empty string if there is none."""
+    start = key.find("{")
+    end = -1 if start < 0 else key.find("}", start)
+    return "" if end < 0 else key[start + 1 : end]
+
+
+def key_slot(key: str) -> int:
+    """Return the slot of an object's key, or of a task's name."""
+    return crc_hqx((hash_tag(key) or key).encode(), 0) % SLOT_COUNT
+
+
+def primary_slot(arguments: bytes, request_id: str) -> int:
+    """Return the slot whose shard decides a transaction and caches its result.
+
+    It is the slot of the first hash tag in a string of the JSON arguments, and otherwise that of the request id. It
+    depends only on the request, because a retry may touch other objects and must still find the first attempt's result.
+    """
+    if arguments.find(b"{", 1) > 0 or b"\\u007" in arguments:
+        for match in _JSON_STRING_WITH_BRACE.finditer(arguments, 0, MAX_TAG_SEARCH_BYTES):
+            if match[0] == b'"':
+                break  # The string is unterminated, or ends beyond the searched part.
+            try:
+                if match[1] and hash_tag(text := msgspec.json.decode(match[1], type=str)):
+                    return key_slot(text)
+            except (msgspec.DecodeError, UnicodeDecodeError):
+                break  # The worker reports invalid arguments.
+    return key_slot(request_id)

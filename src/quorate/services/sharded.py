@@ -1,0 +1,133 @@
+"""The interface between a node and a *sharded* service, whose data is divided over many consensus groups.
+
+An ordinary service has one group, with a replica and a frontend on every node. A node may hold any number of a sharded
+service's replicas, or none. The service's listener therefore belongs to a `Router`, which runs once on every member and
+sends each request to the right shard. The frontend of a shard serves no clients itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeAlias
+
+from quorate.consensus.api.replica import NodeId
+from quorate.runtime.random_source import RandomSource
+from quorate.services.api import Frontend, FrontendConfig, Group, Service
+from quorate.services.common.browse import DataBrowser
+from quorate.services.common.shard_map import ShardId, ShardMap, SlotMove
+
+
+class RouterHost(Protocol):
+    """The interface through which a router learns where the shards are, and reaches the routers of other nodes.
+
+    Attributes:
+        node_id: The ID of this node.
+        random: The source of randomness to use, so that simulations are reproducible.
+    """
+
+    node_id: NodeId
+    random: RandomSource
+
+    def shard_map(self) -> ShardMap:
+        """Return the newest slot map that this node knows. It may be stale, but its version never decreases."""
+        ...
+
+    def replicas(self, shard: ShardId) -> Sequence[NodeId]:
+        """Return the nodes that hold a replica of the shard as far as this node knows, including outgoing ones."""
+        ...
+
+    def is_dropped(self, shard: ShardId) -> bool:
+        """Return whether the shard is gone for good, as opposed to existing or being created by a newer map."""
+        ...
+
+    def is_connected(self, node: NodeId) -> bool:
+        """Return whether a message to the node can be sent now."""
+        ...
+
+    def send_message(self, node: NodeId, message: bytes) -> None:
+        """Send a message to `Router.on_message` on a node. It is delivered at most once, and it may be lost."""
+        ...
+
+    async def finish_slot_move(self, move: SlotMove) -> bool:
+        """Record in the slot map that the target has adopted the slots. It is safe to repeat.
+
+        Returns:
+            False if the change could not be confirmed.
+        """
+        ...
+
+    def format(self) -> int:
+        """Return the format that the cluster has adopted. See `Group.format`."""
+        ...
+
+    def now_ms(self) -> int:
+        """Return the node's monotonic time in milliseconds."""
+        ...
+
+    def wall_ms(self) -> int:
+        """Return the Unix time in milliseconds according to this node's clock."""
+        ...
+
+
+class Router(Protocol):
+    """The interface of a sharded service's client-facing server on one node.
+
+    The node calls `start`, `open` and `stop`, in that order, as it does for a `Frontend`.
+    """
+
+    def create_frontend(self, shard: ShardId, store: Any, group: Group) -> Frontend:
+        """Return the frontend for a replica that is starting on this node. Its `stop` detaches it from the router."""
+        ...
+
+    async def start(self) -> None:
+        """Bind the listening address. Raises `OSError` if that fails."""
+        ...
+
+    async def open(self) -> None:
+        """Start serving clients. Raises `OSError` if the socket cannot start listening."""
+        ...
+
+    async def stop(self) -> None:
+        """Stop listening, send the responses that can still be sent, and close all connections."""
+        ...
+
+    def on_message(self, sender: NodeId, message: bytes) -> None:
+        """Handle a message from another router. Raises `ValueError` if it cannot be decoded."""
+        ...
+
+    def on_topology_change(self) -> None:
+        """Handle a change of the slot map, of a replica set, or of the connection to a peer."""
+        ...
+
+    def tick(self, now_ms: int) -> None:
+        """Run periodic work. The node calls this about every 50 ms, and less often while the whole node is idle."""
+        ...
+
+    def is_idle(self) -> bool:
+        """Return whether nothing needs a punctual `tick`."""
+        ...
+
+    def stats(self) -> dict[str, int]:
+        """Return counters for status and metrics by name."""
+        ...
+
+    def data_browser(self) -> DataBrowser | None:
+        """Return the view of all shards for the console's data browser, or None if the service has none."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class ShardedService:
+    """The definition of a sharded service: its name, and factories for the stores of its shards and for its router."""
+
+    name: str
+    create_store: Callable[[ShardId], Any]
+    """Creates the empty `Store` of a shard."""
+    create_router: Callable[[RouterHost, FrontendConfig], Router]
+    """Creates a router, which is not listening yet."""
+    find_problem: Callable[[], Awaitable[str | None]] | None = None
+    """See `Service.find_problem`."""
+
+
+AnyService: TypeAlias = Service | ShardedService
