@@ -27,11 +27,16 @@ from quorate.services.membership import commands as cluster
 from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.store import ClusterStore
 from quorate.services.objects.store.commands import (
+    Attempt,
     CachedResult,
     Command,
     Commit,
+    Decide,
     EnableOutbound,
+    Forget,
     Postpone,
+    Prepare,
+    Resolve,
     Sweep,
     Task,
     commit_id,
@@ -267,14 +272,19 @@ def describe_cluster(store: ClusterStore) -> object:
 # --- objects ---------------------------------------------------------------------------------
 
 
+def encode_slotless(result: CachedResult) -> bytes:
+    """Encode a result as the releases before format 7 did."""
+    return msgspec.msgpack.encode(msgspec.structs.astuple(result)[:4])
+
+
 def objects_commands(version: int) -> list[bytes]:
     apples, pears = (object_key(ObjectName("stock", key)) for key in ("apples", "pears"))
     call = Task(TaskSpec(NOW_MS + 5, "/stock/apples/rot", b"{}", (), "rot"), apples)
     post = Task(TaskSpec(NOW_MS + 6, "https://example.com/hook", b"[1]", (("a", "b"),)), apples)
     timer = TaskSpec(NOW_MS + 7, "/restock", b"{}", is_timer=True)
-    success = (make_result_key(f"{NOW_MS}-request1"), msgspec.msgpack.encode(CachedResult(b"1", None, 11, 12)))
+    success = (make_result_key(f"{NOW_MS}-request1"), encode_slotless(CachedResult(b"1", None, 11, 12)))
     problem = Problem("object_error", "SoldOut", "no pears", b"{}")
-    failure = (make_result_key(f"{NOW_MS}-request2"), msgspec.msgpack.encode(CachedResult(b"", problem, 13)))
+    failure = (make_result_key(f"{NOW_MS}-request2"), encode_slotless(CachedResult(b"", problem, 13)))
     first = Commit(((apples, 0),), ((apples, b"10"), (pears, b"20")), (success,), (call, post, post))
     commands: list[Command] = [
         first,
@@ -292,19 +302,41 @@ def objects_commands(version: int) -> list[bytes]:
             Commit((), deleted=(pears,)),
             EnableOutbound(),
         ]
+    if version >= 7:
+        resolved, pending, forgotten, committed, aborted = (Attempt(b"%d" % n, 5, NOW_MS + 8) for n in range(5))
+        slotted = (make_result_key(f"{NOW_MS}-request3"), msgspec.msgpack.encode(CachedResult(b"3", slot=5)))
+        named = Task(TaskSpec(NOW_MS + 8, "/stock/pears/rot", b"{}", (), "rot"))
+        commands += [
+            Prepare(resolved, Commit(((pears, 0),), ((pears, b"30"),), tasks=(named,), slot=5)),
+            Resolve(resolved.id, True),
+            Prepare(pending, Commit((), ((pears, b"40"),), slot=5)),
+            Commit((), ((pears, b"50"),)),
+            Commit((), slot=5, attempt=forgotten, participants=(1,)),
+            Commit((), (), (slotted,), slot=5, attempt=committed, participants=(1, 2)),
+            Decide(aborted),
+            Forget((forgotten.id,)),
+        ]
     return [msgspec.msgpack.encode(command) for command in commands]
 
 
 def apply_objects(store: ObjectsStore, commands: Sequence[bytes]) -> object:
     labels = {AbortReason.DUPLICATE: "duplicate", AbortReason.CONFLICT: "conflict"}
-    return [r if isinstance(r, int) else (labels[r.reason], r.key) for r in store.apply(commands, NOW_MS)]
+    return [
+        r if isinstance(r, int) else (labels.get(r.reason, r.reason.name), r.key) for r in store.apply(commands, NOW_MS)
+    ]
 
 
 def describe_objects(store: ObjectsStore) -> object:
     rows = {key: store.results.get(key) for key in store.results.keys(b"", None, 100)}
     responses = {key: msgspec.msgpack.decode(row[1], type=CachedResult) for key, row in rows.items() if row}
     tasks = {key: task for key in store.tasks.keys(b"", None, 100) if (task := store.get_task(key))}
+    decisions = [store.decisions.get(key) for key in store.decisions.table.keys(b"", None, 100)]
+    two_phase = {
+        "prepared": [(attempt.id, attempt.primary_slot, attempt.deadline_ms) for attempt in store.prepared],
+        "decisions": [(d.attempt.id, d.is_committed, d.participants) for d in decisions if d],
+    }
     return {
+        **(two_phase if decisions else {}),
         "revision": store.revision,
         "objects": [(key, store.objects.get(key)) for key in store.objects.keys(b"", None, 100)],
         "responses": [(key, r.value, r.problem and r.problem.name, r.fingerprint) for key, r in responses.items()],

@@ -29,6 +29,8 @@ from quorate.services.membership import store as cluster_store
 from quorate.services.objects.execution import messages as execution_messages
 from quorate.services.objects.store import commands as objects_commands
 from quorate.services.objects.store import snapshot as objects_snapshot
+from quorate.services.objects.store import store as objects_store
+from quorate.services.objects.store import two_phase as objects_two_phase
 from quorate.services.zookeeper.store import session as zookeeper_session
 from quorate.services.zookeeper.store import snapshot as zookeeper_snapshot
 from quorate.simulation.runtime import plan
@@ -540,6 +542,18 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     objects_commands.Postpone(task_id="s1", due_ms=2),
     objects_commands.Sweep(expire_before_ms=1, time_ms=2),
     objects_commands.EnableOutbound(),
+    objects_commands.Attempt(id=b"b1", primary_slot=2, deadline_ms=3),
+    objects_commands.Prepare(
+        attempt=objects_commands.Attempt(id=b"b1", primary_slot=2, deadline_ms=3),
+        commit=objects_commands.Commit(reads=((b"b4", 5),), slot=6, participants=(7,)),
+    ),
+    objects_commands.Resolve(attempt_id=b"b1", is_committed=True),
+    objects_commands.Decide(attempt=objects_commands.Attempt(id=b"b1", primary_slot=2, deadline_ms=3)),
+    objects_commands.Forget(attempt_ids=(b"b1",)),
+    objects_two_phase.Decision(
+        attempt=objects_commands.Attempt(id=b"b1", primary_slot=2, deadline_ms=3), is_committed=True, participants=(4,)
+    ),
+    objects_store.Aborted(reason=objects_store.AbortReason.WRONG_SHARD, key=b"b1", slot=2),
     execution_messages.ForwardRequest(
         call_id=1,
         target=objects_messages.ObjectName(type_name="s2", key="s3"),

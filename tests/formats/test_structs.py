@@ -14,7 +14,6 @@ import pytest
 
 import quorate
 from quorate.node.replication.messages import OpenedEnvelope
-from quorate.services.objects.store.store import Aborted
 from tests.formats.catalog import GOLDEN
 from tests.formats.structs import SAMPLES
 
@@ -26,7 +25,7 @@ SIMULATOR_PACKAGE = "quorate.simulation."
 samples.
 """
 
-NEVER_SERIALIZED = frozenset({Aborted, OpenedEnvelope})
+NEVER_SERIALIZED = frozenset({OpenedEnvelope})
 
 
 def structs_that_need_a_sample() -> Iterator[type[msgspec.Struct]]:

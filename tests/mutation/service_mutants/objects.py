@@ -84,8 +84,8 @@ MUTANTS: Final = (
         "At-most-once execution: restoring a snapshot loses the stored results of earlier requests",
         Change(
             _STORE,
-            "self.objects, self.results, self.tasks, self.deletions, self.opaque_index = tables\n",
-            """self.objects, _, self.tasks, self.deletions, _ = tables
+            "prepared, decisions.table = tables\n",
+            """prepared, decisions.table = tables
         self.results, self.opaque_index = Table(), Table()
 """,
         ),

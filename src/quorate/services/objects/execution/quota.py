@@ -31,7 +31,9 @@ class Quota:
         self._quota_bytes: Final = quota_bytes
 
     def is_exhausted(self) -> bool:
-        return _table_bytes(self._store.objects) + _table_bytes(self._store.tasks) >= self._quota_bytes
+        store = self._store
+        used_bytes = _table_bytes(store.objects) + _table_bytes(store.tasks)
+        return used_bytes + store.prepared.table.size_bytes >= self._quota_bytes
 
     def rejects(self, commit: Commit) -> bool:
         """Return whether the quota is exhausted and the commit would add more bytes than it frees."""

@@ -1,14 +1,16 @@
-"""The objects store's commands (commit, postpone a task, sweep, enable outbound HTTP) and its row key encodings."""
+"""The objects store's commands, such as commit, prepare and sweep, and its row key encodings."""
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+import enum
+from typing import Annotated, Final, TypeAlias
 from zlib import crc32
 
 import msgspec
 
 from quorate.objects.protocol.messages import Call, ObjectName, Problem, TaskSpec
 from quorate.objects.protocol.request_id import request_timestamp_ms
+from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 
 CHECKSUM_BYTES: Final = 4
 TIMESTAMP_BYTES: Final = 6
@@ -21,6 +23,8 @@ SWEEP_FORMAT: Final = 4
 Until the cluster adopts it, the store rejects or ignores these exactly as an older release would.
 """
 
+Slot: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=SLOT_COUNT)]
+
 
 def object_key(target: ObjectName) -> bytes:
     """Return an object's row key. The objects of one class are adjacent, and sorted by their keys."""
@@ -30,6 +34,11 @@ def object_key(target: ObjectName) -> bytes:
 def parse_object_key(key: bytes) -> ObjectName:
     type_name, _, name = key.decode().partition("\0")
     return ObjectName(type_name, name)
+
+
+def object_slot(key: bytes) -> int:
+    """Return the slot of the object with this row key."""
+    return key_slot(key.partition(b"\0")[2].decode(errors="replace"))
 
 
 def make_result_key(request_id: str) -> bytes:
@@ -71,11 +80,25 @@ class CachedResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The `request_fingerprint` of the request."""
     nonce: int = 0
     """A random number that distinguishes the executions of a transaction, which may run several times."""
+    slot: Slot | None = None
+    """The slot with which the result moves. It is None in results of older releases, which every shard must keep."""
 
 
 def commit_id(result_key: bytes, encoded_result: bytes) -> bytes:
     """Return the id of the commit that contains this `CachedResult`. Each execution of a request has a different id."""
     return result_key + crc32(encoded_result).to_bytes(CHECKSUM_BYTES, "big")
+
+
+class TaskRole(enum.IntEnum):
+    """Distinguishes the two rows of a task whose name and owner may be on different shards (see `task_index`)."""
+
+    PLAIN = 0
+    MARKED = 1
+    """A task that takes effect only if its marker still exists."""
+    MARKER = 2
+    """The marker, which the deletion of the task's owner removes."""
+    CLAIM = 3
+    """Occurs only in a `Commit`, which then requires and removes the marker."""
 
 
 class Task(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -86,13 +109,27 @@ class Task(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The row key of the object that scheduled the task, or empty if a transaction function did."""
     attempts: int = 0
     """The number of failed attempts so far."""
+    slot: Slot | None = None
+    """The primary slot of the transaction that scheduled the task, if nothing else determines its `task_slot`."""
+    role: TaskRole = TaskRole.PLAIN
+
+
+class Attempt(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Identifies one run of two-phase commit. Each execution of a transaction is a new attempt."""
+
+    id: bytes
+    primary_slot: Slot
+    """The owner of this slot decides the outcome."""
+    deadline_ms: int
+    """The attempt cannot commit once the primary's `Store.clock_ms` has passed this time."""
 
 
 class Commit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """An objects store command that atomically applies the effects of method calls or of a transaction.
 
     The store rejects the whole commit if an object in `reads` has changed, if a request in `results` already has a
-    result or is too old, or if a task in `completed_tasks` is no longer pending.
+    result or is too old, or if a task in `completed_tasks` is no longer pending. It also rejects a commit that touches
+    a slot of another shard or conflicts with a lock.
     """
 
     reads: tuple[tuple[bytes, int | bytes], ...]
@@ -111,6 +148,51 @@ class Commit(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
     This is not derived from `writes`, because an object may be deleted and created again in one commit.
     """
+    slot: Slot | None = None
+    """The slot of `results` and `completed_tasks`: the object's for a call or deletion, and the primary slot for a
+    transaction. A shard that does not own all slots refuses results without it.
+    """
+    attempt: Attempt | None = None
+    """Makes this the primary's part of a two-phase commit, which decides the attempt.
+
+    Any result but `WRONG_SHARD` for the primary slot is final. The command may be sent again: until `Forget`, it
+    succeeds without effect if the attempt has committed. After that, it is a `DUPLICATE` or `TASK_NOT_PENDING`.
+    """
+    participants: tuple[int, ...] = ()
+    """The shards that have prepared `attempt`."""
+
+
+class Prepare(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=12):
+    """Validates a participant's part of a cross-shard commit, and locks what it reads and writes until `Resolve`.
+
+    It must be logged at most once, because a duplicate after `Resolve` could be resolved as committed again.
+    """
+
+    attempt: Attempt
+    commit: Commit
+    """It has no `results`, `completed_tasks` or `attempt`, which belong to the primary."""
+
+
+class Resolve(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
+    """Applies or discards a prepared commit and releases its locks. It succeeds without effect if there is none."""
+
+    attempt_id: bytes
+    is_committed: bool
+
+
+class Decide(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
+    """Asks the primary for an attempt's outcome, and aborts the attempt if it is undecided.
+
+    The result is a revision if the attempt has committed, and `ATTEMPT_ABORTED` if it has not or was forgotten.
+    """
+
+    attempt: Attempt
+
+
+class Forget(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
+    """Deletes commit decisions that all participants have resolved. Other IDs are ignored."""
+
+    attempt_ids: tuple[bytes, ...]
 
 
 class Postpone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
@@ -136,4 +218,4 @@ class EnableOutbound(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """Lets a restored cluster send outbound HTTP requests again. It does not increment the revision."""
 
 
-Command: TypeAlias = Commit | Postpone | Sweep | EnableOutbound
+Command: TypeAlias = Commit | Postpone | Sweep | EnableOutbound | Prepare | Resolve | Decide | Forget

@@ -8,12 +8,14 @@ from typing import Final
 import msgspec
 
 from quorate.services.common.snapshot_loaders import ChunkLoader
+from quorate.services.objects.store.ownership import StateRange
 from quorate.services.objects.store.table import Rows, Table
 
-FORMAT_VERSION: Final = 2
-"""Version 1 has only the first three tables, and its header ends with `row_counts`."""
-TABLE_COUNT: Final = 5
-TABLE_COUNT_V1: Final = 3
+FORMAT_VERSION: Final = 3
+TABLE_COUNTS: Final = {1: 3, 2: 5, 3: 7}
+"""The number of tables in each format version."""
+_HEADER_FIELD_COUNTS: Final = {1: 5, 2: 9}
+"""The number of header fields in the older format versions, whose readers reject any others."""
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
@@ -33,6 +35,12 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid
     evicted: tuple[tuple[int, int], ...] | None = None
     opaque_bytes: int = 0
     outbound_paused: bool = False
+    outbound_resumed: bool = False
+    clock_ms: int = 0
+    shard: int = 0
+    slots: tuple[StateRange, ...] | None = None
+    """`Ownership.ranges`. It is None in older format versions, whose store owns all slots."""
+    ownership_version: int = 0
 
 
 class RowChunk(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknown_fields=True):
@@ -65,19 +73,8 @@ class SnapshotWriter:
 
     def _encode_chunks(self, header: SnapshotHeader) -> Iterator[bytes]:
         encode = msgspec.msgpack.Encoder().encode
-        if header.format_version == 1:
-            yield encode(
-                (
-                    SnapshotHeader.__struct_config__.tag,
-                    1,
-                    header.revision,
-                    header.time_ms,
-                    header.horizon_ms,
-                    header.row_counts,
-                )
-            )
-        else:
-            yield encode(header)
+        fields = msgspec.structs.astuple(header)[: _HEADER_FIELD_COUNTS.get(header.format_version)]
+        yield encode((SnapshotHeader.__struct_config__.tag, *fields))
         for table_index, table in enumerate(self._tables):
             for rows in table.snapshot():
                 yield encode(RowChunk(rows, table_index))
@@ -92,7 +89,7 @@ class SnapshotLoader(ChunkLoader[SnapshotHeader, RowChunk]):
         on_rows: Mapping[int, Callable[[Rows], None]],
     ) -> None:
         """`on_rows` maps a table index to a callback that receives the table's rows as they arrive."""
-        super().__init__("the objects snapshot", SnapshotHeader, RowChunk, 1, FORMAT_VERSION)
+        super().__init__("the objects snapshot", SnapshotHeader, RowChunk, *TABLE_COUNTS)
         self._install = install
         self._on_rows = on_rows
         self._tables: tuple[Table, ...] = ()
@@ -113,4 +110,5 @@ class SnapshotLoader(ChunkLoader[SnapshotHeader, RowChunk]):
         row_counts = tuple(map(len, self._tables))
         if row_counts != header.row_counts:
             raise ValueError(f"snapshot: expected {header}, found {row_counts} rows")
-        self._install(header, (*self._tables, *(Table() for _ in range(len(row_counts), TABLE_COUNT))))
+        missing = range(len(row_counts), TABLE_COUNTS[FORMAT_VERSION])
+        self._install(header, (*self._tables, *(Table() for _ in missing)))

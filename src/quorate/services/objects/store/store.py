@@ -5,7 +5,7 @@ revisions that it read. The store applies the commit only if those revisions are
 cannot overwrite each other. Each commit increments the store's revision, which becomes the revision of the objects that
 it writes.
 
-The state consists of five tables:
+The state consists of the slots that the shard owns (`Ownership`) and seven tables:
 
 - `objects` maps a class and key to the object's state.
 - `results` maps a request id to its cached result. A result with a timestamped id is kept for a minute, and a request
@@ -13,6 +13,7 @@ The state consists of five tables:
 - `tasks` maps a task id to a scheduled task.
 - `deletions` lists deleted objects that had too many tasks to remove in one command. Those tasks count as cancelled.
 - `opaque_index` orders the opaque request ids in `results` by commit time. Only a `Sweep` deletes their results.
+- `prepared` and `decisions` hold the state of cross-shard transactions, which `two_phase` describes.
 
 The store's time follows the log's timestamps, which never decrease. If a leader with a fast clock has advanced them, a
 later leader sets the store's time back with a `Sweep`. `EvictedRanges` explains why that is safe.
@@ -28,30 +29,51 @@ from zlib import crc32
 
 import msgspec
 
+from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.runtime import format_version
+from quorate.runtime.format_version import SHARDING_FORMAT
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.objects.store.commands import (
     CHECKSUM_BYTES,
     OPAQUE_PREFIX,
     SWEEP_FORMAT,
     TIMESTAMP_BYTES,
+    Attempt,
     Command,
     Commit,
+    Decide,
+    EnableOutbound,
+    Forget,
     Postpone,
+    Prepare,
+    Resolve,
     Sweep,
     Task,
+    TaskRole,
     key_timestamp_ms,
     time_prefix,
 )
 from quorate.services.objects.store.evicted_ranges import EvictedRanges
+from quorate.services.objects.store.locks import LockTable, locks_of
+from quorate.services.objects.store.ownership import Ownership, SlotState
 from quorate.services.objects.store.snapshot import (
     FORMAT_VERSION,
-    TABLE_COUNT_V1,
+    TABLE_COUNTS,
     SnapshotHeader,
     SnapshotLoader,
     SnapshotWriter,
 )
 from quorate.services.objects.store.table import Table
-from quorate.services.objects.store.task_index import TaskIndex, creation_revision, owner_of, task_key
+from quorate.services.objects.store.task_index import (
+    TaskIndex,
+    creation_revision,
+    owner_of,
+    place_tasks,
+    slots_of,
+    task_key,
+    task_slot,
+)
+from quorate.services.objects.store.two_phase import Decision, Decisions, PreparedTransactions
 
 MAX_STATE_BYTES: Final = 1 << 20
 MAX_COMMIT_BYTES: Final = 4 << 20
@@ -68,7 +90,9 @@ MAX_RESULTS: Final = 500_000
 MAX_RESULTS_BYTES: Final = 256 << 20
 """Above either limit, the oldest results are evicted early and their request ids are rejected."""
 _TASKS_TABLE_INDEX: Final = 2
-"""The index of the `tasks` table in a snapshot."""
+_DECISIONS_TABLE_INDEX: Final = 6
+"""The indexes of the `tasks` and `decisions` tables in a snapshot."""
+_ALL_SLOTS: Final = ((0, SLOT_COUNT, SlotState.OWNED),)
 EVICTION_BATCH_SIZE: Final = 16
 """One call of `apply` evicts up to this many old results, plus two for each result that it adds."""
 SWEEP_BATCH_SIZE: Final = 500
@@ -83,14 +107,19 @@ class AbortReason(enum.Enum):
     TOO_OLD = "the request's timestamp is too far in the past or future"
     TASK_NOT_PENDING = "the task is no longer pending"
     INVALID_COMMAND = "the command is invalid"
+    WRONG_SHARD = "the shard does not own the slot"
+    LOCKED = "a prepared transaction holds a conflicting lock, or the slot is draining"
+    ATTEMPT_ABORTED = "the attempt was aborted or has passed its deadline"
 
 
 class Aborted(msgspec.Struct, frozen=True, array_like=True):
-    """The result of a command that the objects store rejected at apply time without changing anything."""
+    """The result of a command that the objects store rejected at apply time without changing any data."""
 
     reason: AbortReason
     key: bytes = b""
-    """The key of the object, result or task that caused the rejection."""
+    """The key of the object, result, task or lock that caused the rejection, if there is one."""
+    slot: int | None = None
+    """The slot that is not owned or is draining."""
 
 
 ApplyResult: TypeAlias = int | Aborted
@@ -103,12 +132,16 @@ class Store:
     It implements `quorate.services.api.Store`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, shard: ShardId = FIRST_SHARD) -> None:
+        self.shard = shard
+        self.ownership = Ownership(_ALL_SLOTS if shard == FIRST_SHARD else ())
         self.cluster_format = format_version.UNVERSIONED
         self.revision = 0
         self.log_time_ms = 0
         """The timestamp of the latest applied log entry."""
         self.time_ms = 0
+        self.clock_ms = 0
+        """The time against which attempts' deadlines are checked. Unlike `time_ms`, it never decreases."""
         self.horizon_ms = 0
         """Requests with earlier timestamps are rejected, and their results may be evicted."""
         self._horizon_key = time_prefix(0)
@@ -126,6 +159,11 @@ class Store:
         """
         self.outbound_paused = False
         """Set by a restore. No outbound HTTP request is sent until an `EnableOutbound`."""
+        self.outbound_resumed = False
+        """Whether an `EnableOutbound` was applied since the last restore, in a format with shards."""
+        self.locks: Final = LockTable()
+        self.prepared = PreparedTransactions(self.locks, Table())
+        self.decisions = Decisions()
         self._task_index = TaskIndex()
         """An index over `tasks`."""
         self._decode = msgspec.msgpack.Decoder(Command).decode
@@ -145,6 +183,8 @@ class Store:
             self.log_time_ms = time_ms
             self.time_ms = self.next_free_ms(time_ms)
             self._raise_horizon(time_ms - RESULT_RETENTION_MS)
+        if time_ms > self.clock_ms or self.cluster_format < SHARDING_FORMAT:
+            self.clock_ms = time_ms
         future_limit_key = self._future_limit_key()
         count_before = len(self.results)
         outcomes: list[ApplyResult] = []
@@ -163,9 +203,15 @@ class Store:
             elif isinstance(command, Sweep):
                 outcomes.append(self._sweep(command))
                 future_limit_key = self._future_limit_key()
-            else:
-                self.outbound_paused = False
+            elif isinstance(command, EnableOutbound):
+                self.outbound_paused, self.outbound_resumed = False, self.cluster_format >= SHARDING_FORMAT
                 outcomes.append(self.revision)
+            elif self.cluster_format < SHARDING_FORMAT:
+                outcomes.append(Aborted(AbortReason.INVALID_COMMAND))
+            else:
+                outcomes.append(self._apply_two_phase(command))
+        if self.decisions:
+            self.decisions.expire(self.clock_ms, EVICTION_BATCH_SIZE + len(commands))
         self._evict_results(EVICTION_BATCH_SIZE + 2 * max(len(self.results) - count_before, 0))
         return outcomes
 
@@ -188,7 +234,17 @@ class Store:
 
     def _commit(self, commit: Commit, future_limit_key: bytes) -> ApplyResult:
         """Validate and apply a commit. Timestamped result keys from `future_limit_key` upwards are rejected."""
-        objects, results = self.objects, self.results
+        if self.ownership.is_sharded:
+            commit = _with_placed_tasks(commit)
+        if commit.attempt is not None and self.cluster_format >= SHARDING_FORMAT:
+            return self._commit_as_primary(commit, commit.attempt, future_limit_key)
+        return self._check_request(commit, future_limit_key) or self._check_data(commit) or self._write(commit)
+
+    def _check_request(self, commit: Commit, future_limit_key: bytes) -> Aborted | None:
+        """Check that this shard is responsible for the commit's requests and tasks, and that they are unfinished."""
+        ownership, results = self.ownership, self.results
+        if not ownership.owns_all and (commit.results if commit.slot is None else not ownership.owns(commit.slot)):
+            return Aborted(AbortReason.WRONG_SHARD, slot=commit.slot)
         for key, _ in commit.results:
             if results.get(key) is not None:
                 return Aborted(AbortReason.DUPLICATE, key)
@@ -199,12 +255,32 @@ class Store:
         for task_id in commit.completed_tasks:
             if not self.has_task(task_id.encode()):
                 return Aborted(AbortReason.TASK_NOT_PENDING, task_id.encode())
+        return None
+
+    def _check_data(self, commit: Commit) -> Aborted | None:
+        """Check that everything that the commit touches is owned and not locked, and that its reads are current."""
+        objects, ownership = self.objects, self.ownership
+        if not ownership.owns_all or self.prepared:
+            completed = [task for task_id in commit.completed_tasks if (task := self.get_task(task_id.encode()))]
+            for slot, key in (*slots_of(commit), *((task_slot(task), b"") for task in completed)):
+                if not ownership.owns(slot):
+                    return Aborted(AbortReason.WRONG_SHARD, key, slot)
+            if self.prepared and (locked := self.locks.find_conflict(locks_of(commit, completed))) is not None:
+                return Aborted(AbortReason.LOCKED, locked)
+        for task in commit.tasks:
+            if task.role is TaskRole.CLAIM and not self.has_task(self.find_replaced_task(task) or b""):
+                return Aborted(AbortReason.TASK_NOT_PENDING)
         for key, expected in commit.reads:
             row = objects.get(key)
             if isinstance(expected, bytes):
                 expected = self.revision_of(expected)
             if (0 if row is None else row[0]) != expected:
                 return Aborted(AbortReason.CONFLICT, key)
+        return None
+
+    def _write(self, commit: Commit) -> int:
+        """Apply a validated commit, and return its revision."""
+        objects, results = self.objects, self.results
         self.revision = revision = self.revision + 1
         for key, state in commit.writes:
             if state is not None:
@@ -222,8 +298,70 @@ class Store:
         for key in commit.deleted if self.cluster_format >= SWEEP_FORMAT else ():
             budget -= self._cancel_tasks(key, revision, budget)
         for index, task in enumerate(commit.tasks):
-            self._add_task(task, task_key(self.time_ms, revision, index))
+            self._add_task(task, task_key(self.time_ms, revision, index, self.shard))
         return revision
+
+    # --- two-phase commit --------------------------------------------------------------------
+
+    def _commit_as_primary(self, commit: Commit, attempt: Attempt, future_limit_key: bytes) -> ApplyResult:
+        if not self.ownership.owns(attempt.primary_slot):
+            return Aborted(AbortReason.WRONG_SHARD, slot=attempt.primary_slot)
+        decision = self.decisions.get(attempt.id)
+        if decision is not None and decision.is_committed:
+            return self.revision
+        # A finished request is reported first. Its coordinator must return the cached result and not run it again.
+        refusal = self._check_request(commit, future_limit_key)
+        if refusal is None and (decision is not None or self.clock_ms > attempt.deadline_ms):
+            refusal = Aborted(AbortReason.ATTEMPT_ABORTED)
+        if (refusal := refusal or self._check_data(commit)) is not None:
+            # The coordinator now releases the participants' locks, so a duplicate of this command must fail too.
+            self._record_abort(attempt)
+            return refusal
+        revision = self._write(commit)
+        self.decisions.put(Decision(attempt, True, commit.participants), revision)
+        return revision
+
+    def _record_abort(self, attempt: Attempt) -> None:
+        if self.clock_ms <= attempt.deadline_ms:
+            self.decisions.put(Decision(attempt, False), self.revision)
+
+    def _apply_two_phase(self, command: Prepare | Resolve | Decide | Forget) -> ApplyResult:
+        match command:
+            case Prepare(attempt, commit):
+                return self._prepare(attempt, _with_placed_tasks(commit))
+            case Resolve(attempt_id, is_committed):
+                prepare = self.prepared.pop(attempt_id)
+                if prepare is not None and is_committed:
+                    self._write(prepare.commit)
+            case Decide(attempt):
+                if not self.ownership.owns(attempt.primary_slot):
+                    return Aborted(AbortReason.WRONG_SHARD, slot=attempt.primary_slot)
+                decision = self.decisions.get(attempt.id)
+                if decision is None or not decision.is_committed:
+                    self._record_abort(attempt)
+                    return Aborted(AbortReason.ATTEMPT_ABORTED)
+            case Forget(attempt_ids):
+                for attempt_id in attempt_ids:
+                    decision = self.decisions.get(attempt_id)
+                    if decision and decision.is_committed and self.ownership.owns(decision.attempt.primary_slot):
+                        self.decisions.remove(attempt_id)
+        return self.revision
+
+    def _prepare(self, attempt: Attempt, commit: Commit) -> ApplyResult:
+        """Validate and lock a participant's part. The deadline is not checked, because it is in the primary's time."""
+        if commit.results or commit.completed_tasks or commit.attempt is not None:
+            return Aborted(AbortReason.INVALID_COMMAND)
+        if attempt.id in self.prepared:
+            return self.revision
+        if (refusal := self._check_data(commit)) is not None:
+            return refusal
+        for slot, key in slots_of(commit):
+            if self.ownership.is_draining(slot):
+                return Aborted(AbortReason.LOCKED, key, slot)
+        self.prepared.add(Prepare(attempt, commit), self.revision)
+        return self.revision
+
+    # --- tasks and cleanup -------------------------------------------------------------------
 
     def _cancel_tasks(self, owner: bytes, revision: int, limit: int) -> int:
         """Cancel the tasks of an object that was deleted at `revision`. Remove up to `limit`, and return how many."""
@@ -261,6 +399,7 @@ class Store:
             self.opaque_index.delete(key)
             self.opaque_index.put(time_prefix(self.time_ms) + key[TIMESTAMP_BYTES:], self.revision, b"")
         self._delete_results(self.results.keys(future_key, OPAQUE_PREFIX, SWEEP_BATCH_SIZE))
+        self.decisions.expire(self.clock_ms, SWEEP_BATCH_SIZE)
         return self.revision
 
     def _postpone(self, command: Postpone) -> ApplyResult:
@@ -268,10 +407,12 @@ class Store:
         task = self.get_task(key)
         if task is None:
             return Aborted(AbortReason.TASK_NOT_PENDING, key)
+        if not self.ownership.owns_all and not self.ownership.owns(slot := task_slot(task)):
+            return Aborted(AbortReason.WRONG_SHARD, key, slot)
         self.revision += 1
         self._task_index.remove(task, key)
         spec = msgspec.structs.replace(task.spec, due_ms=command.due_ms)
-        task = Task(spec, task.origin, task.attempts + 1)
+        task = msgspec.structs.replace(task, spec=spec, attempts=task.attempts + 1)
         self.tasks.put(key, self.revision, _encode_task(task))
         self._task_index.add(task, key)
         return self.revision
@@ -364,7 +505,7 @@ class Store:
 
     def find_replaced_task(self, task: Task) -> bytes | None:
         """Return the key of the existing task that has the same origin and name as `task`, if there is one."""
-        return self._task_index.find_by_name(task.origin, task.spec.name) if task.spec.name else None
+        return self._task_index.find_by_name(task) if task.spec.name else None
 
     def due_tasks(self, now_ms: int, limit: int, queue: int = 0) -> list[bytes]:
         """Return the keys of up to `limit` due tasks in a queue, oldest first."""
@@ -373,11 +514,17 @@ class Store:
     # --- snapshots and checksums -----------------------------------------------------------------------
 
     def _tables(self) -> tuple[Table, ...]:
-        return self.objects, self.results, self.tasks, self.deletions, self.opaque_index
+        two_phase = self.prepared.table, self.decisions.table
+        return self.objects, self.results, self.tasks, self.deletions, self.opaque_index, *two_phase
+
+    def _snapshot_version(self) -> int:
+        if self.cluster_format >= SHARDING_FORMAT or self.shard != FIRST_SHARD:
+            return FORMAT_VERSION
+        return 2 if self.cluster_format >= SWEEP_FORMAT else 1
 
     def _tables_in_format(self) -> tuple[Table, ...]:
         """Return the tables that every member knows. The others are empty."""
-        return self._tables() if self.cluster_format >= SWEEP_FORMAT else self._tables()[:TABLE_COUNT_V1]
+        return self._tables()[: TABLE_COUNTS[self._snapshot_version()]]
 
     def snapshot(self) -> SnapshotWriter:
         """Begin a snapshot of the current state. Only one may be open at a time, so exhaust or close it."""
@@ -385,7 +532,7 @@ class Store:
         row_counts = tuple(map(len, tables))
         evicted = None if self.evicted is None else tuple(self.evicted.ranges)
         header = SnapshotHeader(
-            FORMAT_VERSION if self.cluster_format >= SWEEP_FORMAT else 1,
+            self._snapshot_version(),
             self.revision,
             self.time_ms,
             self.horizon_ms,
@@ -394,19 +541,32 @@ class Store:
             evicted,
             self.opaque_bytes,
             self.outbound_paused,
+            self.outbound_resumed,
+            self.clock_ms,
+            self.shard,
+            self.ownership.ranges(),
+            self.ownership.version,
         )
         return SnapshotWriter(header, tables)
 
     def restore(self) -> SnapshotLoader:
-        index = TaskIndex()
-        return SnapshotLoader(partial(self._install, index), {_TASKS_TABLE_INDEX: index.load})
+        index, decisions = TaskIndex(), Decisions()
+        on_rows = {_TASKS_TABLE_INDEX: index.load, _DECISIONS_TABLE_INDEX: decisions.load}
+        return SnapshotLoader(partial(self._install, index, decisions), on_rows)
 
-    def _install(self, index: TaskIndex, header: SnapshotHeader, tables: tuple[Table, ...]) -> None:
-        self.objects, self.results, self.tasks, self.deletions, self.opaque_index = tables
+    def _install(
+        self, index: TaskIndex, decisions: Decisions, header: SnapshotHeader, tables: tuple[Table, ...]
+    ) -> None:
+        self.objects, self.results, self.tasks, self.deletions, self.opaque_index, prepared, decisions.table = tables
+        self.locks.clear()
+        self.prepared, self.decisions = PreparedTransactions(self.locks, prepared), decisions
+        self.shard = header.shard
+        self.ownership = Ownership(_ALL_SLOTS if header.slots is None else header.slots, header.ownership_version)
         self.log_time_ms = header.time_ms if header.log_time_ms is None else header.log_time_ms
+        self.clock_ms = max(header.clock_ms, self.log_time_ms)
         self.evicted = None if header.evicted is None else EvictedRanges(header.evicted)
         self.opaque_bytes = header.opaque_bytes
-        self.outbound_paused = header.outbound_paused
+        self.outbound_paused, self.outbound_resumed = header.outbound_paused, header.outbound_resumed
         self.revision, self.time_ms, self.horizon_ms = header.revision, header.time_ms, header.horizon_ms
         self._horizon_key = time_prefix(self.horizon_ms)
         self._task_index = index
@@ -416,8 +576,11 @@ class Store:
 
         Any object may have been rolled back. The original cluster may have sent or cancelled a pending request since
         the backup, and it may still be running.
+
+        Prepared transactions and decisions are kept, and are resolved as after a crash. `Resolve` does not validate
+        again, so the new revisions do not affect it.
         """
-        self.outbound_paused = True
+        self.outbound_paused, self.outbound_resumed = True, False
         if revision_bump:
             self.revision += revision_bump
             for key in self.objects.keys(b"", None, len(self.objects)):
@@ -432,7 +595,10 @@ class Store:
 
     def checksum(self, part: bytes) -> int:
         table_index, start, end = msgspec.msgpack.decode(part, type=tuple[int, bytes, bytes | None])
-        return self._tables()[table_index].checksum(start, end, crc32(b"%d %d" % (self.revision, self.time_ms)))
+        crc = crc32(b"%d %d" % (self.revision, self.time_ms))
+        if table_index == _DECISIONS_TABLE_INDEX:
+            crc = crc32(msgspec.msgpack.encode((self.clock_ms, self.ownership.version, self.ownership.ranges())), crc)
+        return self._tables()[table_index].checksum(start, end, crc)
 
     def stats(self) -> dict[str, int]:
         return {
@@ -442,13 +608,22 @@ class Store:
             "tasks": len(self.tasks),
             "outbound_requests": self._task_index.count_outbound(),
             "outbound_paused": int(self.outbound_paused),
+            "prepared": len(self.prepared),
+            "decisions": len(self.decisions),
+            "slots": self.ownership.slot_count,
         }
 
 
+def _with_placed_tasks(commit: Commit) -> Commit:
+    return msgspec.structs.replace(commit, tasks=place_tasks(commit.tasks, commit.slot)) if commit.tasks else commit
+
+
 def _encode_task(task: Task) -> bytes:
-    """Encode a task's row. `is_timer` is omitted when it is false, as in the rows of older snapshots.
+    """Encode a task's row. Newer fields are omitted when they have their defaults, as in older snapshots.
 
     Otherwise a replica that replays an older log and one that loads an older snapshot would have different checksums.
     """
+    if task.slot is not None or task.role is not TaskRole.PLAIN:
+        return msgspec.msgpack.encode(task)
     spec = msgspec.structs.astuple(task.spec)
     return msgspec.msgpack.encode((spec if task.spec.is_timer else spec[:-1], task.origin, task.attempts))

@@ -1,14 +1,34 @@
-"""Indexes scheduled tasks by due time, name and owner. The index is derived from the tasks table."""
+"""Assigns scheduled tasks to slots, and indexes them by due time, name and owner.
+
+A task lives in the slot of the object that scheduled it, so a call never schedules a task on another shard. A task that
+a transaction function scheduled lives with its name, else with the object that it calls, else in the primary slot.
+
+A transaction's named task that calls an object has two masters: it is replaced by name, and cancelled when the object
+is deleted. Once the store is sharded, such a task has two rows. The *marked* task lives with its name, and its *marker*
+lives with the object and is removed by a deletion. The commit that runs the task requires and removes both. A
+replacement leaves the old marker behind, which the scheduler removes when it is due.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from typing import Final
 from zlib import crc32
 
 import msgspec
 
+from quorate.objects.protocol.messages import TaskSpec
+from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.sorted_keys import SortedKeys
-from quorate.services.objects.store.commands import Task, object_key, parse_object_key, time_prefix
+from quorate.services.objects.store.commands import (
+    Commit,
+    Task,
+    TaskRole,
+    object_key,
+    object_slot,
+    parse_object_key,
+    time_prefix,
+)
 from quorate.services.objects.store.table import Rows
 
 QUEUE_COUNT: Final = 17
@@ -27,8 +47,8 @@ class TaskIndex:
     def __init__(self) -> None:
         self._by_due_time = [SortedKeys() for _ in range(QUEUE_COUNT)]
         """For each queue, the due time of each task followed by its id."""
-        self._by_name: dict[tuple[bytes, str], bytes] = {}
-        """Maps (origin, task name) to the id of the task."""
+        self._by_name: dict[bytes, bytes] = {}
+        """Maps each `name_key` to the id of the task."""
         self._by_owner = SortedKeys()
         """Tasks that a deletion would cancel, by owner and then by the revision that created them."""
 
@@ -37,14 +57,14 @@ class TaskIndex:
         if owner := owner_of(task):
             self._by_owner.add(_owned_key(owner, creation_revision(key)) + key)
         if task.spec.name:
-            self._by_name[task.origin, task.spec.name] = key
+            self._by_name[name_key(task)] = key
 
     def remove(self, task: Task, key: bytes) -> None:
         self._by_due_time[queue_of(task)].remove(_due_key(task, key))
         if owner := owner_of(task):
             self._by_owner.remove(_owned_key(owner, creation_revision(key)) + key)
         if task.spec.name:
-            del self._by_name[task.origin, task.spec.name]
+            del self._by_name[name_key(task)]
 
     def load(self, rows: Rows) -> None:
         """Add one chunk of rows from a snapshot.
@@ -54,8 +74,8 @@ class TaskIndex:
         for key, _, data in rows:
             self.add(msgspec.msgpack.decode(data, type=Task), key)
 
-    def find_by_name(self, origin: bytes, name: str) -> bytes | None:
-        return self._by_name.get((origin, name))
+    def find_by_name(self, task: Task) -> bytes | None:
+        return self._by_name.get(name_key(task))
 
     def owned_by(self, owner: bytes, revision: int, limit: int) -> list[bytes]:
         """Return the keys of up to `limit` tasks that belong to an object and were created before `revision`."""
@@ -79,13 +99,68 @@ def queue_of(task: Task) -> int:
 
 def owner_of(task: Task) -> bytes:
     """Return the key of the object whose deletion cancels the task, or an empty key."""
+    if task.role is not TaskRole.PLAIN:
+        return b"" if task.role is TaskRole.MARKED else task.origin
     owner = task.spec.owner(parse_object_key(task.origin) if task.origin else None)
     return b"" if owner is None else object_key(owner)
 
 
-def task_key(time_ms: int, revision: int, index: int) -> bytes:
-    """Return the id of one of the tasks that a commit creates."""
-    return f"{time_ms}-{revision:08x}.{index}".encode()
+def name_key(task: Task) -> bytes:
+    """Return the key that a named task shares with the tasks that it replaces. Markers have their own namespace."""
+    return task.origin + (b"\xfe" if task.role >= TaskRole.MARKER else b"\xff") + task.spec.name.encode()
+
+
+def task_slot(task: Task) -> int:
+    """Return the slot in which a task is stored. A transaction's tasks must have passed through `place_tasks`."""
+    if task.origin:
+        return object_slot(task.origin)
+    if task.spec.name:
+        return key_slot(task.spec.name)
+    if (owner := task.spec.owner(None)) is not None:
+        return key_slot(owner.key)
+    return key_slot(task.spec.url) if task.slot is None else task.slot  # Older releases recorded no slot.
+
+
+def place_tasks(tasks: Iterable[Task], primary_slot: int | None) -> tuple[Task, ...]:
+    """Return the rows that a sharded store keeps for a commit's tasks. Each belongs to the shard of its `task_slot`.
+
+    Rows that are already placed are returned unchanged.
+    """
+    rows: list[Task] = []
+    for task in tasks:
+        if needs_marker(task):
+            rows += msgspec.structs.replace(task, role=TaskRole.MARKED), marker_of(task)
+        elif task.origin or task.spec.name or task.slot is not None:
+            rows.append(task)
+        else:
+            rows.append(msgspec.structs.replace(task, slot=primary_slot))
+    return tuple(rows)
+
+
+def needs_marker(task: Task) -> bool:
+    """Return whether this is a transaction's named task that calls an object, and has no marker yet."""
+    return bool(task.spec.name and not task.origin and task.role is TaskRole.PLAIN and owner_of(task))
+
+
+def marker_of(task: Task, role: TaskRole = TaskRole.MARKER) -> Task:
+    """Return the marker of a transaction's named task that calls an object, or the claim that removes the marker."""
+    owner = task.spec.owner(None)
+    assert owner is not None
+    url = task.spec.url if role is TaskRole.MARKER else ""
+    return Task(TaskSpec(task.spec.due_ms, url, b"", name=task.spec.name), object_key(owner), role=role)
+
+
+def slots_of(commit: Commit) -> Iterator[tuple[int, bytes]]:
+    """Yield the slot of each object and placed task in a commit, with the object's key or an empty key."""
+    for key in dict.fromkeys([key for key, _ in (*commit.reads, *commit.writes)] + [*commit.deleted]):
+        yield object_slot(key), key
+    for task in commit.tasks:
+        yield task_slot(task), b""
+
+
+def task_key(time_ms: int, revision: int, index: int, shard: int = 0) -> bytes:
+    """Return the id of one of the tasks that a commit creates. A shard never reuses a revision, so it is unique."""
+    return (f"{time_ms}-{shard}-{revision:08x}.{index}" if shard else f"{time_ms}-{revision:08x}.{index}").encode()
 
 
 def creation_revision(key: bytes) -> int:

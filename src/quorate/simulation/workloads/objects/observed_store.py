@@ -11,6 +11,7 @@ from quorate.services.objects.store.snapshot import SnapshotHeader
 from quorate.services.objects.store.store import ApplyResult, Store
 from quorate.services.objects.store.table import Table
 from quorate.services.objects.store.task_index import QUEUE_COUNT, TaskIndex
+from quorate.services.objects.store.two_phase import Decisions
 from quorate.simulation.invariants.state_hash import StateHashChecker, checksum_of
 from quorate.simulation.workloads.etcd.observed_store import COMMAND_COUNT, CountedChunks, CountedLoader
 
@@ -56,9 +57,11 @@ class ObservedStore(Store):
     def restore(self) -> SnapshotLoader:  # type: ignore[override]
         return CountedLoader(super().restore(), self._on_restored)
 
-    def _install(self, index: TaskIndex, header: SnapshotHeader, tables: tuple[Table, ...]) -> None:
+    def _install(
+        self, index: TaskIndex, decisions: Decisions, header: SnapshotHeader, tables: tuple[Table, ...]
+    ) -> None:
         before = self.revision, self.log_time_ms
-        super()._install(index, header, tables)
+        super()._install(index, decisions, header, tables)
         self._check_order(before)
 
     def _on_restored(self, applied_count: int) -> None:

@@ -1,0 +1,22 @@
+"""Lets a request wait until a prepared transaction has released its lock on an object."""
+
+from __future__ import annotations
+
+import asyncio
+
+from quorate.services.objects.store.store import Store
+
+
+async def wait_until_unlocked(store: Store, key: bytes, *, for_write: bool = False) -> None:
+    """Return at a moment when this replica has no write lock on `key`, or no lock at all if `for_write` is set.
+
+    `key` is an object's row key, or the key of a `LOCKED` result. The caller sets the timeout, and must check
+    afterwards that the shard still owns the slot.
+    """
+    while store.locks.is_locked(key) if for_write else store.locks.is_write_locked(key):
+        released = asyncio.Event()
+        store.locks.watch(key, released.set)
+        try:
+            await released.wait()
+        finally:
+            store.locks.unwatch(key, released.set)

@@ -1,0 +1,69 @@
+"""Records which slots a shard owns. The shard's log is the authority for this; the slot map is only a routing hint.
+
+A slot that moves away is first *draining*: the shard still serves it, but grants no new locks in it, so that the
+prepared transactions that hold locks there come to an end. The slot is then released, and its rows no longer change.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+from collections.abc import Iterable
+from typing import Final, TypeAlias
+
+from quorate.objects.protocol.slots import SLOT_COUNT
+
+
+class SlotState(enum.IntEnum):
+    """A shard's relation to a slot. The values are stored in snapshots."""
+
+    NOT_OWNED = 0
+    OWNED = 1
+    DRAINING = 2
+
+
+StateRange: TypeAlias = tuple[int, int, SlotState]
+"""The first slot, the slot after the last one, and their state."""
+
+_RUN: Final = re.compile(rb"\x01+|\x02+")
+
+
+class Ownership:
+    """The state of every slot on one shard."""
+
+    __slots__ = ("_states", "is_sharded", "owns_all", "slot_count", "version")
+
+    def __init__(self, ranges: Iterable[StateRange] = (), version: int = 0) -> None:
+        self._states = bytearray(SLOT_COUNT)
+        self.version = version
+        """The map version of the newest slot move that this shard took part in."""
+        self.slot_count = 0
+        """The number of slots that are owned, including draining ones."""
+        self.owns_all = False
+        self.is_sharded = True
+        """Whether any slot is draining or not owned."""
+        for start, end, state in ranges:
+            self.set_state(start, end, state)
+
+    def owns(self, slot: int) -> bool:
+        """Return whether the shard serves the slot, which includes a draining one."""
+        return self._states[slot] != 0
+
+    def is_draining(self, slot: int) -> bool:
+        return self._states[slot] == SlotState.DRAINING
+
+    def count(self, start: int, end: int, state: SlotState) -> int:
+        """Return how many slots in [start, end) have this state."""
+        return self._states.count(state, start, end)
+
+    def set_state(self, start: int, end: int, state: SlotState) -> None:
+        """Change the state of the slots in [start, end)."""
+        assert 0 <= start <= end <= SLOT_COUNT, (start, end)
+        self._states[start:end] = bytes([state]) * (end - start)
+        self.slot_count = SLOT_COUNT - self._states.count(SlotState.NOT_OWNED)
+        self.owns_all = self.slot_count == SLOT_COUNT
+        self.is_sharded = not self.owns_all or SlotState.DRAINING in self._states
+
+    def ranges(self) -> tuple[StateRange, ...]:
+        """Return the owned and the draining slots as sorted ranges."""
+        return tuple((*run.span(), SlotState(run[0][0])) for run in _RUN.finditer(self._states))
