@@ -205,7 +205,7 @@ class Postpone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
     """An objects store command that deletes a bounded amount of obsolete data, and may correct the store's time.
 
-    It does not increment the revision.
+    It does not increment the revision, unless it adds task markers.
     """
 
     expire_before_ms: int

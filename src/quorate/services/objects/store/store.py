@@ -22,7 +22,7 @@ later leader sets the store's time back with a `Sweep`. `EvictedRanges` explains
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final, TypeAlias
 from zlib import crc32
@@ -63,7 +63,7 @@ from quorate.services.objects.store.snapshot import (
     SnapshotLoader,
     SnapshotWriter,
 )
-from quorate.services.objects.store.table import Table
+from quorate.services.objects.store.table import Rows, Table
 from quorate.services.objects.store.task_index import (
     TaskIndex,
     creation_revision,
@@ -400,7 +400,18 @@ class Store:
             self.opaque_index.put(time_prefix(self.time_ms) + key[TIMESTAMP_BYTES:], self.revision, b"")
         self._delete_results(self.results.keys(future_key, OPAQUE_PREFIX, SWEEP_BATCH_SIZE))
         self.decisions.expire(self.clock_ms, SWEEP_BATCH_SIZE)
+        if self.ownership.is_sharded:
+            self._add_markers()
         return self.revision
+
+    def _add_markers(self) -> None:
+        """Give markers to a batch of the tasks that were scheduled before the store was sharded.
+
+        Each task replaces itself and gets a new id, so an execution that is unaware of the marker cannot commit.
+        """
+        keys = self._task_index.unmarked.take(b"", None, SWEEP_BATCH_SIZE)
+        if tasks := [task for key in keys if (task := self.get_task(key)) is not None]:
+            self._write(Commit((), tasks=place_tasks(tasks, None)))
 
     def _postpone(self, command: Postpone) -> ApplyResult:
         key = command.task_id.encode()
@@ -457,6 +468,48 @@ class Store:
         if keys and self.evicted is not None:
             self.evicted.add_keys(keys)
 
+    # --- tasks in slot moves -----------------------------------------------------------------
+
+    def can_release(self, start: int, end: int) -> bool:
+        """Return whether the draining slots in [start, end) have no locks, and `Sweep` has added all task markers."""
+        return not len(self._task_index.unmarked) and not self.prepared.touches(start, end)
+
+    def export_tasks(self, keys: Iterable[bytes], start: int, end: int) -> Rows:
+        """Return the rows of the pending tasks among `keys` that live in the slots [start, end).
+
+        Cancelled tasks are omitted, so `deletions` does not move.
+        """
+        return [
+            (key, *row)
+            for key in keys
+            if (task := self.get_task(key)) and start <= task_slot(task) < end and (row := self.tasks.get(key))
+        ]
+
+    def import_tasks(self, rows: Rows) -> None:
+        """Add rows from another shard's `export_tasks`, with their ids. This is idempotent.
+
+        The revision must be at least that shard's before the slots are owned, or a deletion would miss these tasks.
+        """
+        for key, revision, data in rows:
+            task = msgspec.msgpack.decode(data, type=Task)
+            if self.tasks.get(key) is not None:
+                self._remove_task(key)
+            if (replaced := self.find_replaced_task(task)) is not None:
+                self._remove_task(replaced)
+            self.tasks.put(key, revision, data)
+            self._task_index.add(task, key)
+
+    def purge_tasks(self, keys: Iterable[bytes], start: int, end: int) -> None:
+        """Remove the tasks among `keys`, including cancelled ones, that live in the released slots [start, end)."""
+        for key in keys:
+            row = self.tasks.get(key)
+            if row is not None and start <= task_slot(msgspec.msgpack.decode(row[1], type=Task)) < end:
+                self._remove_task(key)
+
+    def inherit_outbound_pause(self, is_paused: bool) -> None:
+        """Take over the pause of the shard whose slots are adopted, unless the operator has resumed this shard."""
+        self.outbound_paused = self.outbound_paused or (is_paused and not self.outbound_resumed)
+
     # --- reads -------------------------------------------------------------------------------
 
     def revision_of(self, commit_id: bytes) -> int:
@@ -481,6 +534,8 @@ class Store:
         future_key = time_prefix(self.time_ms + MAX_CLOCK_SKEW_MS)
         return self.evicted is None or bool(
             len(self.deletions)
+            or (self.ownership.is_sharded and len(self._task_index.unmarked))
+            or self.decisions.has_expired(self.clock_ms)
             or self.opaque_index.keys(b"", time_prefix(expire_before_ms), 1)
             or self.opaque_index.keys(future_key, None, 1)
             or self.results.keys(future_key, OPAQUE_PREFIX, 1)

@@ -42,7 +42,7 @@ OUTBOUND_SCHEMES: Final = ("http://", "https://")
 class TaskIndex:
     """Finds scheduled tasks by due time within a queue, by name, or by the object that owns them."""
 
-    __slots__ = ("_by_due_time", "_by_name", "_by_owner")
+    __slots__ = ("_by_due_time", "_by_name", "_by_owner", "unmarked")
 
     def __init__(self) -> None:
         self._by_due_time = [SortedKeys() for _ in range(QUEUE_COUNT)]
@@ -51,6 +51,8 @@ class TaskIndex:
         """Maps each `name_key` to the id of the task."""
         self._by_owner = SortedKeys()
         """Tasks that a deletion would cancel, by owner and then by the revision that created them."""
+        self.unmarked = SortedKeys()
+        """The ids of the tasks that need a marker before a slot can move."""
 
     def add(self, task: Task, key: bytes) -> None:
         self._by_due_time[queue_of(task)].add(_due_key(task, key))
@@ -58,6 +60,8 @@ class TaskIndex:
             self._by_owner.add(_owned_key(owner, creation_revision(key)) + key)
         if task.spec.name:
             self._by_name[name_key(task)] = key
+            if needs_marker(task):
+                self.unmarked.add(key)
 
     def remove(self, task: Task, key: bytes) -> None:
         self._by_due_time[queue_of(task)].remove(_due_key(task, key))
@@ -65,6 +69,8 @@ class TaskIndex:
             self._by_owner.remove(_owned_key(owner, creation_revision(key)) + key)
         if task.spec.name:
             del self._by_name[name_key(task)]
+            if needs_marker(task):
+                self.unmarked.remove(key)
 
     def load(self, rows: Rows) -> None:
         """Add one chunk of rows from a snapshot.
