@@ -19,12 +19,13 @@ from quorate.node.replication import snapshot_header
 from quorate.objects.model import reflection as objects_reflection
 from quorate.objects.model import schema as objects_schema
 from quorate.objects.protocol import messages as objects_messages
+from quorate.services.common import shard_map
 from quorate.services.etcd.mvcc import key_value as etcd_key_value
 from quorate.services.etcd.store import auth_records
 from quorate.services.etcd.store import auth_store as auth_store
 from quorate.services.etcd.store import snapshot as etcd_snapshot
 from quorate.services.membership import commands as cluster_commands
-from quorate.services.membership import directory
+from quorate.services.membership import directory, sharding
 from quorate.services.membership import store as cluster_store
 from quorate.services.objects.execution import messages as execution_messages
 from quorate.services.objects.store import commands as objects_commands
@@ -414,6 +415,33 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     directory.GroupRecord(group=1, service="s2", protocol="s3", replica_set=directory.ReplicaSet((4,), {5: 6})),
     directory.GroupDirectory(version=1, next_group=2, groups={}),
     cluster_store._StateWithDirectory(1, "s2", 3, [], [], {}, {}, directory=directory.GroupDirectory(4)),
+    cluster_commands.NodeLabels(host="s1", zone="s2"),
+    shard_map.SlotRange(start=1, end=2, shard=3),
+    shard_map.SlotMove(version=1, source=2, target=3, start=4, end=5),
+    shard_map.ShardMap(groups={1: 2}, version=3, ranges=(shard_map.SlotRange(4, 5, 6),), target=()),
+    cluster_commands.StartReshard(
+        map_version=1, directory_version=2, service="s3", shard_count=4, replica_count=5, placements={6: (7,)}
+    ),
+    cluster_commands.FinishSlotMove(move=shard_map.SlotMove(1, 2, 3, 4, 5)),
+    cluster_commands.PlaceShard(directory_version=1, shard=2, nodes=(3,), is_pinned=True),
+    cluster_commands.Drain(node=1, is_draining=False),
+    cluster_commands.Rebalance(),
+    cluster_commands.MarkBalanced(sharding_version=1, nodes=(2,)),
+    cluster_commands.SetLabels(node=1, incarnation="s2", labels=cluster_commands.NodeLabels("s3", "s4")),
+    cluster_commands.SetLeaderZone(zone="s1"),
+    sharding.ShardingState(
+        version=1,
+        labels={2: cluster_commands.NodeLabels("s3", "s4")},
+        shard_map=shard_map.ShardMap({5: 6}),
+        next_shard=7,
+        reshard_slot_count=8,
+        replica_count=9,
+        leader_zone="s10",
+        draining=(11,),
+        balanced=(12,),
+        pinned=(13,),
+    ),
+    cluster_store._StateWithSharding(1, "s2", 3, [], [], {}, {}, sharding=sharding.ShardingState(4)),
     cluster_commands.Recover(
         cluster_id="s1",
         member=cluster_commands.Member(

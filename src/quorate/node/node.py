@@ -80,6 +80,8 @@ from quorate.node.replication.quiescence import Quiescence
 from quorate.node.replication.snapshotter import CorruptDataError, Snapshotter
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.context import SecurityContext
+from quorate.node.sharding.decisions import NodeHealth
+from quorate.node.sharding.operations import ShardOperations
 from quorate.runtime.memory import MemoryBudget
 from quorate.runtime.scheduler import Scheduler
 from quorate.services.api import FrontendConfig, Group, Service
@@ -231,6 +233,15 @@ class Node:
     def operations(self) -> AdminOperations:
         """The administrative operations, which the admin listener and the client ports share."""
         return AdminOperations(self)
+
+    @property
+    def shard_operations(self) -> ShardOperations:
+        """The operations that reshard the cluster and move replicas."""
+        return ShardOperations(lambda: self.cluster_frontend, self._health)
+
+    def _health(self) -> NodeHealth:
+        full = self._disk_tracker.full_peers() | ({self.config.node} if self._wal.is_full else set())
+        return NodeHealth(frozenset([self.config.node, *self._quiescence.live_peers()]), full)
 
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1000)

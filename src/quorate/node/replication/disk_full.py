@@ -39,6 +39,10 @@ class DiskFullTracker:
         """Return whether this node's WAL has no space for more entries."""
         return self._wal.is_full
 
+    def full_peers(self) -> frozenset[NodeId]:
+        """Return the connected peers whose disk is full."""
+        return frozenset(self._full_peers)
+
     def rejects_writes(self) -> bool:
         """Return whether writes must be rejected, because the local disk is full or no quorum has free space."""
         return self._wal.is_full or self._quorum_full

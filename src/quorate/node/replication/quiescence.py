@@ -197,6 +197,10 @@ class Quiescence:
 
     # --- node heartbeats ---------------------------------------------------------------------
 
+    def live_peers(self) -> list[NodeId]:
+        """Return the peers whose node heartbeats are arriving."""
+        return [*self._heard_ms]
+
     def on_heartbeat(self, peer: NodeId) -> None:
         if peer not in self._heard_ms:
             self._wake_sleeping()

@@ -11,10 +11,15 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from quorate.services.common.shard_map import ShardId, SlotMove
 from quorate.services.membership.directory import GroupRecord
 
 NO_NODE: Final = -1
 """The placeholder for an absent node ID."""
+
+
+class InvalidChangeError(Exception):
+    """A membership command is invalid in the current state. It is raised before anything has been changed."""
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
@@ -42,6 +47,13 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     """The display name from the member's configuration. It is empty until the member has reported it."""
     client_addresses: tuple[tuple[str, str], ...] = ()
     """Pairs of a service name and the host:port at which that service's clients reach the member."""
+
+
+class NodeLabels(msgspec.Struct, frozen=True, array_like=True):
+    """The failure domains of a member, from its configuration. An empty label is not set."""
+
+    host: str = ""
+    zone: str = ""
 
 
 class Command(msgspec.Struct, frozen=True, array_like=True):
@@ -183,6 +195,66 @@ class SetReplicas(Command, frozen=True, tag="SetReplicas"):
     nodes: tuple[int, ...]
 
 
+class StartReshard(Command, frozen=True, tag="StartReshard"):
+    """Creates the groups of new shards, and sets the target of the slot map. The two versions are those of the plan."""
+
+    map_version: int
+    directory_version: int
+    service: str
+    shard_count: int
+    replica_count: int
+    placements: dict[ShardId, tuple[int, ...]]
+    """The nodes of each new shard, and in the first reshard also those of shard 0."""
+
+
+class FinishSlotMove(Command, frozen=True, tag="FinishSlotMove"):
+    """Records that slots have moved, and drops the source's group if it owns no others. It is idempotent."""
+
+    move: SlotMove
+
+
+class PlaceShard(Command, frozen=True, tag="PlaceShard"):
+    """Changes the nodes of a shard's replicas, unless the directory has changed since the move was planned."""
+
+    directory_version: int
+    shard: ShardId
+    nodes: tuple[int, ...]
+    is_pinned: bool = False
+    """Whether an operator chose the nodes, so that automatic balancing must leave the shard alone."""
+
+
+class Drain(Command, frozen=True, tag="Drain"):
+    """Requests that all replicas of shards move off a node, or withdraws that request."""
+
+    node: int
+    is_draining: bool = True
+
+
+class Rebalance(Command, frozen=True, tag="Rebalance"):
+    """Requests that the replica counts of all nodes are evened out, even if that undoes the moves of an operator."""
+
+
+class MarkBalanced(Command, frozen=True, tag="MarkBalanced"):
+    """Records which nodes have their share of replicas, unless the sharding state has changed in the meantime."""
+
+    sharding_version: int
+    nodes: tuple[int, ...]
+
+
+class SetLabels(Command, frozen=True, tag="SetLabels"):
+    """Records a member's host and zone."""
+
+    node: int
+    incarnation: str
+    labels: NodeLabels
+
+
+class SetLeaderZone(Command, frozen=True, tag="SetLeaderZone"):
+    """Sets the zone in which the leaders of shards are kept. An empty zone spreads them over all nodes."""
+
+    zone: str
+
+
 AnyCommand: TypeAlias = (
     FormCluster
     | Add
@@ -199,6 +271,14 @@ AnyCommand: TypeAlias = (
     | CreateGroup
     | DropGroup
     | SetReplicas
+    | StartReshard
+    | FinishSlotMove
+    | PlaceShard
+    | Drain
+    | Rebalance
+    | MarkBalanced
+    | SetLabels
+    | SetLeaderZone
 )
 
 _DECODER: Final = msgspec.msgpack.Decoder(AnyCommand)

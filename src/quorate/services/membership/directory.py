@@ -37,6 +37,11 @@ class ReplicaSet(msgspec.Struct, frozen=True, array_like=True):
     def is_changing(self) -> bool:
         return self.reached_version < self.version
 
+    @property
+    def reached_nodes(self) -> tuple[int, ...]:
+        """The nodes of `reached_version`."""
+        return tuple(node for node, replica_id in self.replica_ids.items() if replica_id <= self.reached_version)
+
     def is_current(self, sender: int, sender_replica: int, recipient: int, recipient_replica: int) -> bool:
         """Return whether a message is for the recipient's replica, and is not from a replica that has left.
 

@@ -17,7 +17,7 @@ A rejected command changes nothing.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, Self
 from zlib import crc32
 
@@ -29,6 +29,7 @@ from quorate.consensus.registry import PROTOCOLS
 from quorate.runtime import format_version
 from quorate.runtime.format_version import DIRECTORY_FORMAT, ZOOKEEPER_ACL_FORMAT
 from quorate.services.api import SnapshotChunks
+from quorate.services.common.shard_map import FIRST_SHARD, ShardMap
 from quorate.services.common.snapshot_loaders import BlobLoader
 from quorate.services.membership.addresses import normalize_address
 from quorate.services.membership.commands import (
@@ -37,16 +38,25 @@ from quorate.services.membership.commands import (
     AnyCommand,
     BindIncarnation,
     CreateGroup,
+    Drain,
     DropGroup,
+    FinishSlotMove,
     FormCluster,
     IncrementVersion,
+    InvalidChangeError,
+    MarkBalanced,
     Member,
+    PlaceShard,
     Promote,
+    Rebalance,
     Recover,
     Remove,
     Resync,
     SeedDirectory,
+    SetLabels,
+    SetLeaderZone,
     SetReplicas,
+    StartReshard,
     Swap,
     UpdateAddresses,
     VersionReached,
@@ -60,6 +70,7 @@ from quorate.services.membership.directory import (
     ReplicaSet,
     replica_identity,
 )
+from quorate.services.membership.sharding import ShardingCommands, ShardingState
 
 MAX_MEMBERS: Final = 9
 """The maximum number of members, excluding those about to be replaced. The node configuration has the same limit."""
@@ -82,10 +93,6 @@ class MembershipResult(msgspec.Struct, frozen=True):
     """The ID of the group that `CreateGroup` created."""
 
 
-class InvalidChangeError(Exception):
-    """A membership command is invalid in the current state. It is raised before anything has been changed."""
-
-
 class _MembershipState(msgspec.Struct, frozen=True, array_like=True):
     """The serialized form of the whole membership state, with the fields in encoding order."""
 
@@ -103,6 +110,12 @@ class _StateWithDirectory(_MembershipState, frozen=True):
     """The serialized state once the directory is seeded. Until then, the bytes must match earlier releases."""
 
     directory: GroupDirectory = GroupDirectory()
+
+
+class _StateWithSharding(_StateWithDirectory, frozen=True):
+    """The serialized state once the cluster has shards or node labels."""
+
+    sharding: ShardingState = ShardingState()
 
 
 _FORMAT: Final = 1
@@ -131,6 +144,8 @@ class ClusterStore:
         self.group_versions: dict[int, int] = {}
         """The membership version that each group has committed."""
         self.directory = GroupDirectory()
+        self.sharding = ShardingState()
+        shards = self._shards = ShardingCommands(self)
         self._handlers: Final[dict[type[AnyCommand], Callable[..., int | None]]] = {
             FormCluster: self._form,
             Add: self._add,
@@ -147,6 +162,14 @@ class ClusterStore:
             CreateGroup: self._create_group,
             DropGroup: self._drop_group,
             SetReplicas: self._set_replicas,
+            StartReshard: shards.start_reshard,
+            FinishSlotMove: shards.finish_slot_move,
+            PlaceShard: shards.place_shard,
+            Drain: shards.drain,
+            Rebalance: shards.rebalance,
+            MarkBalanced: shards.mark_balanced,
+            SetLabels: shards.set_labels,
+            SetLeaderZone: shards.set_leader_zone,
         }
 
     # --- queries -----------------------------------------------------------------------------
@@ -160,6 +183,11 @@ class ClusterStore:
     def voters(self) -> list[int]:
         """The IDs of the voters in the target membership, sorted."""
         return sorted(node for node, member in self.members.items() if member.voter)
+
+    @property
+    def shard_map(self) -> ShardMap | None:
+        """The slot map of the sharded service, or None until its first reshard."""
+        return self.sharding.shard_map
 
     def member(self, node: int) -> Member | None:
         """Return the member with this ID, or None if it is unknown or leaving."""
@@ -293,7 +321,11 @@ class ClusterStore:
             dict(sorted(self.removed.items())),
             dict(sorted(self.group_versions.items())),
         )
-        if self.directory.version:
+        if self.sharding.version:
+            state = _StateWithSharding(
+                **msgspec.structs.asdict(state), directory=self.directory, sharding=self.sharding
+            )
+        elif self.directory.version:
             state = _StateWithDirectory(**msgspec.structs.asdict(state), directory=self.directory)
         return msgspec.msgpack.encode(state)
 
@@ -314,14 +346,14 @@ class ClusterStore:
         """
         format_version.check_array_item("the list of members", data, 0, _FORMAT)
         try:
-            state = msgspec.msgpack.decode(data, type=_StateWithDirectory)
+            state = msgspec.msgpack.decode(data, type=_StateWithSharding)
         except (msgspec.DecodeError, ValueError) as error:
             raise ValueError(f"invalid membership state: {error}") from error
         self.cluster_id, self.version = state.cluster_id, state.version
         self.members = {member.node: member for member in state.members}
         self.leaving = {member.node: member for member in state.leaving}
         self.removed, self.group_versions = state.removed, state.group_versions
-        self.directory = state.directory
+        self.directory, self.sharding = state.directory, state.sharding
 
     def snapshot(self) -> SnapshotChunks:
         """Return a snapshot with a single chunk, which is encoded during this call."""
@@ -361,7 +393,7 @@ class ClusterStore:
         self._check_address(node, command.address)
         replaced = {member.replaces for member in self.members.values()} & self.members.keys()
         if command.replaces != NO_NODE:
-            replaced_member = self._require_member(command.replaces)
+            replaced_member = self.require_member(command.replaces)
             if not replaced_member.voter:
                 raise InvalidChangeError(
                     f"node {replaced_member.node} is not a voter, so it needs no replacement: remove it and add "
@@ -373,7 +405,7 @@ class ClusterStore:
             replaced.add(replaced_member.node)
         if len(self.members) + 1 - len(replaced) > MAX_MEMBERS:
             raise InvalidChangeError(f"the cluster has {len(self.members)} members; the maximum is {MAX_MEMBERS}")
-        self._check_no_pending_change()
+        self.check_no_pending_change()
         self.members[node] = Member(
             node, command.address, "", "", voter=False, auto_promote=command.auto_promote, replaces=command.replaces
         )
@@ -382,7 +414,7 @@ class ClusterStore:
     def _promote(self, command: Promote) -> None:
         self._check_version(command.expected_version)
         member = self._require_promotable(command.node)
-        self._check_no_pending_change()
+        self.check_no_pending_change()
         self._set_voter(replace(member, replaces=NO_NODE))
         self._increment_version()
 
@@ -391,7 +423,7 @@ class ClusterStore:
         member = self._require_promotable(command.node)
         if member.replaces == NO_NODE:
             raise InvalidChangeError(f"node {member.node} does not replace another member: promote it instead")
-        self._check_no_pending_change()
+        self.check_no_pending_change()
         self._remove_member(self.members[member.replaces])
         # Keep `replaces` until every group has reached this version, because the swap can be cancelled until then.
         self._set_voter(member)
@@ -399,7 +431,7 @@ class ClusterStore:
 
     def _remove(self, command: Remove) -> None:
         self._check_version(command.expected_version)
-        member = self._require_member(command.node)
+        member = self.require_member(command.node)
         self._check_in_no_replica_set(member.node)
         cancels_promotion = self.is_promotion_pending(member.node)
         reinstated = self.leaving.get(member.replaces) if cancels_promotion else None
@@ -407,7 +439,7 @@ class ClusterStore:
             if self.voters == [member.node] and reinstated is None:
                 raise InvalidChangeError(f"node {member.node} is the last voter and cannot be removed")
             if not cancels_promotion:
-                self._check_no_pending_change()
+                self.check_no_pending_change()
         self._remove_member(member)
         if reinstated is not None:
             self._reinstate(reinstated)
@@ -417,7 +449,7 @@ class ClusterStore:
         if self.cluster_format < ZOOKEEPER_ACL_FORMAT:
             raise InvalidChangeError(f"this command needs format {ZOOKEEPER_ACL_FORMAT}, not {self.cluster_format}")
         self._check_version(command.expected_version)
-        self._check_no_pending_change()
+        self.check_no_pending_change()
         self._increment_version()
 
     # --- the group directory -----------------------------------------------------------------
@@ -449,15 +481,16 @@ class ClusterStore:
         if len(directory.groups) >= MAX_GROUPS:
             raise InvalidChangeError(f"the cluster has {len(directory.groups)} groups, which is the maximum")
         # A pending change may have promoted a node that never arrives, without which the group might have no quorum.
-        self._check_no_pending_change()
-        replica_set = None
-        if command.nodes is not None:
-            nodes = self._check_replica_nodes(command.nodes, ())
-            replica_set = ReplicaSet(nodes, dict.fromkeys(nodes, 0))
+        self.check_no_pending_change()
+        nodes = None if command.nodes is None else self.check_replica_nodes(command.nodes, ())
+        return self.add_group(command.service, command.protocol, nodes)
+
+    def add_group(self, service: str, protocol: str, nodes: tuple[int, ...] | None) -> int:
+        """Add a group that has been validated to the directory, and return its ID. Only commands may call this."""
+        directory = self.directory
+        replica_set = None if nodes is None else ReplicaSet(nodes, dict.fromkeys(nodes, 0))
         group, initial = directory.next_group, self._configuration_for(replica_set)
-        self.directory = directory.with_record(
-            GroupRecord(group, command.service, command.protocol, initial, replica_set)
-        )
+        self.directory = directory.with_record(GroupRecord(group, service, protocol, initial, replica_set))
         self.group_versions[group] = self.version
         return group
 
@@ -465,10 +498,23 @@ class ClusterStore:
         record = self._require_record(command.group)
         if command.group == _CLUSTER_GROUP:
             raise InvalidChangeError("the cluster group cannot be dropped")
-        if self.directory.groups.keys() == {_CLUSTER_GROUP, command.group}:
+        groups = [command.group]
+        is_shard = self.shard_map is not None and command.group in self.shard_map.groups.values()
+        if self.shard_map is not None and is_shard:
+            if command.group != self.shard_map.groups[FIRST_SHARD]:
+                raise InvalidChangeError(f"group {command.group} is a shard: use `quorate shard reshard` to remove it")
+            groups = [group for group in self.shard_map.groups.values() if group in self.directory.groups]
+        if self.directory.groups.keys() == {_CLUSTER_GROUP, *groups}:
             raise InvalidChangeError(f"{record.service} is the cluster's last service: enable another one first")
-        self.directory = self.directory.without(command.group)
-        del self.group_versions[command.group]
+        for group in groups:
+            self.remove_group(group)
+        if is_shard:
+            self._shards.on_service_dropped()
+
+    def remove_group(self, group: int) -> None:
+        """Remove a group from the directory. Only commands may call this."""
+        self.directory = self.directory.without(group)
+        del self.group_versions[group]
         self._finish_change_if_complete()
 
     def _set_replicas(self, command: SetReplicas) -> None:
@@ -476,7 +522,13 @@ class ClusterStore:
         current = record.replica_set
         if current is None:
             raise InvalidChangeError(f"group {record.group} runs on all members: change the membership instead")
-        nodes = self._check_replica_nodes(command.nodes, current.nodes)
+        self.change_replica_set(record.group, self.check_replica_nodes(command.nodes, current.nodes))
+
+    def change_replica_set(self, group: int, nodes: Iterable[int]) -> None:
+        """Give an explicit replica set new nodes, which have been validated. Only commands may call this."""
+        record, nodes = self.directory.groups[group], tuple(sorted(nodes))
+        current = record.replica_set
+        assert current is not None
         if nodes == current.nodes:
             return
         version = current.version + 1
@@ -505,11 +557,11 @@ class ClusterStore:
             raise InvalidChangeError(f"there is no group {group}")
         return record
 
-    def _check_replica_nodes(self, nodes: Sequence[int], current: Sequence[int]) -> tuple[int, ...]:
+    def check_replica_nodes(self, nodes: Sequence[int], current: Sequence[int]) -> tuple[int, ...]:
         """Check the nodes of a replica set that consists of `current` so far, and return them sorted."""
         replaced = {member.replaces for member in self.members.values()}
         for node in nodes:
-            member = self._require_member(node)
+            member = self.require_member(node)
             if node in current:
                 continue
             if not member.voter or self.is_promotion_pending(node):
@@ -533,7 +585,7 @@ class ClusterStore:
     # --- commands from nodes -----------------------------------------------------------------
 
     def _bind(self, command: BindIncarnation) -> None:
-        member = self._require_member(command.node)
+        member = self.require_member(command.node)
         if member.voter:
             raise InvalidChangeError(
                 f"node {member.node} is a voter: it must be resynced before it can use a different data directory"
@@ -550,7 +602,7 @@ class ClusterStore:
             self._increment_version()
 
     def _resync(self, command: Resync) -> None:
-        member = self._require_member(command.node)
+        member = self.require_member(command.node)
         if command.incarnation == member.incarnation:
             return
         if not member.voter:
@@ -563,7 +615,7 @@ class ClusterStore:
             raise InvalidChangeError(f"node {member.node} is the last voter: there is no other voter to resync it from")
         if not cancels_promotion:
             # A pending promotion of this node is exempt, because it would wait forever for the lost data directory.
-            self._check_no_pending_change()
+            self.check_no_pending_change()
         self.removed[member.incarnation] = member.node
         self.members[member.node] = Member(
             member.node,
@@ -580,7 +632,7 @@ class ClusterStore:
         self._increment_version()
 
     def _update_addresses(self, command: UpdateAddresses) -> None:
-        member = self._require_member(command.node)
+        member = self.require_member(command.node)
         if command.incarnation != member.incarnation:
             raise InvalidChangeError(f"node {member.node} is registered with a different data directory")
         self._check_directory(command)
@@ -634,6 +686,7 @@ class ClusterStore:
         groups = [group for group in command.groups if not directory.version or group in directory.groups]
         self._reset_members(command.cluster_id, [survivor], groups, version)
         self.removed |= removed
+        self._shards.on_members_left()
         if directory.version:
             # The survivor has a new incarnation, so its replica IDs can start again.
             alone = ReplicaSet((survivor.node,), {survivor.node: 0})
@@ -713,6 +766,7 @@ class ClusterStore:
         if self.pending_groups():
             return
         self.leaving = {}
+        self._shards.on_members_left()
         for member in list(self.members.values()):
             if member.voter and member.replaces != NO_NODE:
                 self.members[member.node] = replace(member, replaces=NO_NODE)
@@ -731,7 +785,8 @@ class ClusterStore:
                 "members and retry"
             )
 
-    def _require_member(self, node: int) -> Member:
+    def require_member(self, node: int) -> Member:
+        """Return the member with this ID, or raise `InvalidChangeError`."""
         self._check_formed()
         member = self.members.get(node)
         if member is None:
@@ -741,14 +796,15 @@ class ClusterStore:
         return member
 
     def _require_promotable(self, node: int) -> Member:
-        member = self._require_member(node)
+        member = self.require_member(node)
         if member.voter:
             raise InvalidChangeError(f"node {node} is already a voter")
         if not member.incarnation:
             raise InvalidChangeError(f"node {node} has not joined yet: start it at {member.address} first")
         return member
 
-    def _check_no_pending_change(self) -> None:
+    def check_no_pending_change(self) -> None:
+        """Raise `InvalidChangeError` if a membership change is in progress."""
         if self.pending_groups():
             raise InvalidChangeError(f"another membership change is in progress: {self._describe_pending_groups()}")
 

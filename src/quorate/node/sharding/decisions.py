@@ -1,0 +1,170 @@
+"""Turns the cluster store and the health of the nodes into placement commands. The functions have no side effects.
+
+`services.membership.placement` knows the rules for a good placement. This module adds what depends on the moment: which
+nodes can take a replica, and whether a shard would keep a quorum of live replicas during a move.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import NamedTuple
+
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId
+from quorate.services.membership.commands import NodeLabels, PlaceShard, StartReshard
+from quorate.services.membership.directory import ReplicaSet
+from quorate.services.membership.placement import (
+    Layout,
+    Placement,
+    PlacementError,
+    ReplicaMove,
+    place_new_shards,
+    plan_moves,
+)
+from quorate.services.membership.sharding import NOT_SHARDED, check_reshard, replica_sets
+from quorate.services.membership.store import ClusterStore
+
+
+class NodeHealth(NamedTuple):
+    """One node's current view of the members. Each field is a set of node IDs."""
+
+    live: frozenset[int]
+    full: frozenset[int] = frozenset()
+    """The nodes whose disk or storage quota is full."""
+    down: frozenset[int] = frozenset()
+    """The nodes that have been unreachable for so long that a move no longer waits for them."""
+    lost: frozenset[int] = frozenset()
+    """The nodes that have been unreachable for so long that their replicas are rebuilt elsewhere."""
+
+
+def unavailable_reason(store: ClusterStore, health: NodeHealth, node: int) -> str | None:
+    """Return why a node cannot take a new replica now, as the predicate of a sentence, or None if it can."""
+    member = store.member(node)
+    if member is None:
+        return "is not a member"
+    if not member.voter or store.is_promotion_pending(node):
+        return "is not a voter yet"
+    if node in store.sharding.draining:
+        return "is being drained"
+    if any(other.replaces == node for other in store.members.values()):
+        return "is being replaced"
+    if node not in health.live:
+        return "cannot be reached"
+    if node in health.full:
+        return "is full: free space on its disk, or raise its limits.quota_bytes"
+    return None
+
+
+def build_layout(store: ClusterStore, health: NodeHealth, without: Collection[int] = ()) -> Layout:
+    """Return the nodes that may hold replicas. A voter that lost its data keeps its replicas while it is resynced."""
+    holders = {node for replica_set in replica_sets(store).values() for node in replica_set.nodes}
+    excluded = {*store.sharding.draining, *health.lost, *without}
+    nodes = [node for node, member in store.members.items() if member.voter or node in holders]
+    return Layout(
+        {node: store.sharding.labels.get(node, NodeLabels()) for node in nodes if node not in excluded},
+        [node for node in nodes if unavailable_reason(store, health, node) is None],
+    )
+
+
+def current_placement(store: ClusterStore) -> Placement:
+    """Return the nodes of each shard, as they will be once the moves in progress have finished."""
+    return {shard: replica_set.nodes for shard, replica_set in replica_sets(store).items()}
+
+
+def quorum_problem(store: ClusterStore, health: NodeHealth, shard: ShardId, nodes: Iterable[int]) -> str | None:
+    """Return a message unless a majority of the voters among `nodes` is alive."""
+    voters = [node for node in nodes if node in store.voters]
+    live_count = sum(node in health.live for node in voters)
+    if live_count > len(voters) // 2:
+        return None
+    return (
+        f"shard {shard} needs a quorum before and after a move, but only {live_count} of the replicas on nodes "
+        f"{', '.join(map(str, voters))} can be reached: bring the others back first"
+    )
+
+
+# --- requests of an operator -----------------------------------------------------------------
+
+
+def plan_reshard(
+    store: ClusterStore, health: NodeHealth, service: str, shard_count: int, replica_count: int | None
+) -> StartReshard:
+    """Return the command that starts a reshard. Raises `InvalidChangeError` or `PlacementError`."""
+    shard_map, state = check_reshard(store, service, shard_count), store.sharding
+    if replica_count is not None and replica_count < 1:
+        raise PlacementError(f"a shard needs at least one replica, not {replica_count}")
+    layout = build_layout(store, health._replace(lost=frozenset()))
+    count = replica_count or min(state.replica_count, len(layout.nodes))
+    added = range(state.next_shard, state.next_shard + shard_count - len(shard_map.groups))
+    unplaced = [*([FIRST_SHARD] if state.shard_map is None else []), *added]
+    placements = place_new_shards(layout, current_placement(store), unplaced, count)
+    return StartReshard(
+        shard_map.version,
+        store.directory.version,
+        service,
+        shard_count,
+        replica_count or state.replica_count,
+        {shard: tuple(nodes) for shard, nodes in placements.items()},
+    )
+
+
+def plan_requested_move(
+    store: ClusterStore, health: NodeHealth, shard: ShardId, source: int, target: int
+) -> PlaceShard:
+    """Return the command that moves one replica. Raises `PlacementError`."""
+    current = _require_replica_set(store, shard)
+    if source not in current.nodes:
+        nodes = ", ".join(map(str, current.nodes))
+        raise PlacementError(f"node {source} holds no replica of shard {shard}, which is on nodes {nodes}")
+    if target in current.nodes:
+        raise PlacementError(f"node {target} already holds a replica of shard {shard}")
+    if current.is_changing:
+        raise PlacementError(f"a replica of shard {shard} is already moving: follow it with `quorate shard list`")
+    if reason := unavailable_reason(store, health, target):
+        raise PlacementError(f"shard {shard} cannot move to node {target}, which {reason}")
+    layout = build_layout(store, health)
+    zone_limit = layout.zone_limit(store.sharding.replica_count)
+    if conflict := layout.conflict({*current.nodes} - {source}, target, zone_limit):
+        raise PlacementError(f"shard {shard} cannot move to node {target}: {conflict}")
+    moved = ReplicaMove(shard, source, target).applied_to(current.nodes)
+    if problem := quorum_problem(store, health, shard, current.nodes) or quorum_problem(store, health, shard, moved):
+        raise PlacementError(problem)
+    return PlaceShard(store.directory.version, shard, moved, is_pinned=True)
+
+
+def plan_rebalance(store: ClusterStore, health: NodeHealth) -> list[ReplicaMove]:
+    """Return the moves that would follow a `Rebalance`. Raises `PlacementError`."""
+    _require_replica_set(store, FIRST_SHARD)
+    layout = build_layout(store, health)
+    return [*plan_moves(layout, current_placement(store), store.sharding.replica_count, layout.available, ())]
+
+
+def check_drain(store: ClusterStore, health: NodeHealth, node: int) -> None:
+    """Raise `PlacementError` unless all replicas of a node can move elsewhere now."""
+    placement = {shard: nodes for shard, nodes in current_placement(store).items() if node in nodes}
+    if not placement:
+        return
+    count = min(store.sharding.replica_count, max(map(len, placement.values())))
+    try:
+        build_layout(store, health._replace(lost=frozenset()), [node]).check(count)
+    except PlacementError as error:
+        raise PlacementError(
+            f"too few nodes would remain without node {node} (see also `quorate member replace`): {error}"
+        ) from None
+    moves = plan_moves(build_layout(store, health, [node]), placement, store.sharding.replica_count, (), ())
+    moving = {move.shard for move in moves if move.source == node}
+    for shard, nodes in placement.items():
+        if problem := quorum_problem(store, health, shard, nodes):
+            raise PlacementError(problem)
+        if shard not in moving:
+            reasons = {other: unavailable_reason(store, health, other) for other in store.voters if other != node}
+            obstacles = "; ".join(f"node {other} {reason}" for other, reason in reasons.items() if reason)
+            raise PlacementError(f"no node can take the replica of shard {shard} from node {node} now: {obstacles}")
+
+
+def _require_replica_set(store: ClusterStore, shard: ShardId) -> ReplicaSet:
+    by_shard = replica_sets(store)
+    if not by_shard:
+        raise PlacementError(NOT_SHARDED)
+    if shard not in by_shard:
+        raise PlacementError(f"there is no shard {shard}: see `quorate shard list`")
+    return by_shard[shard]

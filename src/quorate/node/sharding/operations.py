@@ -1,0 +1,118 @@
+"""The operations with which an operator reshards the cluster and moves replicas.
+
+Any member can run them. Each plans with this node's view of which members are alive, and returns once the cluster group
+has committed the request. The data moves afterwards, which `description.describe_placement` shows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from quorate.node.sharding import decisions
+from quorate.node.sharding.decisions import NodeHealth
+from quorate.services.api import ClusterChangeError, ClusterErrorCode
+from quorate.services.common.shard_map import ShardId
+from quorate.services.membership.commands import AnyCommand, Drain, InvalidChangeError, Rebalance, SetLeaderZone
+from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError
+from quorate.services.membership.placement import PlacementError, ReplicaMove
+from quorate.services.membership.sharding import STALE_PLAN, check_format
+from quorate.services.membership.store import ClusterStore
+
+SHARDED_SERVICE: Final = "objects"
+TIMEOUT_S: Final = 10.0
+MAX_ATTEMPTS: Final = 5
+"""How often a request is planned. A plan becomes stale whenever any replica move starts or ends."""
+
+
+class ShardOperations:
+    """Reshards the cluster, moves replicas and sets the placement policy.
+
+    Every method raises `ClusterChangeError` with a message that says what to do. Its code is `UNKNOWN` if the request
+    may still take effect.
+    """
+
+    def __init__(self, frontend: Callable[[], ClusterFrontend | None], health: Callable[[], NodeHealth]) -> None:
+        """`frontend` returns None until this node is a member."""
+        self._frontend = frontend
+        self._health = health
+
+    async def reshard(self, shard_count: int, replica_count: int | None = None) -> None:
+        """Start dividing the slots evenly over `shard_count` shards.
+
+        Args:
+            shard_count: The new number of shards. If it is lower than now, the newest shards are removed.
+            replica_count: The number of replicas of every shard. None keeps the current number. That is initially
+                three, or one on each voter for as long as there are fewer.
+        """
+        await self._submit(
+            lambda store: decisions.plan_reshard(store, self._health(), SHARDED_SERVICE, shard_count, replica_count)
+        )
+
+    async def move(self, shard: ShardId, source: int, target: int) -> None:
+        """Start moving a shard's replica between two nodes. Automatic balancing skips the shard until `rebalance`."""
+        await self._submit(lambda store: decisions.plan_requested_move(store, self._health(), shard, source, target))
+
+    async def rebalance(self, dry_run: bool = False) -> list[ReplicaMove]:
+        """Start evening out the replica counts, unless `dry_run` is set. Return the expected moves."""
+        moves: list[ReplicaMove] = []
+
+        def plan(store: ClusterStore) -> Rebalance | None:
+            moves[:] = decisions.plan_rebalance(store, self._health())
+            return None if dry_run else Rebalance()
+
+        await self._submit(plan)
+        return moves
+
+    async def drain(self, node: int, *, cancel: bool = False, dry_run: bool = False) -> None:
+        """Start moving all replicas off a node, which may be down. With `cancel`, give the node its share again."""
+
+        def plan(store: ClusterStore) -> Drain | None:
+            if not cancel and node not in store.sharding.draining:
+                decisions.check_drain(store, self._health(), node)
+            return None if dry_run else Drain(node, is_draining=not cancel)
+
+        await self._submit(plan)
+
+    async def set_leader_zone(self, zone: str) -> None:
+        """Keep the leaders of all shards in a zone. An empty string spreads them over all nodes again."""
+        await self._submit(lambda _: SetLeaderZone(zone))
+
+    async def _submit(self, plan: Callable[[ClusterStore], AnyCommand | None]) -> None:
+        """Plan a command with the current state and replicate it. Plan again if the state changes in between."""
+        frontend = self._frontend()
+        if frontend is None:
+            raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, "this node is not a member of a cluster yet")
+        if not await _catch_up(frontend):
+            raise ClusterChangeError(ClusterErrorCode.NOT_LEADER, "the cluster group has no leader with a quorum")
+        for _ in range(MAX_ATTEMPTS):
+            try:
+                # A member of an older release could not decode the command.
+                check_format(frontend.group.format())
+                command = plan(frontend.store)
+                if command is None:
+                    return
+                async with asyncio.timeout(TIMEOUT_S):
+                    problem = (await frontend.submit(command)).problem
+            except (InvalidChangeError, PlacementError, ChangeRejectedError) as error:
+                problem = str(error)
+            except (OutcomeUnknownError, TimeoutError):
+                message = "no leader confirmed the request, which may still take effect: check `quorate shard list`"
+                raise ClusterChangeError(ClusterErrorCode.UNKNOWN, message) from None
+            if problem is None:
+                return
+            if problem != STALE_PLAN:
+                raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, problem)
+        raise ClusterChangeError(ClusterErrorCode.CONFLICT, STALE_PLAN)
+
+
+async def _catch_up(frontend: ClusterFrontend) -> bool:
+    """Wait until this node has applied all changes so far. Return False if that cannot be confirmed."""
+    confirmed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+    frontend.group.read_index(lambda is_confirmed: None if confirmed.done() else confirmed.set_result(is_confirmed))
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            return await confirmed
+    except TimeoutError:
+        return False

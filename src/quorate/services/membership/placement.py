@@ -1,0 +1,223 @@
+"""Plans which nodes hold the replicas of each shard. The functions have no side effects and use no randomness.
+
+The rules, from the most important to the least:
+
+1. The replicas of a shard are on different hosts. A node without a `host` label counts as its own host.
+2. With three or more zones, no zone holds so many of a shard's replicas that its loss would cost the quorum. With two
+   zones that is impossible, so the replicas are split evenly: a shard then keeps a copy if either zone is lost, but
+   loses its quorum with the zone that holds the larger part. A host without a `zone` label counts as its own zone.
+3. The nodes hold equal numbers of replicas, as far as rules 1 and 2 allow.
+4. As few replicas as possible move.
+
+Each host lies in one zone, so the sets of nodes that satisfy rules 1 and 2 form a matroid. Adding any node that still
+fits therefore never leads into a dead end, and no search is needed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple, TypeAlias
+
+import msgspec
+
+from quorate.services.common.shard_map import ShardId
+from quorate.services.membership.commands import NodeLabels
+
+Placement: TypeAlias = Mapping[ShardId, Sequence[int]]
+"""The nodes of each shard's replicas."""
+
+
+class PlacementError(Exception):
+    """No placement satisfies the rules. The message names the rule."""
+
+
+class ReplicaMove(msgspec.Struct, frozen=True):
+    """The move of one replica of a shard between two nodes."""
+
+    shard: ShardId
+    source: int | None
+    """None if the shard gains a replica."""
+    target: int | None
+    """None if the shard loses a replica."""
+
+    def applied_to(self, nodes: Iterable[int]) -> tuple[int, ...]:
+        """Return the shard's nodes after the move."""
+        return tuple(sorted(node for node in (*nodes, self.target) if node is not None and node != self.source))
+
+
+class _Location(NamedTuple):
+    host: str
+    zone: str
+
+
+class Layout:
+    """The nodes among which replicas are placed, with their hosts and zones.
+
+    Attributes:
+        nodes: The nodes that may keep their replicas. Those of all other nodes must move.
+        available: Those of `nodes` that can also take new replicas now.
+    """
+
+    def __init__(self, labels: Mapping[int, NodeLabels], available: Collection[int]) -> None:
+        """`labels` has an entry for each of `nodes`."""
+        self.nodes = sorted(labels)
+        self.available = [node for node in self.nodes if node in available]
+        hosts = {node: f"host {labels[node].host}" if labels[node].host else f"node {node}" for node in self.nodes}
+        # If the nodes of one host disagree about its zone, the one with the highest ID decides.
+        zones = {hosts[node]: f"zone {labels[node].zone}" for node in self.nodes if labels[node].zone}
+        self._locations = {node: _Location(host, zones.get(host, host)) for node, host in hosts.items()}
+        self._hosts_per_zone = Counter(location.zone for location in set(self._locations.values()))
+
+    def zone_limit(self, replica_count: int) -> int:
+        """Return how many of a shard's replicas one zone may hold: a minority, or else as few as possible."""
+        limit = _minority(replica_count)
+        while limit < replica_count and sum(min(limit, n) for n in self._hosts_per_zone.values()) < replica_count:
+            limit += 1
+        return limit
+
+    def conflict(self, nodes: Iterable[int], node: int, zone_limit: int) -> str | None:
+        """Return why `node` cannot hold a replica of a shard whose other replicas are on `nodes`, or None."""
+        host, zone = self._locations[node]
+        others = [self._locations[other] for other in nodes if other in self._locations]
+        if any(other.host == host for other in others):
+            return f"replicas must be on different hosts, and {host} already has one"
+        if sum(other.zone == zone for other in others) >= zone_limit:
+            return f"replicas must be spread over the zones, and {zone} already has its limit of {zone_limit}"
+        return None
+
+    def fill(self, nodes: Sequence[int], candidates: Iterable[int], count: int, zone_limit: int) -> list[int]:
+        """Return `nodes` extended by the first candidates that fit, up to a total of `count`."""
+        chosen = [*nodes]
+        for node in candidates:
+            if len(chosen) < count and self.conflict(chosen, node, zone_limit) is None:
+                chosen.append(node)
+        return chosen
+
+    def check(self, replica_count: int) -> None:
+        """Raise `PlacementError` unless a shard with this many replicas can follow rules 1 and 2."""
+        host_count, zone_count = self._hosts_per_zone.total(), len(self._hosts_per_zone)
+        if len(self.nodes) < replica_count:
+            raise PlacementError(
+                f"{replica_count} replicas per shard need {replica_count} nodes, but only {len(self.nodes)} can hold "
+                "one: add nodes, or use fewer replicas"
+            )
+        if host_count < replica_count:
+            raise PlacementError(
+                f"the {replica_count} replicas of a shard must be on different hosts, but the nodes are on only "
+                f"{host_count}: add a node on another host, correct the `host` settings, or use fewer replicas"
+            )
+        if zone_count >= 3 and self.zone_limit(replica_count) > _minority(replica_count):
+            sizes = ", ".join(f"{count} in {zone}" for zone, count in sorted(self._hosts_per_zone.items()))
+            raise PlacementError(
+                f"a shard must survive the loss of one zone, so a zone may hold at most {_minority(replica_count)} of "
+                f"its {replica_count} replicas, but there are too few hosts for that ({sizes}): add hosts or zones, "
+                "or use another number of replicas"
+            )
+
+
+def place_new_shards(layout: Layout, placement: Placement, shards: Iterable[ShardId], count: int) -> Placement:
+    """Return the nodes for the `count` replicas of each new shard. Raises `PlacementError`."""
+    layout.check(count)
+    loads, zone_limit = _count_replicas(placement), layout.zone_limit(count)
+    shared: Counter[tuple[int, int]] = Counter()
+    placed: dict[ShardId, Sequence[int]] = {}
+    for shard in shards:
+        nodes: list[int] = []
+        for size in range(1, count + 1):
+            # Vary the combinations, so that many nodes share the work of a node that fails.
+            ranks = sorted((loads[n], sum(shared[n, other] for other in nodes), n) for n in layout.available)
+            nodes = layout.fill(nodes, [node for *_, node in ranks], size, zone_limit)
+        if len(nodes) < count:
+            unavailable = ", ".join(str(node) for node in layout.nodes if node not in layout.available)
+            raise PlacementError(
+                f"{count} replicas per shard on different hosts and zones need some of the nodes {unavailable}, which "
+                "are down, full or still joining: try again when they are available"
+            )
+        loads.update(nodes)
+        shared.update((node, other) for node in nodes for other in nodes)
+        placed[shard] = tuple(sorted(nodes))
+    for move in _balance(layout, {**placed}, loads, zone_limit, layout.available):
+        placed[move.shard] = move.applied_to(placed[move.shard])
+    return placed
+
+
+def plan_moves(
+    layout: Layout, placement: Placement, replica_count: int, receivers: Collection[int], fixed: Collection[ShardId]
+) -> Iterator[ReplicaMove]:
+    """Yield the moves that restore the rules, in order. A replica that has nowhere to go stays where it is.
+
+    Args:
+        layout: The nodes.
+        placement: The current placement.
+        replica_count: The number of replicas that each shard should have.
+        receivers: The nodes to which replicas may move merely for the sake of balance.
+        fixed: The shards that must not move merely for the sake of balance.
+    """
+    loads, zone_limit = _count_replicas(placement), layout.zone_limit(replica_count)
+    movable = {}
+    for shard, nodes in placement.items():
+        for move in _repair(layout, shard, nodes, loads, replica_count, zone_limit):
+            nodes = _record(move, nodes, loads)
+            yield move
+        if shard not in fixed:
+            movable[shard] = nodes
+    yield from _balance(layout, movable, loads, zone_limit, [node for node in layout.available if node in receivers])
+
+
+def _repair(
+    layout: Layout, shard: ShardId, nodes: Sequence[int], loads: Counter[int], count: int, zone_limit: int
+) -> list[ReplicaMove]:
+    """Return the moves that give one shard the right number of replicas, on nodes that follow rules 1 and 2."""
+    by_preference = sorted(layout.nodes, key=lambda node: (node not in layout.available, loads[node], node))
+    kept = layout.fill([], [node for node in by_preference if node in nodes], count, zone_limit)
+    candidates = [node for node in by_preference if node in layout.available and node not in nodes]
+    targets = layout.fill(kept, candidates, count, zone_limit)[len(kept) :]
+    sources = sorted((node for node in nodes if node not in kept), key=lambda node: node in layout.nodes)
+    moves = []
+    for target in targets:
+        # Replace the replica on the target's own host first, so that no step puts two replicas there.
+        source = min(sources, key=lambda node: layout.conflict([node], target, count + 1) is None, default=None)
+        sources = [node for node in sources if node != source]
+        moves.append(ReplicaMove(shard, source, target))
+    return moves + [ReplicaMove(shard, source, None) for source in sources[: max(0, len(nodes) - count)]]
+
+
+def _balance(
+    layout: Layout, movable: dict[ShardId, Sequence[int]], loads: Counter[int], zone_limit: int, targets: Sequence[int]
+) -> Iterator[ReplicaMove]:
+    """Yield moves from fuller to emptier nodes. Each lowers the sum of the squared loads, so they come to an end."""
+    fits: dict[tuple[Sequence[int], int, int], bool] = {}  # Many shards have the same nodes.
+
+    def find_move() -> ReplicaMove | None:
+        pairs = [(loads[target] - loads[source], source, target) for source in layout.nodes for target in targets]
+        for _, source, target in sorted(pair for pair in pairs if pair[0] <= -2):
+            for shard, nodes in movable.items():
+                if source in nodes and target not in nodes:
+                    key = tuple(nodes), source, target
+                    if key not in fits:
+                        fits[key] = layout.conflict({*nodes} - {source}, target, zone_limit) is None
+                    if fits[key]:
+                        return ReplicaMove(shard, source, target)
+        return None
+
+    while (move := find_move()) is not None:
+        movable[move.shard] = _record(move, movable[move.shard], loads)
+        yield move
+
+
+def _record(move: ReplicaMove, nodes: Sequence[int], loads: Counter[int]) -> tuple[int, ...]:
+    """Update `loads` for a move, and return the shard's new nodes."""
+    moved = move.applied_to(nodes)
+    loads.subtract(nodes)
+    loads.update(moved)
+    return moved
+
+
+def _count_replicas(placement: Placement) -> Counter[int]:
+    return Counter(node for nodes in placement.values() for node in nodes)
+
+
+def _minority(replica_count: int) -> int:
+    """Return how many replicas a shard can lose without losing its quorum, but at least 1."""
+    return max(1, (replica_count - 1) // 2)

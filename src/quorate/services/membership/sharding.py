@@ -1,0 +1,310 @@
+"""The part of the cluster store that records the shards of the sharded service, and the state of their placement.
+
+Each shard is a group with an explicit replica set. The store only checks that a command is valid. Choosing nodes
+depends on which of them are alive, so the submitter does that with `placement`, and names the versions that it planned
+with. A plan for other versions is rejected as stale.
+
+A replica moves in a single change of its replica set. The group adds the new replica as a learner, waits until it has
+caught up, and only then replaces the old one by joint consensus. Both keep their data until the group has reported the
+result, so a move can be redirected or reverted at any time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final, Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from quorate.runtime.format_version import SHARDING_FORMAT
+from quorate.services.common.shard_map import FIRST_SHARD, MAX_SHARDS, ShardId, ShardMap, balanced_ranges
+from quorate.services.membership.commands import (
+    Drain,
+    FinishSlotMove,
+    InvalidChangeError,
+    MarkBalanced,
+    Member,
+    NodeLabels,
+    PlaceShard,
+    Rebalance,
+    SetLabels,
+    SetLeaderZone,
+    StartReshard,
+)
+from quorate.services.membership.directory import MAX_GROUPS, GroupDirectory, ReplicaSet
+
+DEFAULT_REPLICA_COUNT: Final = 3
+STALE_PLAN: Final = "the plan is stale, because the shards or their replicas have changed in the meantime; try again"
+NOT_SHARDED: Final = "the cluster is not sharded: run `quorate shard reshard` first"
+
+
+class ShardingState(msgspec.Struct, frozen=True, array_like=True):
+    """The slot map, the node labels and the placement policy. Every change creates a new instance."""
+
+    version: int = 0
+    """Increases with every change. While it is 0, the state is left out of snapshots."""
+    labels: dict[int, NodeLabels] = {}
+    shard_map: ShardMap | None = None
+    """None until the first reshard."""
+    next_shard: ShardId = FIRST_SHARD + 1
+    reshard_slot_count: int = 0
+    """The number of slots that the last reshard had to move."""
+    replica_count: int = DEFAULT_REPLICA_COUNT
+    """The number of replicas that each shard should have. Shards of a smaller cluster gain replicas as it grows."""
+    leader_zone: str = ""
+    """The zone in which leaders are kept, or empty to spread them over all nodes."""
+    draining: tuple[int, ...] = ()
+    """The nodes that must give up all their replicas."""
+    balanced: tuple[int, ...] = ()
+    """The nodes that have received their share. Replicas move for the sake of balance only to the other nodes."""
+    pinned: tuple[ShardId, ...] = ()
+    """The shards that an operator has moved since the last `Rebalance`. They do not move for the sake of balance."""
+
+
+class Cluster(Protocol):
+    """The parts of `ClusterStore` that the sharding commands use. Its methods document themselves there."""
+
+    cluster_format: int
+    members: dict[int, Member]
+    directory: GroupDirectory
+    sharding: ShardingState
+
+    @property
+    def voters(self) -> list[int]: ...
+
+    def require_member(self, node: int) -> Member: ...
+
+    def check_no_pending_change(self) -> None: ...
+
+    def check_replica_nodes(self, nodes: Sequence[int], current: Sequence[int]) -> tuple[int, ...]: ...
+
+    def add_group(self, service: str, protocol: str, nodes: tuple[int, ...] | None) -> int: ...
+
+    def remove_group(self, group: int) -> None: ...
+
+    def change_replica_set(self, group: int, nodes: Iterable[int]) -> None: ...
+
+
+def replica_sets(cluster: Cluster) -> dict[ShardId, ReplicaSet]:
+    """Return the replica set of each shard. An unsharded cluster has none."""
+    shard_map, by_group = cluster.sharding.shard_map, cluster.directory.replica_sets()
+    groups = {} if shard_map is None else shard_map.groups
+    return {shard: by_group[group] for shard, group in groups.items() if group in by_group}
+
+
+def shards_on(cluster: Cluster, node: int) -> list[ShardId]:
+    """Return the shards that have a replica on the node, including incoming and outgoing ones."""
+    return [shard for shard, replica_set in replica_sets(cluster).items() if node in replica_set.replica_ids]
+
+
+def remaining_slot_count(shard_map: ShardMap) -> int:
+    """Return the number of slots that the reshard in progress has yet to move."""
+    return sum(move.end - move.start for move in shard_map.pending_moves())
+
+
+def check_reshard(cluster: Cluster, service: str, shard_count: int) -> ShardMap:
+    """Return the map from which a reshard would start. Raises `InvalidChangeError` if none can start now."""
+    if not 1 <= shard_count <= MAX_SHARDS:
+        raise InvalidChangeError(f"the number of shards must be from 1 to {MAX_SHARDS}, not {shard_count}")
+    records, state = cluster.directory.groups_of(service), cluster.sharding
+    if not cluster.directory.version:
+        raise InvalidChangeError("the cluster is still starting: try again in a moment")
+    if not records or records[0].group == 0:
+        raise InvalidChangeError(f"the service {service[:40]} is not enabled: see `quorate service enable`")
+    shard_map = state.shard_map or ShardMap({FIRST_SHARD: records[0].group})
+    if shard_map.groups[FIRST_SHARD] != records[0].group:
+        raise InvalidChangeError(f"only one service can be sharded, and it is not {service}")
+    if shard_map.target:
+        raise InvalidChangeError(
+            f"a reshard to {len({slots.shard for slots in shard_map.target})} shards is already in progress, with "
+            f"{remaining_slot_count(shard_map)} of {state.reshard_slot_count} slots left to move: follow it with "
+            "`quorate shard list`, and try again when it has finished"
+        )
+    if ":" in records[0].protocol:
+        raise InvalidChangeError(f"the protocol {records[0].protocol} has fixed quorum sizes, so it cannot be sharded")
+    # A pending change may have promoted a node that never arrives, without which a shard might have no quorum.
+    cluster.check_no_pending_change()
+    return shard_map
+
+
+class ShardingCommands:
+    """Applies the sharding commands to a cluster store. Each checks everything before it changes anything."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+
+    # --- slots -------------------------------------------------------------------------------
+
+    def start_reshard(self, command: StartReshard) -> None:
+        cluster = self._cluster
+        check_format(cluster.cluster_format)
+        shard_map, state = check_reshard(cluster, command.service, command.shard_count), cluster.sharding
+        if (command.map_version, command.directory_version) != (shard_map.version, cluster.directory.version):
+            raise InvalidChangeError(STALE_PLAN)
+        first = cluster.directory.groups[shard_map.groups[FIRST_SHARD]]
+        added = range(state.next_shard, state.next_shard + command.shard_count - len(shard_map.groups))
+        unplaced = [*([FIRST_SHARD] if first.replica_set is None else []), *added]
+        if sorted(command.placements) != unplaced:
+            raise InvalidChangeError(f"the plan must place the shards {unplaced}, not {sorted(command.placements)}")
+        if command.replica_count < 1:
+            raise InvalidChangeError(f"a shard needs at least one replica, not {command.replica_count}")
+        if len(cluster.directory.groups) + len(added) > MAX_GROUPS:
+            raise InvalidChangeError(f"the cluster would have more than {MAX_GROUPS} groups, which is the maximum")
+        placements = {shard: self._check_nodes(command.placements[shard], ()) for shard in unplaced}
+        if first.replica_set is None:
+            # Every member holds a replica with the ID 0 so far, and keeps it until the group has left it behind.
+            everywhere = tuple(sorted(cluster.members))
+            replica_set = ReplicaSet(everywhere, dict.fromkeys(everywhere, 0))
+            cluster.directory = cluster.directory.with_record(replace(first, replica_set=replica_set))
+            cluster.change_replica_set(first.group, placements[FIRST_SHARD])
+        groups = shard_map.groups | {
+            shard: cluster.add_group(first.service, first.protocol, placements[shard]) for shard in added
+        }
+        target = balanced_ranges(shard_map.ranges, [*groups][: command.shard_count])
+        shard_map = ShardMap(
+            groups, shard_map.version + 1, shard_map.ranges, () if target == shard_map.ranges else target
+        )
+        self._update(
+            shard_map=shard_map,
+            next_shard=state.next_shard + len(added),
+            reshard_slot_count=remaining_slot_count(shard_map),
+            replica_count=command.replica_count,
+            balanced=tuple(cluster.voters) if state.shard_map is None else state.balanced,
+        )
+
+    def finish_slot_move(self, command: FinishSlotMove) -> None:
+        shard_map, move = self._require_map(), command.move
+        if move.version <= shard_map.version:
+            return
+        expected = shard_map.next_move()
+        if expected is None or replace(move, end=expected.end) != expected or not move.start < move.end <= expected.end:
+            raise InvalidChangeError(f"{move} does not begin the slot map's next move, which is {expected}")
+        shard_map = shard_map.with_move(move)
+        if move.source == FIRST_SHARD or shard_map.slot_counts()[move.source]:
+            self._update(shard_map=shard_map)
+            return
+        # A shard releases a slot only once it has no locks, so no transaction can still need this group.
+        self._cluster.remove_group(shard_map.groups[move.source])
+        groups = {shard: group for shard, group in shard_map.groups.items() if shard != move.source}
+        self._update(
+            shard_map=replace(shard_map, groups=groups),
+            pinned=_without(self._cluster.sharding.pinned, move.source),
+            balanced=(),
+        )
+
+    # --- replicas ----------------------------------------------------------------------------
+
+    def place_shard(self, command: PlaceShard) -> None:
+        cluster, shard_map = self._cluster, self._require_map()
+        current = replica_sets(cluster).get(command.shard)
+        if current is None or command.directory_version != cluster.directory.version:
+            raise InvalidChangeError(STALE_PLAN)
+        nodes = self._check_nodes(command.nodes, [*current.replica_ids])
+        cluster.change_replica_set(shard_map.groups[command.shard], nodes)
+        if command.is_pinned:
+            self._update(pinned=_with(cluster.sharding.pinned, command.shard))
+
+    def drain(self, command: Drain) -> None:
+        cluster, state, node = self._cluster, self._cluster.sharding, command.node
+        self._require_map()
+        cluster.require_member(node)
+        if not command.is_draining:
+            self._update(draining=_without(state.draining, node))
+            return
+        remaining = [voter for voter in cluster.voters if voter != node and voter not in state.draining]
+        sizes = [len(replica_set.nodes) for replica_set in replica_sets(cluster).values() if node in replica_set.nodes]
+        needed = min(state.replica_count, max(sizes, default=0))
+        if len(remaining) < needed:
+            raise InvalidChangeError(
+                f"too few nodes would remain without node {node}: each shard has {needed} replicas, but only "
+                f"{len(remaining)} other voters can hold one. Add a node first, use `quorate member replace`, or "
+                "lower the number with `quorate shard reshard --replicas`"
+            )
+        self._update(draining=_with(state.draining, node), balanced=_without(state.balanced, node))
+
+    def rebalance(self, command: Rebalance) -> None:
+        self._require_map()
+        self._update(balanced=(), pinned=())
+
+    def mark_balanced(self, command: MarkBalanced) -> None:
+        self._require_map()
+        if command.sharding_version != self._cluster.sharding.version:
+            raise InvalidChangeError(STALE_PLAN)
+        self._update(balanced=tuple(sorted(self._cluster.members.keys() & command.nodes)))
+
+    # --- labels and policy -------------------------------------------------------------------
+
+    def set_labels(self, command: SetLabels) -> None:
+        check_format(self._cluster.cluster_format)
+        if command.incarnation != self._cluster.require_member(command.node).incarnation:
+            raise InvalidChangeError(f"node {command.node} is registered with a different data directory")
+        self._update(labels=dict(sorted((self._cluster.sharding.labels | {command.node: command.labels}).items())))
+
+    def set_leader_zone(self, command: SetLeaderZone) -> None:
+        self._require_map()
+        zones = sorted({labels.zone for labels in self._cluster.sharding.labels.values()} - {""})
+        if command.zone and command.zone not in zones:
+            raise InvalidChangeError(
+                f"no node is in the zone {command.zone[:64]!r}; the zones are: {', '.join(zones) or 'none'}. Set "
+                "`zone` in the configuration of the nodes"
+            )
+        self._update(leader_zone=command.zone)
+
+    # --- consequences of other commands ------------------------------------------------------
+
+    def on_member_replaced(self, old: int, new: int) -> None:
+        """Move all replicas of a member to the one that takes its place."""
+        shard_map = self._cluster.sharding.shard_map
+        for shard, replica_set in replica_sets(self._cluster).items():
+            if shard_map is not None and old in replica_set.nodes:
+                self._cluster.change_replica_set(shard_map.groups[shard], {new, *replica_set.nodes} - {old})
+
+    def on_members_left(self) -> None:
+        """Forget the nodes that are no longer members, because their IDs may be reused."""
+        members, state = self._cluster.members, self._cluster.sharding
+        self._update(
+            labels={node: labels for node, labels in state.labels.items() if node in members},
+            draining=tuple(node for node in state.draining if node in members),
+            balanced=tuple(node for node in state.balanced if node in members),
+        )
+
+    def on_service_dropped(self) -> None:
+        """Forget everything but the labels, because the groups of all shards have been dropped."""
+        state = self._cluster.sharding
+        self._cluster.sharding = ShardingState(state.version + 1, state.labels)
+
+    # --- helpers -----------------------------------------------------------------------------
+
+    def _update(self, **changes: object) -> None:
+        state = self._cluster.sharding
+        if (changed := replace(state, **changes)) != state:
+            self._cluster.sharding = replace(changed, version=state.version + 1)
+
+    def _require_map(self) -> ShardMap:
+        if self._cluster.sharding.shard_map is None:
+            raise InvalidChangeError(NOT_SHARDED)
+        return self._cluster.sharding.shard_map
+
+    def _check_nodes(self, nodes: Sequence[int], current: Sequence[int]) -> tuple[int, ...]:
+        for node in nodes:
+            if node in self._cluster.sharding.draining and node not in current:
+                raise InvalidChangeError(f"node {node} is being drained, so it cannot take a replica")
+        return self._cluster.check_replica_nodes(nodes, current)
+
+
+def check_format(cluster_format: int) -> None:
+    """Raise `InvalidChangeError` if the format does not include sharding."""
+    if cluster_format < SHARDING_FORMAT:
+        raise InvalidChangeError(
+            f"sharding needs format {SHARDING_FORMAT}, which the cluster adopts once every member is connected and "
+            "runs a release that supports it"
+        )
+
+
+def _with(items: Iterable[int], item: int) -> tuple[int, ...]:
+    return tuple(sorted({*items, item}))
+
+
+def _without(items: Iterable[int], item: int) -> tuple[int, ...]:
+    return tuple(other for other in items if other != item)
