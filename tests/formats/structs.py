@@ -13,12 +13,15 @@ from quorate.consensus.paxos import messages as paxos_messages
 from quorate.consensus.raft import messages as raft_messages
 from quorate.consensus.zab import messages as zab_messages
 from quorate.net.peer import handshake, handshake_messages, shared_secret_auth, snapshot_transfer
+from quorate.node import group_manager
 from quorate.node.monitoring import event_log
 from quorate.node.replication import messages as replication_messages
 from quorate.node.replication import snapshot_header
+from quorate.node.sharding import topology
 from quorate.objects.model import reflection as objects_reflection
 from quorate.objects.model import schema as objects_schema
 from quorate.objects.protocol import messages as objects_messages
+from quorate.objects.protocol import session_token
 from quorate.services.common import shard_map
 from quorate.services.etcd.mvcc import key_value as etcd_key_value
 from quorate.services.etcd.store import auth_records
@@ -416,6 +419,11 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     directory.GroupDirectory(version=1, next_group=2, groups={}),
     cluster_store._StateWithDirectory(1, "s2", 3, [], [], {}, {}, directory=directory.GroupDirectory(4)),
     cluster_commands.NodeLabels(host="s1", zone="s2"),
+    session_token.SessionToken(version=1, indexes=((2, 3),)),
+    group_manager._SavedRecord(group=1, service="s2", protocol="s3", shard=4),
+    topology.Topology(
+        directory_version=1, service="s2", shard_map=shard_map.ShardMap({3: 4}), replicas={5: (6,)}, next_shard=7
+    ),
     shard_map.SlotRange(start=1, end=2, shard=3),
     shard_map.SlotMove(version=1, source=2, target=3, start=4, end=5),
     shard_map.ShardMap(groups={1: 2}, version=3, ranges=(shard_map.SlotRange(4, 5, 6),), target=()),

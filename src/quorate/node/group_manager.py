@@ -3,9 +3,13 @@
 After a restart, the cluster store is behind until a leader confirms its log again. The node must neither wait for that
 nor repeat old changes, so it keeps two kinds of metadata in the WAL, where they are ordered with the votes:
 
-- Each replica's `GroupRecord` precedes its first vote. A restart needs nothing else to start the replica.
+- Each replica's `GroupRecord` precedes its first vote, together with its shard ID. A restart needs nothing else to
+  start the replica.
 - The cluster group's metadata is the newest directory version that the node has acted on. Older versions are ignored,
-  because they could delete a replica that has voted, or create one again without its votes.
+  because they could delete a replica that has voted, or create one again without its votes. Once a service is sharded,
+  the metadata is the whole `Topology`, with which the node routes requests until the cluster group has caught up.
+
+A sharded service has a router on every member, with or without a local replica (see `sharding.hosted_router`).
 
 Until a cluster has a directory, its groups are the *seeds*: the services in the configuration.
 """
@@ -16,6 +20,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 
 import msgspec
@@ -38,11 +43,16 @@ from quorate.node.replication.messages import PeerFrameDecoder
 from quorate.node.replication.outbox import Outbox
 from quorate.node.replication.snapshot_header import SnapshotHeader
 from quorate.node.replication.snapshotter import Snapshotter
+from quorate.node.sharding.hosted_router import HostedRouter, RouterEnvironment
+from quorate.node.sharding.topology import Topology, shards_by_group, topology_of
 from quorate.runtime.memory import WRITES, MemoryBudget
-from quorate.services.api import FrontendConfig, Service
+from quorate.services.api import Frontend, FrontendConfig
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.frontends import NoFrontend
 from quorate.services.membership.directory import FIRST_CREATED_GROUP, GroupDirectory, GroupRecord, replica_identity
+from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
+from quorate.services.sharded import AnyService, ShardedService
 from quorate.storage.datadir.metadata import IdentityMismatchError
 from quorate.storage.snapshots import SnapshotInfo
 from quorate.storage.wal.format import DiscardGroup, SaveMetadata
@@ -61,7 +71,7 @@ class HostedService:
 
     group_id: int
     """The ID of the service's group if the cluster is formed with it. The directory assigns the IDs of later groups."""
-    service: Service
+    service: AnyService
     host: str = ""
     port: int = 0
     problem: str = ""
@@ -77,12 +87,19 @@ class ManagedNode(Protocol):
 
     config: NodeConfig
     members: ClusterStore
+    cluster_frontend: ClusterFrontend | None
     memory: MemoryBudget
     snapshotter: Snapshotter
 
     def frontend_config(self, hosted: HostedService) -> FrontendConfig: ...
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]: ...
+
+
+class _SavedRecord(GroupRecord, frozen=True):
+    """The WAL metadata of a replica. For the first shard, only the `GroupRecord` is written, as in earlier releases."""
+
+    shard: ShardId = FIRST_SHARD
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,6 +150,21 @@ class GroupManager:
         self.frame_decoder = PeerFrameDecoder(protocols.values(), host.payload_codec)
         self._saved: dict[int, GroupRecord] = {}
         """The records in the WAL, by group ID. The cluster group has none."""
+        self._shards: dict[int, ShardId] = {}
+        """The shard of each local replica, by group ID. A missing one is the first shard, or is not sharded."""
+        self._topology: Topology | None = None
+        """The newest topology that this node has seen, before or after a restart."""
+        self.routers: dict[int, HostedRouter] = {}
+        """The routers of the sharded services, by the group ID of the first shard."""
+        self._router_environment = RouterEnvironment(
+            self._node_id,
+            environment.random,
+            node.config.timing,
+            host,
+            outbox,
+            admission.addresses,
+            lambda: node.cluster_frontend,
+        )
         self._version = 0
         """The newest directory version that this node has acted on, before or after a restart."""
         self._followed_version = 0
@@ -140,6 +172,7 @@ class GroupManager:
         self._problems: dict[int, tuple[str, str]] = {}
         """The service's name and the reason, for each group that this node cannot serve."""
         self._open_tasks: dict[int, asyncio.Task[None]] = {}
+        self._router_tasks: dict[int, asyncio.Task[None]] = {}
         self._follow_task: asyncio.Task[None] | None = None
         self._durable: asyncio.Future[None] | None = None
         self._is_following = False
@@ -150,26 +183,36 @@ class GroupManager:
         """Load and start the replicas in the data directory. Raises the errors that `Node.start` lists."""
         data_dir = self._data_dir
         with decoding("the list of groups in the WAL"):
-            for group_id, data in data_dir.metadata.items():
-                if group_id == CLUSTER_GROUP:
-                    self._version = msgspec.msgpack.decode(data, type=int)
-                else:
-                    self._saved[group_id] = msgspec.msgpack.decode(data, type=GroupRecord)
+            self._read_metadata()
         [cluster_record] = [record for record in self.seed_records if record.group == CLUSTER_GROUP]
         cluster = await self._load(cluster_record)
+        if not self._version:
+            self._topology = topology_of(self._node.members)  # Disaster recovery leaves only a snapshot.
         records = self._records_at_startup()
         if self._find_service is None and records:
             self._check_fixed_services(records)
         loaded = [await self._load(record) for record in records]
+        await self._find_sharded_service()
         # Modify the data directory only after everything has loaded successfully.
         data_dir.enable_writes()
         if self._version:
             # A crash may have come between discarding a group's log and deleting its snapshots.
             for group_id in data_dir.snapshots.groups() - {*self._saved, *data_dir.recovered, CLUSTER_GROUP}:
                 self._remove_snapshots(group_id)
+        self._add_router_for_topology()
         for replica in (*loaded, cluster):
             if replica is not None:
                 self._run(replica)
+
+    def _read_metadata(self) -> None:
+        for group_id, data in self._data_dir.metadata.items():
+            if group_id != CLUSTER_GROUP:
+                self._saved[group_id] = msgspec.msgpack.decode(data, type=GroupRecord)
+                self._shards[group_id] = msgspec.msgpack.decode(data, type=_SavedRecord).shard
+            elif isinstance(saved := msgspec.msgpack.decode(data, type=int | Topology), Topology):
+                self._version, self._topology = saved.directory_version, saved
+            else:
+                self._version = saved
 
     def _records_at_startup(self) -> list[GroupRecord]:
         """Return the service groups that can start before the cluster group has a leader."""
@@ -181,6 +224,7 @@ class GroupManager:
         if self._version or latest.directory.version:
             # Disaster recovery leaves logs without records, and so does a crash just after the directory was seeded.
             # These entries may be uncommitted, but a group that has a log was certainly created.
+            self._shards = shards_by_group(latest) | self._shards
             known = [latest.directory.groups[group] for group in unsaved if group in latest.directory.groups]
             records = [*self._saved.values(), *(record for record in known if record.replica_id(self._node_id) == 0)]
             return sorted(records, key=lambda record: record.group)
@@ -194,7 +238,8 @@ class GroupManager:
         """Raise `IdentityMismatchError` if an embedded node was given the data directory of another application."""
         configured = {record.service for record in self.seed_records if record.group != CLUSTER_GROUP}
         original = {record.service for record in records if record.group < FIRST_CREATED_GROUP}
-        if not original <= configured <= {record.service for record in records}:
+        enabled = {record.service for record in (*records, self._topology) if record is not None}
+        if not original <= configured <= enabled:
             raise IdentityMismatchError(
                 f"this data directory belongs to a cluster that serves {' and '.join(r.service for r in records)}, "
                 f"but this node runs {' and '.join(sorted(configured))}"
@@ -209,8 +254,13 @@ class GroupManager:
         configured = {record.service for record in self.seed_records}
         groups = [*self._groups.values()]
         for group in groups:
-            if group.service_name in configured:
+            if group.service_name in configured and self._router_of(group) is None:
                 await group.frontend.start()
+        for router in self.routers.values():
+            if router.service_name in configured:
+                await router.start()
+        for router in self.routers.values():
+            self._open_router(router, is_bound=router.service_name in configured)
         for group in groups:
             self._open(group, is_bound=group.service_name in configured)
         self._is_following = True
@@ -224,11 +274,13 @@ class GroupManager:
         if self._follow_task is not None:
             # Do not cancel the task, because it may be closing a frontend.
             await asyncio.wait([self._follow_task])
-        for task in self._open_tasks.values():
+        for task in (*self._open_tasks.values(), *self._router_tasks.values()):
             task.cancel()
         for group in [*self._groups.values()]:
             group.stop()
             await group.frontend.stop()
+        for router in self.routers.values():
+            await router.stop()
 
     # --- queries -----------------------------------------------------------------------------
 
@@ -250,25 +302,48 @@ class GroupManager:
 
     def served(self) -> list[HostedService]:
         """Return the services whose clients this node serves. Until it is a member, these are the seeds."""
-        running = {group.service_name for group in self._groups.values()} or self._services.keys()
+        running = self._running_services() or self._services.keys()
         names = running - self.problems().keys() - {CLUSTER_SERVICE}
         return [hosted for name, hosted in self._services.items() if name in names]
 
     def unserved_groups(self) -> list[ReplicatedGroup]:
         """Return the running groups whose service this node cannot serve."""
-        return [self._groups[group_id] for group_id in self._problems if group_id in self._groups]
+        problems = self.problems()
+        return [group for group in self._groups.values() if group.service_name in problems] if problems else []
+
+    def _running_services(self) -> set[str]:
+        groups = {group.service_name for group in self._groups.values()}
+        return groups | {router.service_name for router in self.routers.values()}
 
     # --- following the directory -------------------------------------------------------------
 
     def on_directory_changed(self) -> None:
-        """Start acting on the applied directory, if it is new."""
+        """Start acting on the applied directory and slot map, if they are new."""
+        if (directory := self._current_directory()) is not None:
+            self._save_version(directory.version, topology_of(self._node.members))
+        for router in self.routers.values():
+            router.on_topology_change()
         if (self._follow_task is None or self._follow_task.done()) and self._new_directory() is not None:
             self._follow_task = self._node.spawn(self._follow_directory(), "follow-directory")
 
+    def _save_version(self, version: int, topology: Topology | None) -> None:
+        """Record a directory version and its topology in the WAL, unless this node has seen them or newer ones."""
+        known = self._topology
+        if version > self._version or (topology is not None and (known is None or topology.version > known.version)):
+            self._version, self._topology = version, topology
+            self._driver.persist(CLUSTER_GROUP, [SaveMetadata(msgspec.msgpack.encode(topology or version))])
+            if topology is not None and (router := self.routers.get(topology.first_group)) is not None:
+                router.set_topology(topology)
+
     def _new_directory(self) -> GroupDirectory | None:
+        directory = self._current_directory()
+        return directory if directory is not None and directory.version > self._followed_version else None
+
+    def _current_directory(self) -> GroupDirectory | None:
+        """Return the applied directory, unless it is older than one that this node has acted on."""
         store = self._node.members
         directory = store.directory
-        if not self._is_following or directory.version <= self._followed_version or directory.version < self._version:
+        if not self._is_following or directory.version < self._version:
             return None
         # A store that does not list this data directory describes a time before it joined or before a recovery.
         member = store.members.get(self._node_id) or store.leaving.get(self._node_id)
@@ -277,16 +352,17 @@ class GroupManager:
     async def _follow_directory(self) -> None:
         """Delete and create replicas until they match the newest directory. Versions in between may be skipped."""
         while (directory := self._new_directory()) is not None:
-            if directory.version > self._version:
-                self._driver.persist(CLUSTER_GROUP, [SaveMetadata(msgspec.msgpack.encode(directory.version))])
-            self._version = self._followed_version = directory.version
+            self._save_version(directory.version, topology_of(self._node.members))
+            self._followed_version = directory.version
+            shards = shards_by_group(self._node.members)
             # Delete first, because a new group may need the same port, or be a later replica of the same group.
             for group_id in sorted({*self._groups, *self._saved, *self._data_dir.recovered}):
                 if self._is_following and self._is_obsolete(group_id, directory):
                     await self._delete(group_id)
+            await self._update_routers(directory)
             for record in directory.groups.values():
                 if self._is_following and record.group != CLUSTER_GROUP and self._is_placed_here(record):
-                    await self._create_or_update(record)
+                    await self._create_or_update(record, shards.get(record.group, FIRST_SHARD))
 
     def _is_placed_here(self, record: GroupRecord) -> bool:
         return record.replica_id(self._node_id) is not None
@@ -298,16 +374,18 @@ class GroupManager:
             return directory.is_dropped(group_id)
         return record.replica_id(self._node_id) != (0 if saved is None else saved.replica_id(self._node_id))
 
-    async def _create_or_update(self, record: GroupRecord) -> None:
+    async def _create_or_update(self, record: GroupRecord, shard: ShardId) -> None:
         if record != self._saved.get(record.group):
-            self._saved[record.group] = record
-            self._driver.persist(record.group, [SaveMetadata(msgspec.msgpack.encode(record))])
+            self._saved[record.group], self._shards[record.group] = record, shard
+            saved = record if shard == FIRST_SHARD else _SavedRecord(**msgspec.structs.asdict(record), shard=shard)
+            self._driver.persist(record.group, [SaveMetadata(msgspec.msgpack.encode(saved))])
         group = self._groups.get(record.group)
         if group is not None:
             self._set_replica_set(group, record)
         elif (replica := await self._load(record)) is not None and self._is_following:
             _log.info("group %d (%s): starting a replica", record.group, record.service)
             self._open(self._run(replica), is_bound=False)
+            self._open_new_routers()
             # Let the other groups run if there are many to create.
             await asyncio.sleep(0)
 
@@ -326,17 +404,15 @@ class GroupManager:
             if tasks:
                 await asyncio.wait(tasks)
             await group.frontend.stop()
-            if all(other.service_name != group.service_name for other in self._groups.values()):
-                # A stopped group never frees what still waits for it: late requests, or watches behind a partial entry.
-                self._node.memory.remove_child(group.service_name)
-                if self._environment.connections is not None:
-                    self._environment.connections.remove(group.service_name)
-                if all(record.service != group.service_name for record in self.seed_records):
-                    # Find it again if it is enabled again, because the operator may have fixed its files by then.
-                    del self._services[group.service_name]
+            for router in self.routers.values():
+                router.stop_waiting_for(group_id)
+            self._divide_limits(group.service_name)
+            self._release_if_unused(group.service_name)
             self._outbox.replica_ids.pop(group_id, None)
-        for by_group in (self._saved, self._problems, self._data_dir.recovered):
+        for by_group in (self._saved, self._shards, self._data_dir.recovered):
             by_group.pop(group_id, None)
+        if group_id not in self.routers:
+            self._problems.pop(group_id, None)
         if not self._is_following:
             return
         self._driver.persist(group_id, [DiscardGroup()])
@@ -348,11 +424,76 @@ class GroupManager:
         if self._data_dir.wal.release_segments():
             self._driver.persist(CLUSTER_GROUP, [])
 
+    def _release_if_unused(self, service: str) -> None:
+        """Free the budgets of a service that has neither a replica nor a router on this node."""
+        if service in self._running_services():
+            return
+        # A stopped group never frees what still waits for it: late requests, or watches behind a partial entry.
+        self._node.memory.remove_child(service)
+        if self._environment.connections is not None:
+            self._environment.connections.remove(service)
+        if all(record.service != service for record in self.seed_records):
+            # Find it again if it is enabled again, because the operator may have fixed its files by then.
+            del self._services[service]
+
     def _remove_snapshots(self, group_id: int) -> None:
         try:
             self._data_dir.snapshots.remove_all(group_id)
         except OSError as error:
             _log.warning("cannot remove the snapshots of group %d until the next start: %s", group_id, error)
+
+    # --- routers -----------------------------------------------------------------------------
+
+    async def _update_routers(self, directory: GroupDirectory) -> None:
+        """Stop the routers of disabled services, and start that of the sharded service, which needs no replica."""
+        for router in [*self.routers.values()]:
+            if self._is_following and directory.is_dropped(router.group_id):
+                task = self._router_tasks.pop(router.group_id)
+                task.cancel()
+                await asyncio.wait([task])
+                await router.stop()
+                del self.routers[router.group_id]
+                self._release_if_unused(router.service_name)
+        self._problems = {group: found for group, found in self._problems.items() if not directory.is_dropped(group)}
+        await self._find_sharded_service()
+        if self._is_following:
+            self._add_router_for_topology()
+            self._open_new_routers()
+
+    async def _find_sharded_service(self) -> None:
+        if (topology := self._topology) is not None and (hosted := await self._find(topology.service)) is not None:
+            self._services[topology.service] = hosted
+
+    def _add_router_for_topology(self) -> None:
+        if (topology := self._topology) is not None and (hosted := self._services.get(topology.service)) is not None:
+            self._add_router(hosted, topology.first_group)
+
+    def _add_router(self, hosted: HostedService, first_group: int) -> None:
+        """Create the router of a sharded service, unless it has one. A service has only one listen address."""
+        service = hosted.service
+        if not isinstance(service, ShardedService):
+            return
+        if hosted.problem:
+            self._report(first_group, service.name, hosted.problem)
+        elif all(router.service_name != service.name for router in self.routers.values()):
+            known = self._topology
+            topology = known if known is not None and known.first_group == first_group else None
+            config = self._node.frontend_config(hosted)
+            self.routers[first_group] = HostedRouter(service, config, first_group, topology, self._router_environment)
+
+    def _router_of(self, group: ReplicatedGroup) -> HostedRouter | None:
+        """Return the router whose slot map lists the group."""
+        routers = self.routers.values()
+        return next((router for router in routers if group.group_id in router.shard_map().groups.values()), None)
+
+    def _open_new_routers(self) -> None:
+        for router in self.routers.values():
+            if router.group_id not in self._router_tasks:
+                self._open_router(router, is_bound=False)
+
+    def _open_router(self, router: HostedRouter, *, is_bound: bool) -> None:
+        opening = self._bind_and_open(router.group_id, router.service_name, router.start, router.open, is_bound)
+        self._router_tasks[router.group_id] = self._node.spawn(opening, f"open-{router.service_name}")
 
     # --- one replica -------------------------------------------------------------------------
 
@@ -367,7 +508,8 @@ class GroupManager:
             self._report(record.group, record.service, UNKNOWN_SERVICE_PROBLEM)
             return None
         self._services[record.service] = hosted
-        store = hosted.service.create_store()
+        service, shard = hosted.service, self._shards.get(record.group, FIRST_SHARD)
+        store = service.create_store(shard) if isinstance(service, ShardedService) else service.create_store()
         recovered = self._data_dir.recovered.get(record.group, RecoveredState())
         check_log(record.service, recovered, resolve_protocol(record.protocol, self._protocols), store)
         index = recovered.compacted.index
@@ -377,8 +519,6 @@ class GroupManager:
     def _run(self, replica: _LoadedReplica) -> ReplicatedGroup:
         """Build a loaded replica's group and frontend, and start driving it."""
         record, hosted = replica.record, replica.hosted
-        # A service has one listen address, so only its oldest group on this node gets a frontend.
-        is_secondary = bool(hosted.host) and any(g.service_name == record.service for g in self._groups.values())
         protocol = resolve_protocol(record.protocol, self._protocols)
         group = ReplicatedGroup(
             record.group,
@@ -393,12 +533,7 @@ class GroupManager:
         )
         if hosted.problem:
             self._report(record.group, record.service, hosted.problem)
-        if hosted.problem or is_secondary:
-            group.attach(NoFrontend())
-        else:
-            config = self._node.frontend_config(hosted)
-            group.proposals.admission.budget = config.memory.for_use(WRITES)
-            group.attach(hosted.service.create_frontend(replica.store, group, config))
+        group.attach(self._create_frontend(hosted, group))
         if replica.snapshot is not None:
             group.on_snapshot_loaded(*replica.snapshot)
         self._set_replica_set(group, record)
@@ -406,10 +541,39 @@ class GroupManager:
         self._groups[record.group] = group
         self.frame_decoder.add_group(record.group, protocol)
         self._driver.add_group(group)
+        self._divide_limits(record.service)
         return group
+
+    def _divide_limits(self, service: str) -> None:
+        """Divide the limits of one group among the service's shards on this node, so that memory does not multiply."""
+        shards = [group for group in self._groups.values() if group.service_name == service and group.shard is not None]
+        for group in shards:
+            group.local_shards = len(shards)
+            group.proposals.set_uncommitted_limit(self._node.config.limits.max_uncommitted_bytes // len(shards))
+
+    def _create_frontend(self, hosted: HostedService, group: ReplicatedGroup) -> Frontend:
+        service = hosted.service
+        if isinstance(service, ShardedService):
+            shard = group.shard = self._shards.get(group.group_id, FIRST_SHARD)
+            if shard == FIRST_SHARD:
+                self._add_router(hosted, group.group_id)
+            if (router := self._router_of(group)) is None:
+                return NoFrontend()  # The shard has been dropped, or this node cannot serve the service.
+            group.proposals.admission.budget = router.config.memory.for_use(WRITES)
+            return router.create_frontend(shard, group)
+        # A service has one listen address, so only its oldest group on this node gets a frontend.
+        if hosted.problem or (hosted.host and service.name in self._running_services()):
+            return NoFrontend()
+        config = self._node.frontend_config(hosted)
+        group.proposals.admission.budget = config.memory.for_use(WRITES)
+        return service.create_frontend(group.store, group, config)
 
     def _replica_config(self, record: GroupRecord) -> ReplicaConfig:
         timing, limits = self._node.config.timing, self._node.config.limits
+        # All groups share one connection to each peer. This window is fixed, so it uses the planned number of shards.
+        known = self._topology
+        shards = max(1, known.count_replicas(self._node_id) if known and known.service == record.service else 1)
+        in_flight_bytes = max(limits.max_in_flight_bytes // shards, limits.max_message_bytes)
         initial = record.initial_configuration
         return ReplicaConfig(
             node_id=self._node_id,
@@ -418,7 +582,7 @@ class GroupManager:
             election_timeout_ms=timing.election_timeout_ms,
             max_election_timeout_ms=timing.longest_election_timeout_ms,
             heartbeat_interval_ms=timing.heartbeat_interval_ms,
-            max_in_flight_bytes=limits.max_in_flight_bytes,
+            max_in_flight_bytes=min(in_flight_bytes, limits.max_in_flight_bytes),
             max_message_bytes=limits.max_message_bytes,
             max_uncommitted_bytes=limits.max_uncommitted_bytes,
             max_log_cache_bytes=limits.max_log_cache_bytes,
@@ -432,19 +596,33 @@ class GroupManager:
 
     def _open(self, group: ReplicatedGroup, *, is_bound: bool) -> None:
         """Bind the group's port in the background if necessary, and serve clients once the group has caught up."""
+        if group.group_id in self._problems:
+            return
+        if (router := self._router_of(group)) is not None:
+            opening = router.open_shard(group)
+        else:
+            open_group = partial(group.open, self._node.config.timing.longest_election_timeout_ms)
+            opening = self._bind_and_open(
+                group.group_id, group.service_name, group.frontend.start, open_group, is_bound
+            )
+        self._open_tasks[group.group_id] = self._node.spawn(opening, f"open-{group.service_name}")
 
-        async def bind_and_open() -> None:
-            try:
-                if not is_bound:
-                    await group.frontend.start()
-                await group.open(self._node.config.timing.longest_election_timeout_ms)
-            except OSError as error:
-                if is_bound:
-                    raise  # A configured service that fails at startup stops the node, as in `open_frontends`.
-                self._report(group.group_id, group.service_name, f"{error}; fix that and restart this node")
-
-        if group.group_id not in self._problems:
-            self._open_tasks[group.group_id] = self._node.spawn(bind_and_open(), f"open-{group.service_name}")
+    async def _bind_and_open(
+        self,
+        group_id: int,
+        service: str,
+        bind: Callable[[], Awaitable[None]],
+        open_listener: Callable[[], Awaitable[None]],
+        is_bound: bool,
+    ) -> None:
+        try:
+            if not is_bound:
+                await bind()
+            await open_listener()
+        except OSError as error:
+            if is_bound:
+                raise  # A configured service that fails at startup stops the node, as in `open_frontends`.
+            self._report(group_id, service, f"{error}; fix that and restart this node")
 
     def _report(self, group_id: int, service: str, problem: str) -> None:
         if self.problems().get(service) != problem:

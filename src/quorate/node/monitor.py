@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Sequence
 
@@ -19,6 +20,7 @@ from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.monitoring.stall_detector import StallCause, StallDetector, TransferAdvice
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.leader_transfer import LeaderTransfer
+from quorate.node.sharding.hosted_router import HostedRouter
 
 _log = logging.getLogger(__name__)
 
@@ -45,10 +47,10 @@ class NodeMonitor:
         """The request counts of the last sample. A sleeping group keeps its count."""
         self._is_transferring = False
 
-    def on_leadership_change(self, service: str, before: Leadership, after: Leadership) -> None:
+    def on_leadership_change(self, name: str, before: Leadership, after: Leadership) -> None:
         """Record a change in a group's leadership (see `GroupHost.on_leadership_change`)."""
-        self.metrics.on_leadership_changed(service, before, after)
-        self.event_log.on_leadership_changed(service, self._node, after)
+        self.metrics.on_leadership_changed(name, before, after)
+        self.event_log.on_leadership_changed(name, self._node, after)
         if after.role is Role.LEADER and before.role is not Role.LEADER:
             self.stall_detector.on_leadership_gained(self._now_ms())
 
@@ -77,16 +79,16 @@ class NodeMonitor:
         leadership = group.leadership
         if leadership.leader is not None:
             self.event_log.record(
-                EVENT_LEADERSHIP_TRANSFERRED, group.service_name, leadership.leader, leadership.term, reason=reason
+                EVENT_LEADERSHIP_TRANSFERRED, group.name, leadership.leader, leadership.term, reason=reason
             )
 
-    def record_sample(self, now_ms: int, groups: Sequence[ReplicatedGroup]) -> None:
+    def record_sample(self, now_ms: int, groups: Sequence[ReplicatedGroup], routers: Sequence[HostedRouter]) -> None:
         """Add a sample to the event log if one is due, and record an event if the disk was dangerously slow."""
         if now_ms >= self._next_sample_ms:
             self._next_sample_ms = now_ms + SAMPLE_INTERVAL_MS
-            requests = self._requests = self._requests | {
-                group.service_name: group.frontend.stats().get("requests", 0) for group in groups
-            }
+            stats = {group.service_name: group.frontend.stats() for group in groups if group.shard is None}
+            stats |= {hosted.service_name: hosted.router.stats() for hosted in routers}
+            requests = self._requests = self._requests | {name: stats[name].get("requests", 0) for name in stats}
             fsyncs = self.metrics.wal_fsync
             self.event_log.samples.append(LoadSample(self._wall_ms(), requests, fsyncs.count, fsyncs.sum_s))
             longest_ms, self.stall_detector.longest_sync_ms = self.stall_detector.longest_sync_ms, 0.0
@@ -98,8 +100,9 @@ class NodeMonitor:
     ) -> None:
         """Transfer the leadership of each group, as advised by `tick`."""
         try:
-            for group in led_groups:
-                await leader_transfer.transfer(group, advice.cause.value, advice.message)
+            await asyncio.gather(
+                *(leader_transfer.transfer(group, advice.cause.value, advice.message) for group in led_groups)
+            )
         finally:
             self._is_transferring = False
             self.stall_detector.on_transfer_attempted(self._now_ms())

@@ -66,6 +66,7 @@ from quorate.node.replication.messages import (
     NodeHeartbeat,
     OpenedEnvelope,
     PayloadCodec,
+    ServiceMessage,
     ServiceQuery,
     ServiceReport,
     Sleep,
@@ -81,6 +82,7 @@ from quorate.node.replication.snapshotter import CorruptDataError, Snapshotter
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.context import SecurityContext
 from quorate.node.sharding.decisions import NodeHealth
+from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.node.sharding.operations import ShardOperations
 from quorate.runtime.memory import MemoryBudget
 from quorate.runtime.scheduler import Scheduler
@@ -181,7 +183,7 @@ class Node:
         self._quiescence = Quiescence(config.timing, self._links, lambda: self._host)
         driver = self._driver = self._build_driver(outbox)
         self._groups: dict[int, ReplicatedGroup] = {}
-        self._disk_tracker = DiskFullTracker(self._wal, self._links, self._driver.schedule)
+        self._disk_tracker = DiskFullTracker(self._wal, self._links, self._groups, driver.schedule)
         self._host = _NodeGroupHost(self, data_dir, driver, outbox, self._disk_tracker, self._monitor, environment)
         self.cluster_frontend: ClusterFrontend | None = None
         """Accepts membership changes. None until this node belongs to a cluster."""
@@ -219,7 +221,7 @@ class Node:
             include_process_metrics=self._environment.process_id != 0,
         )
         node_info = {"node": self.config.node, "cluster": self.config.cluster, "version": __version__}
-        console = Console(authorizer, self.status_stream, self.groups, node_info, self._now_ms, audit)
+        console = Console(authorizer, self.status_stream, self.groups, self.routers, node_info, self._now_ms, audit)
         routes = {
             **read_only_routes(self.status, CachedResponse(metrics.render, self._now_ms)),
             **self.operations.routes(),
@@ -451,9 +453,9 @@ class Node:
         # The timeout is short because no successor is available when all nodes stop at the same time.
         await asyncio.gather(
             *(
-                self.leader_transfer.transfer(group, reason_label, reason, timeout_ms=SHUTDOWN_TRANSFER_TIMEOUT_MS)
+                self.leader_transfer.give_up(group, reason_label, reason, SHUTDOWN_TRANSFER_TIMEOUT_MS)
                 for group in multi_voter_groups
-                if group.is_ready_leader()
+                if group.leadership.role is Role.LEADER or group.is_transferring
             )
         )
 
@@ -465,6 +467,8 @@ class Node:
             groups = self._quiescence.tick(now_ms)
             for group in groups:
                 group.tick(now_ms)
+            for router in self.routers():
+                router.tick(now_ms)
             if now_ms >= self._next_link_update_ms:
                 self._next_link_update_ms = now_ms + LINK_UPDATE_INTERVAL_MS
                 self.peer_status.update_links()
@@ -476,7 +480,7 @@ class Node:
                 self._service_operations.tick(now_ms)
                 self.peer_status.tick(now_ms)
                 self._check_stalls(now_ms, groups)
-                self._monitor.record_sample(now_ms, groups)
+                self._monitor.record_sample(now_ms, groups, self.routers())
             self.snapshotter.tick(now_ms, groups)
             if self._disk_tracker.tick(now_ms):
                 for group in self._groups.values():
@@ -590,6 +594,9 @@ class Node:
 
     def _receive(self, peer: int, incarnation: str, group_id: int, message: Message) -> None:
         """Route one peer message to its group's replica or to a node-level handler."""
+        if type(message) is ServiceMessage and (router := self._group_manager.routers.get(group_id)) is not None:
+            router.receive(peer, message.content)
+            return
         group = self._groups.get(group_id)
         if group is not None and (group.replica_set is not None or type(message) is OpenedEnvelope):
             envelope = message if type(message) is OpenedEnvelope else OpenedEnvelope(0, 0, message)
@@ -645,12 +652,13 @@ class Node:
 
     def on_connected(self, peer: int) -> None:
         self._monitor.event_log.on_peer_connected(peer)
-        self._quiescence.wake_all()
+        self._quiescence.wake_groups_on(peer)
         self._driver.schedule()
+        self._notify_routers()
 
     def on_accepted(self, peer: int) -> None:
         """Update the outgoing links after an incoming peer connection has been admitted."""
-        self._quiescence.wake_all()
+        self._quiescence.wake_groups_on(peer)
         self.peer_status.update_links()
 
     def on_disconnected(self, peer: int, direction: Direction) -> None:
@@ -670,10 +678,16 @@ class Node:
                 group.on_peer_lost(peer, direction)
                 # When a connection is replaced (`is_renewal`), a leader must resend messages that may have been
                 # dropped, but a follower has not lost its leader.
-                if not is_renewal or group.leadership.role is Role.LEADER:
+                if (not is_renewal or group.leadership.role is Role.LEADER) and group.has_replica_on(peer):
                     self._driver.step(group_id, PeerDisconnected(peer))
         except Exception as error:
             self._fail(error)
+        self._notify_routers()
+
+    def _notify_routers(self) -> None:
+        """Tell the routers that a connection has changed, once the link has updated its state."""
+        for router in self.routers():
+            self._loop.call_soon(router.on_topology_change)
 
     def on_peer_error(self, peer: int) -> None:
         self._monitor.metrics.peer_failures["link"] += 1
@@ -701,6 +715,10 @@ class Node:
     def groups(self) -> list[ReplicatedGroup]:
         """Return the consensus groups by ID, with the cluster group last. A non-member has none."""
         return sorted(self._groups.values(), key=lambda group: (group.group_id == CLUSTER_GROUP, group.group_id))
+
+    def routers(self) -> list[HostedRouter]:
+        """Return the routers of the sharded services."""
+        return [*self._group_manager.routers.values()]
 
     def served(self) -> list[HostedService]:
         """Return the services whose clients this node serves."""
@@ -758,6 +776,12 @@ class Node:
         """Return the status document that `GET /status` serves (see docs/reference/admin-api.md)."""
         config, directory = self.config, self.members.directory
         groups = [group.describe() for group in self.groups()]
+        routers = [router.describe() for router in self.routers()]
+        for router in routers:
+            for group in groups:
+                if group["group"] == router["group"] and not router["map_version"]:
+                    # Until a service is sharded, its only group reports all of its statistics, as in any service.
+                    group["frontend"] = group["frontend"] | router["frontend"]
         # The top-level role, leader and term are those of the first service's group.
         first_group: Mapping[str, Any] = groups[0] if groups else {}
         return {
@@ -772,6 +796,7 @@ class Node:
             "protocol_state": first_group.get("protocol_state", {}),
             "members": self._admission.describe_members(self.peer_status.connected_nodes()),
             "groups": groups,
+            "routers": routers,
             "service_problems": self._group_manager.problems(),
             **self._driver.describe(),
             "directory": {

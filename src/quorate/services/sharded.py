@@ -77,7 +77,11 @@ class Router(Protocol):
     """
 
     def create_frontend(self, shard: ShardId, store: Any, group: Group) -> Frontend:
-        """Return the frontend for a replica that is starting on this node. Its `stop` detaches it from the router."""
+        """Return the frontend for a replica that is starting on this node. Its `stop` detaches it from the router.
+
+        This may precede `start`, but the frontend starts after the router and stops before it. The listener of a
+        sharded cluster may open before a frontend that is still catching up.
+        """
         ...
 
     async def start(self) -> None:
@@ -101,7 +105,7 @@ class Router(Protocol):
         ...
 
     def tick(self, now_ms: int) -> None:
-        """Run periodic work. The node calls this about every 50 ms, and less often while the whole node is idle."""
+        """Run periodic work. The node calls this about every 50 ms, and less often while `is_idle` is true."""
         ...
 
     def is_idle(self) -> bool:

@@ -155,11 +155,28 @@ class GroupStatus(msgspec.Struct, frozen=True):
     """Statistics about the service's clients on this node."""
     serving: bool = True
     """Whether the node is serving clients."""
+    shard: int | None = None
+    name: str = ""
+    """The service's name, or for example `objects/3` for one of its shards. Empty if the node is too old."""
 
     def term_name_and_value(self) -> tuple[str, str]:
         """Return the protocol's name for a term and the current value, such as `("term", "7")`."""
         name, _, value = (self.term_label or f"term {self.term}").partition(" ")
         return name, value
+
+
+class RouterStatus(msgspec.Struct, frozen=True):
+    """One node's router of a service that can be sharded, as its admin API reports it to the CLI."""
+
+    service: str
+    group: int
+    """The group of the first shard."""
+    serving: bool
+    map_version: int
+    """This is 0 if the service has never been resharded."""
+    shards: Mapping[str, int]
+    """The group of each shard, by shard ID."""
+    frontend: Mapping[str, Any]
 
 
 class NodeStatus(msgspec.Struct, frozen=True):
@@ -178,6 +195,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
     members: tuple[MemberStatus, ...]
     groups: tuple[GroupStatus, ...]
     """The service groups, followed by the cluster group. Empty while the node is forming or joining."""
+    routers: tuple[RouterStatus, ...] = ()
     cluster_id: str | None = None
     state: str = "member"
     """One of "forming", "joining" and "member"."""
@@ -197,6 +215,15 @@ class NodeStatus(msgspec.Struct, frozen=True):
     """Maps each listener to the SHA-256 fingerprints of the CAs that it trusts."""
     certificate_expiry_s: Mapping[str, float] = {}
     """Maps each listener to the expiry time of its certificate, in Unix time."""
+
+    def services(self) -> list[str]:
+        """Return the names of the groups' services and of those that the node only routes."""
+        return [*dict.fromkeys(part.service for parts in (self.groups, self.routers) for part in parts)]
+
+    def code_hash(self) -> int | None:
+        """Return the hash of the node's object classes, 0 if they are not loaded, or None if it serves no objects."""
+        frontends = [router.frontend for router in self.routers] + [group.frontend for group in self.groups]
+        return next((frontend["code_hash"] for frontend in frontends if "code_hash" in frontend), None)
 
 
 class StatusResponse(msgspec.Struct, frozen=True):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 
 from quorate.cli.common.admin_client import (
     AccessDeniedError,
@@ -60,7 +62,7 @@ class Leadership:
     """The term in the protocol's own terminology, such as `("term", "7")`."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ClusterView:
     """The statuses that the CLI collected from all members, used to find leaders, partitions and divergence."""
 
@@ -76,21 +78,39 @@ class ClusterView:
     def group_ids(self) -> list[int]:
         """Return the IDs of all groups that any node reports, with the cluster group last.
 
-        A dropped group is omitted even if a lagging node still runs it.
+        A dropped group is omitted even if a lagging node still runs it. A shard is included even if no node that holds
+        it has responded.
         """
-        statuses = self.statuses()
-        reported = {group.group for status in statuses for group in status.groups}
-        group_ids = {group for group in reported if not any(status.directory.is_dropped(group) for status in statuses)}
-        return sorted(group_ids, key=lambda group: (group == CLUSTER_GROUP, group))
+        return [*self.group_names]
 
-    def services(self) -> dict[int, str]:
-        """Return the service name of each group that any node reports, with the cluster group last."""
-        names = {group.group: group.service for status in self.statuses() for group in status.groups}
-        return {group: names[group] for group in self.group_ids()}
+    @cached_property
+    def group_names(self) -> dict[int, str]:
+        """The name of each group in `group_ids`: that of its service, or for example `objects/3` for a shard."""
+        statuses = self.statuses()
+        names = {group.group: group.service for status in statuses for group in status.groups}
+        for status in statuses:
+            names |= {group.group: group.name for group in status.groups if shard_of(group.name) is not None}
+            for router in status.routers:
+                if router.map_version:
+                    names |= {group: f"{router.service}/{shard}" for shard, group in router.shards.items()}
+        group_ids = {group for group in names if not any(status.directory.is_dropped(group) for status in statuses)}
+        return {group: names[group] for group in sorted(group_ids, key=lambda group: (group == CLUSTER_GROUP, group))}
 
     def leaders(self) -> dict[str, Leadership | None]:
-        """Return the leader of each client-facing service. The result is empty while the cluster is forming."""
-        return {service: self.leadership(group) for group, service in self.services().items() if group != CLUSTER_GROUP}
+        """Return the leader of each client-facing group by name. The result is empty while the cluster is forming."""
+        return {name: self.leadership(group) for group, name in self.group_names.items() if group != CLUSTER_GROUP}
+
+    def services(self) -> list[str]:
+        """Return the names of the client-facing services."""
+        return [*dict.fromkeys(service_of(name) for group, name in self.group_names.items() if group != CLUSTER_GROUP)]
+
+    def shard_leaders(self) -> dict[str, dict[int, Leadership | None]]:
+        """Return the leader of each shard, for each service that is sharded."""
+        leaders: dict[str, dict[int, Leadership | None]] = {}
+        for name, leadership in self.leaders().items():
+            if (shard := shard_of(name)) is not None:
+                leaders.setdefault(service_of(name), {})[shard] = leadership
+        return leaders
 
     def all_services_have_leader(self) -> bool:
         """Return whether every service has a leader that a quorum follows. The leaders may not be ready yet."""
@@ -110,7 +130,7 @@ class ClusterView:
             if leadership is not None and not leadership.ready
         ]
         alarms = {
-            _explain_alarm(group.service, by_client=bool(group.frontend.get("raised_alarms")))
+            _explain_alarm(group.name or group.service, by_client=bool(group.frontend.get("raised_alarms")))
             for status in self.statuses()
             for group in status.groups
             if group.frontend.get("alarm")
@@ -126,7 +146,7 @@ class ClusterView:
         """Return one message for each member that is cut off from a leader which the quorum follows."""
         statuses = {status.node: status for status in self.statuses()}
         messages: dict[int, str] = {}
-        for group_id, service in self.services().items():
+        for group_id, service in self.group_names.items():
             leadership = self.leadership(group_id)
             if leadership is None or group_id == CLUSTER_GROUP:
                 continue
@@ -147,7 +167,7 @@ class ClusterView:
         for status in self.statuses():
             for group in status.groups:
                 if group.divergent_voters:
-                    divergent.setdefault(group.service, set()).update(group.divergent_voters)
+                    divergent.setdefault(group.name or group.service, set()).update(group.divergent_voters)
         return [
             f"{service}: replicas have diverged; check the data of node {' and '.join(map(str, sorted(nodes)))}"
             for service, nodes in divergent.items()
@@ -156,24 +176,29 @@ class ClusterView:
     def paused_outbound_requests(self) -> int | None:
         """Return the number of pending outbound requests if a restore has paused them, otherwise None."""
         groups = [group for status in self.statuses() for group in status.groups if "outbound_paused" in group.store]
-        newest = max(groups, key=lambda group: group.applied_index, default=None)
-        return int(newest.store["outbound_requests"]) if newest and newest.store["outbound_paused"] else None
+        newest = {group.group: group for group in sorted(groups, key=lambda group: group.applied_index)}
+        paused = [int(group.store["outbound_requests"]) for group in newest.values() if group.store["outbound_paused"]]
+        return sum(paused) if paused else None
 
     def code_mismatch_warnings(self) -> list[str]:
-        """Return a message for each node whose object classes differ from the leader's."""
-        groups = {
-            status.node: group for status in self.statuses() for group in status.groups if "code_hash" in group.frontend
-        }
-        leader = next((node for node, group in groups.items() if group.leader == node), None)
-        if leader is None:
+        """Return a message for each node whose object classes differ from the leader's, or with shards from most."""
+        hashes = {status.node: found for status in self.statuses() if (found := status.code_hash()) is not None}
+        if self.shard_leaders():
+            counts = Counter(filter(None, hashes.values()))
+            reference = max(hashes, key=lambda node: counts[hashes[node]], default=None)
+            source = f"node {reference}"
+        else:
+            groups = [(s.node, group) for s in self.statuses() for group in s.groups if "code_hash" in group.frontend]
+            reference = next((node for node, group in groups if group.leader == node), None)
+            source = f"the leader, node {reference}"
+        if reference is None:
             return []
-        leader_code_hash = groups[leader].frontend["code_hash"]
         return [
-            f"node {node} is running different code from the leader, node {leader}: restart it with the same file"
-            if group.frontend["code_hash"]
+            f"node {node} is running different code from {source}: restart it with the same file"
+            if code_hash
             else f"node {node} has not loaded its object classes. If this persists, check its log"
-            for node, group in groups.items()
-            if group.frontend["code_hash"] != leader_code_hash
+            for node, code_hash in hashes.items()
+            if code_hash != hashes[reference]
         ]
 
     def leadership(self, group_id: int) -> Leadership | None:
@@ -211,11 +236,12 @@ class ClusterView:
         return False
 
     def voters(self) -> tuple[int, ...]:
-        """Return the voters of the first service's group, according to its most up-to-date replica.
+        """Return the voters of the first group on all members, according to its most up-to-date replica.
 
         The result is empty while the cluster is forming.
         """
-        groups = [status.groups[0] for status in self.statuses() if status.groups]
+        first = next((group for group, name in self.group_names.items() if shard_of(name) is None), None)
+        groups = [group for status in self.statuses() for group in status.groups if group.group == first]
         return max(groups, key=lambda group: (group.term, group.commit_index)).voters if groups else ()
 
     def highest_commit_indexes(self) -> dict[int, int]:
@@ -225,6 +251,22 @@ class ClusterView:
             for group in status.groups:
                 highest[group.group] = max(highest.get(group.group, 0), group.commit_index)
         return highest
+
+
+def service_of(group_name: str) -> str:
+    return group_name.partition("/")[0]
+
+
+def shard_of(group_name: str) -> int | None:
+    """Return the shard ID in a name such as `objects/3`, or None if the group is a whole service."""
+    shard = group_name.partition("/")[2]
+    return int(shard) if shard.isdecimal() else None
+
+
+def format_shards(shards: Iterable[int]) -> str:
+    """Format a nonempty set of shards, as in "shard 3" or "shards 1, 4"."""
+    ids = sorted(shards)
+    return f"shard{'s' if len(ids) > 1 else ''} {', '.join(map(str, ids))}"
 
 
 def _partition_symptom(view: NodeQueryResult, leader: NodeStatus, group_id: int) -> str | None:

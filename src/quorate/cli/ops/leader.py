@@ -15,6 +15,8 @@ from quorate.cli.common.cluster_status import (
     admin_addresses,
     group_quorum,
     query_members,
+    service_of,
+    shard_of,
     term_heading,
 )
 from quorate.cli.common.credentials import Credentials
@@ -61,7 +63,7 @@ def list_leaders(endpoints: Endpoints) -> None:
     Exits with code 1 if any group has no leader.
     """
     view = _query_formed_cluster(endpoints)
-    services = view.services()
+    services = view.group_names
     rows = []
     for group, service in services.items():
         leadership = view.leadership(group)
@@ -123,7 +125,9 @@ A node that is stopped with SIGTERM transfers its leadership automatically.
     metavar="ID",
     help="Node to transfer leadership to.  [default: the most up-to-date follower]",
 )
-@click.option("--service", metavar="NAME", help="Transfer only this service's group.  [default: every group]")
+@click.option(
+    "--service", metavar="NAME", help="Transfer only this service, or one shard such as objects/3.  [default: all]"
+)
 @click.option("--dry-run", is_flag=True, help="Show what would be done, without doing it.")
 @timeout_option(
     DEFAULT_TIMEOUT_S, "Time to wait in each group for a current leader, and then again for the new leader."
@@ -132,15 +136,20 @@ A node that is stopped with SIGTERM transfers its leadership automatically.
 def transfer(to: int | None, service: str | None, dry_run: bool, timeout_s: float, endpoints: Endpoints) -> None:
     """Transfer leadership to another voter."""
     view = _query_formed_cluster(endpoints)
-    services = view.services()
-    if service is not None and service not in services.values():
-        raise click.BadParameter(f"expected one of: {', '.join(services.values())}", param_hint="--service")
+    names = view.group_names
+    groups = {group: name for group, name in names.items() if service in (None, name, service_of(name))}
+    if not groups:
+        expected = ", ".join(dict.fromkeys(map(service_of, names.values())))
+        raise click.BadParameter(f"expected one of: {expected}", param_hint="--service")
     status_command = format_command("leader list", endpoints)
-    for group, name in services.items():
-        if service in (None, name):
-            asyncio.run(
-                _transfer_leadership(view, endpoints.credentials, group, name, to, dry_run, timeout_s, status_command)
-            )
+    if to is not None:
+        # A node can lead only the shards that it holds. If it holds none of them, the leader explains that.
+        held = {group.group for status in view.statuses() if status.node == to for group in status.groups}
+        groups = {group: name for group, name in groups.items() if shard_of(name) is None or group in held} or groups
+    for group, name in groups.items():
+        asyncio.run(
+            _transfer_leadership(view, endpoints.credentials, group, name, to, dry_run, timeout_s, status_command)
+        )
 
 
 async def _transfer_leadership(

@@ -213,7 +213,7 @@ def format_members(view: ClusterView) -> str:
 
 
 def group_name(status: NodeStatus, group: str) -> str:
-    return next((g.service for g in status.groups if str(g.group) == group), group)
+    return next((g.name or g.service for g in status.groups if str(g.group) == group), group)
 
 
 # --- changes ---------------------------------------------------------------------------------
@@ -446,7 +446,7 @@ def format_start_instructions(node: int, address: Address, members: MemberList, 
         )
     peers = {m.node: parse_address(m.peer) for m in members.members if m.node != node and not m.leaving}
     admins = [admin for m in members.members if m.node != node and (admin := admin_address(m)) is not None]
-    running = {group.service for group in status.groups}
+    running = status.services()
     services = [name for name in SERVICES if name in running] if status.directory.groups else template["services"]
     spec = NodeSpec(status.cluster, node, "DIR", status.protocol, services, {**peers, node: address})
     return f"""\

@@ -126,7 +126,7 @@ class MembershipWaiter:
         """The most recently received member list."""
         self._addresses = [address]
         self._add_admin_addresses(status.members)
-        self._group_names = {str(group.group): group.service for group in status.groups}
+        self._group_names = {str(group.group): group.name or group.service for group in status.groups}
         self._reported_versions: dict[str, int] = {}
         """The version at which each group was last reported as up to date."""
 

@@ -11,8 +11,8 @@ from datetime import UTC, datetime
 
 import click
 
-from quorate.cli.common.admin_client import Endpoints
-from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult, term_heading
+from quorate.cli.common.admin_client import Endpoints, GroupStatus
+from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult, format_shards, shard_of, term_heading
 from quorate.cli.common.endpoints import endpoint_option, fetch_cluster_view
 from quorate.cli.common.errors import EXIT_FAILURE
 from quorate.cli.common.exposure_check import extra_ca_warnings, weaker_listener_warnings
@@ -36,6 +36,8 @@ Columns:
   committed   the highest log index that the node knows to be committed
   applied     the highest log index that the node has applied to its state
   lag         how far `applied` is behind the highest `committed` of all nodes
+
+A sharded service has one row per node, which shows how many of the node's shards it leads and their largest lag.
 """
 
 
@@ -101,8 +103,10 @@ def format_status(view: ClusterView) -> str:
     first = statuses[0]
     # `first.protocol` describes only the groups with which the cluster was formed.
     current = {group.service: group.protocol for group in first.groups}
+    routed = {router.service for router in first.routers} - current.keys()
+    current |= {group.service: group.protocol for s in statuses for group in s.groups if group.service in routed}
     protocol = format_protocols(current) if first.directory.groups else first.protocol
-    services = [*view.leaders()]
+    services = view.services()
     groups = [group for status in statuses for group in status.groups if group.group != CLUSTER_GROUP]
     term_header = term_heading(group.term_name_and_value()[0] for group in groups)
     headers = [
@@ -118,7 +122,8 @@ def format_status(view: ClusterView) -> str:
         "clients",
         "admin",
     ]
-    rows = [row for node in view.nodes for row in _node_rows(node, view.highest_commit_indexes())]
+    highest_commits, sharded = view.highest_commit_indexes(), [*view.shard_leaders()]
+    rows = [row for node in view.nodes for row in _node_rows(node, highest_commits, sharded)]
     if len(services) < 2:
         headers.remove("service")
         headers[headers.index("clients")] = services[0] if services else "clients"
@@ -140,25 +145,32 @@ def _format_headline(view: ClusterView, cluster: str, protocol: str) -> str:
     nodes = f"{count} node{'s' if count > 1 else ''}"
     if voters and voters != count:
         nodes += f", {voters} of them voting"
-    leaders = view.leaders()
+    leaders = {name: leadership for name, leadership in view.leaders().items() if shard_of(name) is None}
     leaderless = [service for service, leadership in leaders.items() if leadership is None]
+    has_many = len(view.services()) > 1
     if not voters:
         summary = "NO QUORUM: the cluster is not formed yet"
     elif view.is_quorum_unknown():
         summary = "a leader is reported, but too few nodes could be queried to confirm its quorum"
     elif leaderless:
-        affected = f" for {' and '.join(leaderless)}" if len(leaders) > 1 else ""
+        affected = f" for {' and '.join(leaderless)}" if has_many else ""
         required = "a quorum" if ":" in protocol else f"{voters // 2 + 1} of {voters} voter{'s' if voters > 1 else ''}"
         summary = f"NO QUORUM{affected}: no leader is followed by {required}"
     else:
         summary = ", ".join(
-            f"node {leadership.leader} leads{f' {service}' if len(leaders) > 1 else ''} in "
+            f"node {leadership.leader} leads{f' {service}' if has_many else ''} in "
             f"{' '.join(leadership.term_label)}"
             f"{'' if leadership.ready else ', not ready for requests yet'}"
             for service, leadership in leaders.items()
             if leadership is not None
         )
-    return f"cluster {cluster} ({nodes}, {protocol}): {summary}"
+    parts = [summary] if summary else []
+    for service, shards in view.shard_leaders().items() if not view.is_quorum_unknown() else ():
+        if down := [shard for shard, leadership in shards.items() if leadership is None]:
+            parts.insert(0, f"NO QUORUM for {format_shards(down)} of {service} ({len(down)} of {len(shards)})")
+        else:
+            parts.append(f"every shard of {service} has a leader ({len(shards)} of {len(shards)})")
+    return f"cluster {cluster} ({nodes}, {protocol}): {'; '.join(parts)}"
 
 
 def _collect_warnings(view: ClusterView) -> Iterator[str]:
@@ -195,16 +207,16 @@ def _collect_warnings(view: ClusterView) -> Iterator[str]:
         yield f"a membership change is in progress (version {newest.membership.version}): see `quorate member list`"
 
 
-def _node_rows(view: NodeQueryResult, highest_commits: dict[int, int]) -> list[list[str]]:
+def _node_rows(view: NodeQueryResult, highest_commits: dict[int, int], sharded: list[str]) -> list[list[str]]:
     admin = str(view.admin or "?")
     if view.response is None:
         return [[str(view.node), "", "unreachable", *["-"] * 7, admin]]
     status = view.response.status
     wal_size = format_bytes(status.wal_bytes)
-    groups = [group for group in status.groups if group.group != CLUSTER_GROUP]
-    if status.state != "member" or not groups:
+    groups = [group for group in status.groups if group.group != CLUSTER_GROUP and group.service not in sharded]
+    if status.state != "member" or not (groups or sharded):
         return [[str(status.node), "", status.state, *["-"] * 4, wal_size, "-", "-", admin]]
-    return [
+    rows = [
         [
             str(status.node),
             group.service,
@@ -220,3 +232,20 @@ def _node_rows(view: NodeQueryResult, highest_commits: dict[int, int]) -> list[l
         ]
         for group in groups
     ]
+    for service in sharded:
+        shards = [group for group in status.groups if group.service == service]
+        role, lag, snapshots = _summarize_shards(shards, highest_commits)
+        address = status.endpoints.get(service, "?")
+        rows.append([str(status.node), service, role, "-", "-", "-", lag, wal_size, snapshots, address, admin])
+    return rows
+
+
+def _summarize_shards(shards: list[GroupStatus], highest_commits: dict[int, int]) -> tuple[str, str, str]:
+    """Return the role, the largest lag and the total snapshot size of a node's shards."""
+    if not shards:
+        return "holds no shard", "-", "-"
+    led = sum(group.role == "leader" for group in shards)
+    lag = max(highest_commits[group.group] - group.applied_index for group in shards)
+    snapshot_bytes = sum(group.snapshot_bytes for group in shards)
+    role = f"leads {led} of {len(shards)} shard{'s' if len(shards) > 1 else ''}"
+    return role, f"{lag:,}", format_bytes(snapshot_bytes) if snapshot_bytes else "-"

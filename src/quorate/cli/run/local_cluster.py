@@ -25,7 +25,15 @@ from quorate.cli.common.cluster_dir import (
     write_node_config,
     write_secrets,
 )
-from quorate.cli.common.cluster_status import ClusterView, Leadership, admin_addresses, query_members
+from quorate.cli.common.cluster_status import (
+    ClusterView,
+    Leadership,
+    admin_addresses,
+    format_shards,
+    query_members,
+    service_of,
+    shard_of,
+)
 from quorate.cli.common.credentials import Credentials
 from quorate.cli.common.discovery import DEFAULT_DATA_DIR, OBSERVERS_FILE, OPERATORS_FILE, read_tokens
 from quorate.cli.common.errors import CommandError
@@ -179,7 +187,7 @@ class FormationTracker:
         metadata = self.metadata
         if self._formed_nodes >= set(range(metadata.nodes)):
             metadata = replace(metadata, formed=True)
-        services = tuple(name for name in SERVICES if name in view.leaders())
+        services = tuple(name for name in SERVICES if name in view.services())
         if services and services != metadata.current_services:
             metadata = replace(metadata, enabled=services)
         if metadata != self.metadata:
@@ -247,7 +255,7 @@ async def _monitor_cluster(
         # If no node responds, the services still exist and have no leader.
         leaders = view.leaders() or dict.fromkeys(previous_leaders)
         for line in (
-            *describe_service_changes(previous_leaders, leaders, configs),
+            *describe_service_changes({*map(service_of, previous_leaders)}, {*map(service_of, leaders)}, configs),
             *describe_leader_changes(previous_leaders, leaders),
         ):
             print_line(line)
@@ -291,12 +299,15 @@ def _is_startup_complete(view: ClusterView, first_node: int, waited_s: float) ->
         for group in status.groups
         if group.serving and group.frontend.get("code_hash") != 0  # 0 means that the object classes are not loaded yet
     }
+    routing = {(status.node, r.service) for status in view.statuses() for r in status.routers if r.serving}
     nodes = {node.node for node in view.nodes}
     if waited_s > STRAGGLER_TIMEOUT_S:
         nodes = {first_node} if waited_s <= LEADER_WARNING_DELAY_S else set()
     return all(
-        leadership is not None and known_leaders.get((node, service)) == leadership.leader
-        for service, leadership in view.leaders().items()
+        (node, service_of(name)) in routing
+        if shard_of(name) is not None
+        else leadership is not None and known_leaders.get((node, name)) == leadership.leader
+        for name, leadership in view.leaders().items()
         for node in nodes
     )
 
@@ -306,7 +317,11 @@ def _describe_leaders(leaders: Mapping[str, Leadership | None]) -> str:
     by_service = {service: leadership.leader for service, leadership in leaders.items() if leadership is not None}
     if len(set(by_service.values())) == 1:
         return f"Node {next(iter(by_service.values()))} leads"
-    clauses = ", ".join(f"node {node} leads {service}" for service, node in by_service.items())
+    shards = sum(shard_of(name) is not None for name in by_service)
+    clauses = ", ".join(
+        [f"node {node} leads {name}" for name, node in by_service.items() if shard_of(name) is None]
+        + ([f"all {shards} shards have a leader"] if shards else [])
+    )
     return f"{clauses[0].upper()}{clauses[1:]},"
 
 
@@ -324,8 +339,15 @@ def describe_service_changes(
 def describe_leader_changes(
     before: Mapping[str, Leadership | None], after: Mapping[str, Leadership | None]
 ) -> Iterator[str]:
-    """Yield one line for each service whose leader or term has changed."""
+    """Yield one line for each service whose leader or term has changed, and for shards that lost or have a leader."""
+    shards = {name: shard for name in after if (shard := shard_of(name)) is not None and name in before}
+    if lost := [shard for name, shard in shards.items() if before[name] is not None and after[name] is None]:
+        yield f"no leader of {format_shards(lost)} is followed by a quorum of the voters"
+    if found := [shard for name, shard in shards.items() if before[name] is None and after[name] is not None]:
+        yield f"{format_shards(found)} {'have' if len(found) > 1 else 'has'} a leader now"
     for service, leadership in after.items():
+        if shard_of(service) is not None:
+            continue
         previous, suffix = before.get(service), f" {service}" if len(after) > 1 else ""
         if leadership is None:
             if previous is not None:
@@ -343,7 +365,9 @@ def _format_startup_summary(
 ) -> str:
     """Return the table of nodes, the console link and the suggested next steps."""
     leaders = {service: leadership.leader for service, leadership in view.leaders().items() if leadership is not None}
-    configs = [replace(config, services=tuple(name for name in SERVICES if name in leaders)) for config in configs]
+    configs = [
+        replace(config, services=tuple(name for name in SERVICES if name in view.services())) for config in configs
+    ]
     roles = {status.node: _describe_role(status, leaders) for status in view.statuses()}
     rows = []
     for config in configs:
@@ -360,7 +384,8 @@ def _format_startup_summary(
         )
     table = render_table(["node", "role", "process", *configs[0].services, "admin", "data"], rows)
     # Prefer the etcd leader, because the locks in the printed examples use the etcd service.
-    leader_pid = supervisor.process_id(leaders["etcd" if "etcd" in leaders else configs[0].services[0]])
+    example = "etcd" if "etcd" in leaders else configs[0].services[0]
+    leader_pid = supervisor.process_id(leaders[example if example in leaders else f"{example}/0"])
     _, token = read_tokens(cluster_dir)
     console = link_for_output(configs[0].listen.admin, token)
     return (
@@ -372,6 +397,10 @@ def _format_startup_summary(
 def _describe_role(status: NodeStatus, leaders: Mapping[str, int]) -> str:
     """Return a node's role, naming the services that it leads if it does not lead all of them."""
     led_services = [service for service, leader in leaders.items() if leader == status.node]
+    if any(shard_of(name) is not None for name in leaders):
+        whole = [name for name in led_services if shard_of(name) is None]
+        shards = len(led_services) - len(whole)
+        return "leads " + " and ".join([*whole, f"{shards} shard{'' if shards == 1 else 's'}"])
     return f"leads {' and '.join(led_services)}" if 0 < len(led_services) < len(leaders) else status.role
 
 

@@ -111,6 +111,8 @@ class Compacted(msgspec.Struct, frozen=True, gc=False):
     """An event reporting that this node saved a durable snapshot at `index`, so the log can be compacted up to it."""
 
     index: int
+    cache_sharers: int = 1
+    """The number of replicas on this node, including this one, that divide `max_log_cache_bytes` among them."""
 
 
 class SnapshotReceived(msgspec.Struct, frozen=True, gc=False):

@@ -167,7 +167,7 @@ class BaseReplica(Generic[StateT]):
         if isinstance(event, ReadIndex):
             self._on_read_index(event.read_id)
         elif isinstance(event, Compacted):
-            state.compact(event.index)
+            state.compact(event.index, event.cache_sharers)
         elif isinstance(event, SnapshotReceived):
             self._on_snapshot_received(event)
         elif isinstance(event, SnapshotSent):

@@ -164,7 +164,7 @@ class ReplicaState:
 
     # --- Snapshots -----------------------------------------------------------------------
 
-    def compact(self, index: int) -> None:
+    def compact(self, index: int, cache_sharers: int = 1) -> None:
         """Compact the log after the node saved a snapshot at `index`.
 
         A snapshot older than the latest one is ignored.
@@ -177,7 +177,7 @@ class ReplicaState:
         self.compacted_index = index
         configuration = self.config_history.compact(index)
         self.effects.records.append(CompactedThrough(index, term, configuration.encode()))
-        self.log.compact(index, self.config.max_log_cache_bytes)
+        self.log.compact(index, self.config.max_log_cache_bytes // cache_sharers)
 
     def install_snapshot(self, index: int, term: int, configuration: Configuration) -> None:
         """Install a leader's snapshot and its configuration. `index` must be beyond the local commit index."""

@@ -12,6 +12,7 @@ from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.leader_transfer import LeaderTransfer
 from quorate.node.replication.snapshotter import Snapshotter
+from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
 
@@ -29,6 +30,10 @@ class AdministeredNode(Protocol):
 
     def groups(self) -> list[ReplicatedGroup]:
         """Return the node's consensus groups.  The list is empty until the node has joined a cluster."""
+        ...
+
+    def routers(self) -> list[HostedRouter]:
+        """Return the routers of the sharded services."""
         ...
 
     def local_identity(self) -> LocalIdentity:

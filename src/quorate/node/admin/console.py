@@ -46,6 +46,7 @@ from quorate.node.security.authorizer import (
     session_cookie,
 )
 from quorate.node.security.browser_sessions import SESSION_TTL_S
+from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.security.principal import ANONYMOUS
 from quorate.services.common.browse import DataBrowser, as_bytes
 from quorate.web import load_page
@@ -91,6 +92,7 @@ class Console:
         authorizer: Authorizer,
         status_stream: StatusStream,
         groups: Callable[[], Sequence[ReplicatedGroup]],
+        routers: Callable[[], Sequence[HostedRouter]],
         node_info: Mapping[str, Any],
         now_ms: Callable[[], int],
         audit: AuditLog | None,
@@ -99,6 +101,7 @@ class Console:
         self._authorizer = authorizer
         self._status_stream = status_stream
         self._groups = groups
+        self._routers = routers
         self._node_info = node_info
         self._now_ms = now_ms
         self._audit = audit
@@ -179,6 +182,9 @@ class Console:
             return await self._compute_view(key, include_values)
 
     def _applied_index(self, service: str) -> int:
+        """Return a number that grows with the service's writes. For a sharded service, time stands in for them."""
+        if any(hosted.service_name == service and hosted.shard_map().version for hosted in self._routers()):
+            return self._now_ms()
         return next((group.applied_index for group in self._groups() if group.service_name == service), 0)
 
     async def _compute_view(self, key: tuple[str, ...], include_values: bool) -> Response:
@@ -206,6 +212,9 @@ class Console:
 
     def _browser(self, service: str) -> DataBrowser:
         """Return the data browser of a service. Raises `BadRequestError` if there is none."""
+        for hosted in self._routers():
+            if hosted.service_name == service and (browser := hosted.router.data_browser()) is not None:
+                return browser
         for group in self._groups():
             if group.service_name == service and (browser := group.frontend.data_browser()) is not None:
                 return browser

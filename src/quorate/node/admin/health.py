@@ -6,12 +6,13 @@ There are three checks because each failure calls for a different reaction:
     readyz   Can it serve clients now?      If not, a load balancer routes around it.
     health   Is everything in order?        If not, an operator investigates.
 
-A node without a quorum still counts as live, because restarting it would not help.
+A node without a quorum still counts as live, because restarting it would not help. A node of a sharded service
+stays ready while a shard has no leader, because every other node would fail the same requests, and only those.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Final, TypeAlias
 
 MAX_LAG_ENTRIES: Final = 10_000
@@ -44,34 +45,52 @@ def _not_ready_reasons(status: Mapping[str, Any]) -> list[str]:
         reasons.append(f"the node is {status['state']}{waiting}")
     if any(member["node"] == status["node"] and member["resyncing"] for member in status["members"]):
         reasons.append("the node lost its data and is resyncing from its peers")
-    if [group["service"] for group in status["groups"]] == [CLUSTER_SERVICE]:
+    sharded = {router["service"]: router for router in status.get("routers", ()) if router["map_version"]}
+    if [group["service"] for group in status["groups"]] == [CLUSTER_SERVICE] and not sharded:
         reasons.append("no service runs on this node: it has just joined, or none is enabled")
+    # A load balancer must keep using the other services. `health` reports those that cannot be served.
+    ignored = {CLUSTER_SERVICE, *status.get("service_problems", ())}
+    for service, router in sharded.items():
+        if service not in ignored and not router["serving"]:
+            reasons.append(f"{service}: {_closed_reason(router['frontend'])}")
     for group in status["groups"]:
-        # A load balancer must keep using the other services. `health` reports the one that cannot be served.
-        if group["service"] == CLUSTER_SERVICE or group["service"] in status.get("service_problems", ()):
+        if group["service"] in ignored:
             continue
-        lag = group["commit_index"] - group["applied_index"]
-        if group["leader"] is None:
-            reasons.append(f"{group['service']}: no leader is known")
-        elif group["role"] == "leader" and not group["ready"]:
-            reasons.append(f"{group['service']}: this node is the leader but is not ready yet")
-        elif not group["serving"] and group["frontend"].get("code_hash") == 0:
-            reasons.append(f"{group['service']}: the object code is not loaded; if this persists, check the node's log")
-        elif not group["serving"]:
-            reasons.append(f"{group['service']}: still applying the entries that were committed before startup")
+        if group["service"] not in sharded:
+            reasons += [f"{group['service']}: {reason}" for reason in _unavailable_reasons(group)]
         if status["node"] in group["divergent_voters"]:
-            reasons.append(f"{group['service']}: this node's data differs from that of other voters")
-        if lag > MAX_LAG_ENTRIES:
-            reasons.append(f"{group['service']}: {lag} committed entries are not applied yet")
+            reasons.append(f"{_name(group)}: this node's data differs from that of other voters")
     if status["disk_full"]:
         reasons.append("the disk is full: writes are rejected")
     return reasons
 
 
+def _unavailable_reasons(group: Mapping[str, Any]) -> Iterator[str]:
+    if group["leader"] is None:
+        yield "no leader is known"
+    elif group["role"] == "leader" and not group["ready"]:
+        yield "this node is the leader but is not ready yet"
+    elif not group["serving"]:
+        yield _closed_reason(group["frontend"])
+    if (lag := group["commit_index"] - group["applied_index"]) > MAX_LAG_ENTRIES:
+        yield f"{lag} committed entries are not applied yet"
+
+
+def _closed_reason(frontend: Mapping[str, int]) -> str:
+    if frontend.get("code_hash") == 0:
+        return "the object code is not loaded; if this persists, check the node's log"
+    return "still applying the entries that were committed before startup"
+
+
+def _name(group: Mapping[str, Any]) -> str:
+    name: str = group.get("name", group["service"])
+    return name
+
+
 def health(status: Mapping[str, Any]) -> CheckResult:
     """Check that the node is a working member with disk space, and every group has a leader and consistent data."""
-    leaderless = [group["service"] for group in status["groups"] if group["leader"] is None]
-    divergent = {group["service"]: group["divergent_voters"] for group in status["groups"] if group["divergent_voters"]}
+    leaderless = [_name(group) for group in status["groups"] if group["leader"] is None]
+    divergent = {_name(group): group["divergent_voters"] for group in status["groups"] if group["divergent_voters"]}
     is_data_healthy = not leaderless and not divergent and not status["disk_full"]
     problems = status.get("service_problems", {})
     healthy = is_data_healthy and not problems and status["state"] == "member" and status["failure"] is None

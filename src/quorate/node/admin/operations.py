@@ -211,15 +211,20 @@ class AdminOperations:
     async def _handle_transfer(self, body: Body) -> Response:
         request = parse_body(body, _TransferRequest)
         node = self._node
-        groups = [group for group in node.groups() if request.service in (None, group.service_name)]
+        groups = [group for group in node.groups() if request.service in (None, group.service_name, group.name)]
         if not groups:
-            available = ", ".join(group.service_name for group in node.groups()) or "none yet"
+            available = ", ".join(group.name for group in node.groups()) or "none yet"
             return _rejection_response(f"this node has no service {request.service!r}; available services: {available}")
+        if request.node is not None:
+            groups = [group for group in groups if group.has_replica_on(request.node)]
+            if not groups:
+                return _rejection_response(f"node {request.node} holds no replica of {request.service}")
         led_groups = [group for group in groups if group.is_ready_leader()]
         if not led_groups:
             leader = groups[0].leadership.leader
             if request.forward and leader is not None and request.node is not None:
-                sent = all(node.request_leader_transfer(group, leader, request.node) for group in groups)
+                followed = [group for group in groups if group.leadership.leader == leader]
+                sent = all(node.request_leader_transfer(group, leader, request.node) for group in followed)
                 return json_response({"done": sent, "problem": None if sent else f"node {leader} is not connected"})
             admin = node.admin_address(leader) if leader is not None else ""
             return json_response(
@@ -237,11 +242,12 @@ class AdminOperations:
         lines = list(verdict.lines)
         if problem is None and not request.dry_run:
             for group in led_groups:
+                successor = target if group.has_replica_on(target) else node.peer_status.best_successor(group)
                 problem = problem or await node.leader_transfer.transfer(
-                    group, "request", "a transfer was requested", target
+                    group, "request", "a transfer was requested", successor
                 )
                 if problem is None:
-                    lines.append(f"{group.service_name}: node {target} is now the leader")
+                    lines.append(f"{group.name}: node {successor} is now the leader")
         done = problem is None and not request.dry_run
         return _change_response(verdict, done, node.members.version, lines, problem, HTTPStatus.OK)
 
@@ -249,7 +255,9 @@ class AdminOperations:
 
     async def _handle_enable_outbound(self, body: Body) -> Response:
         parse_body(body, _EmptyRequest)
-        senders = [frontend for group in self._node.groups() if isinstance(frontend := group.frontend, OutboundResumer)]
+        servers: list[object] = [group.frontend for group in self._node.groups() if group.shard is None]
+        servers += [hosted.router for hosted in self._node.routers()]
+        senders = [server for server in servers if isinstance(server, OutboundResumer)]
         if not senders:
             return _rejection_response("this node serves no objects, so it has no outbound requests")
         for sender in senders:

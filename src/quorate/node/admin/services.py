@@ -96,7 +96,9 @@ class ServiceOperations:
         directory = self._node.members.directory
         # Until the directory exists, the services are those with which the cluster was formed.
         founding = [GroupRecord(g.group_id, g.service_name, g.protocol.name) for g in self._node.groups()]
-        records = {record.service: record for record in (directory.groups.values() if directory.version else founding)}
+        records: dict[str, GroupRecord] = {}
+        for record in directory.groups.values() if directory.version else founding:
+            records.setdefault(record.service, record)  # A sharded service is identified by its first group.
         names = dict.fromkeys([*SERVICES, *(name for name in records if records[name].group != CLUSTER_GROUP)])
         return json_response({"services": [_describe(name, records.get(name), reports) for name in names]})
 
@@ -268,15 +270,14 @@ class ServiceOperations:
     async def _build_report(self, query: ServiceQuery) -> ServiceReport:
         problem = await self._group_manager.hosting_problem(query.check) if query.check else None
         node = self._node
+        routers = [router for router in node.routers() if router.shard_map().version]
+        serving = [g.group_id for g in node.groups() if g.opened.is_set() and g.leadership.leader is not None]
         return ServiceReport(
             query.query_id,
             dict(node.config.advertised_addresses(SERVICES)),
-            {group.service_name: group.group_id for group in node.groups()},
-            [
-                group.group_id
-                for group in node.groups()
-                if group.opened.is_set() and group.leadership.leader is not None
-            ],
+            {group.service_name: group.group_id for group in node.groups()}
+            | {router.service_name: router.group_id for router in routers},
+            [*dict.fromkeys([*serving, *(router.group_id for router in routers if router.is_open)])],
             self._group_manager.problems() | ({query.check: problem} if problem else {}),
         )
 

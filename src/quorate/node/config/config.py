@@ -131,7 +131,7 @@ class LimitsConfig(ClientLimits):
     """
     max_in_flight_bytes: int = int_setting(16 << 20, 64 << 10, 128 << 20)
     """The maximum number of bytes of log entries that a leader has sent to one peer without an acknowledgment. At the
-    limit, replication to that peer pauses.
+    limit, replication to that peer pauses. A node's shards share this limit.
     """
     max_message_bytes: int = int_setting(1 << 20, 4 << 10, 64 << 20)
     """The maximum number of bytes of log entries in one message to a peer. A larger entry is sent in a message of its
@@ -139,11 +139,12 @@ class LimitsConfig(ClientLimits):
     """
     max_uncommitted_bytes: int = int_setting(64 << 20, 64 << 10, 4 << 30)
     """The maximum number of bytes of uncommitted log entries on a leader. At the limit, the leader accepts no more
-    writes until some are committed. It must be at least `max_request_bytes` and `etcd.max_request_bytes`.
+    writes until some are committed. It must be at least `max_request_bytes` and `etcd.max_request_bytes`. A node's
+    shards share this limit.
     """
     max_log_cache_bytes: int = int_setting(32 << 20, 64 << 10, 4 << 30)
     """The maximum number of bytes of committed log entries that are kept in memory for lagging peers. A peer that falls
-    further behind receives a snapshot instead.
+    further behind receives a snapshot instead. A node's shards share this limit.
     """
     leader_wait_timeout_ms: int = int_setting(3_000, 0, 60_000)
     """Milliseconds that a write waits for a leader to be elected before it is rejected."""

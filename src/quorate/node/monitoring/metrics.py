@@ -103,7 +103,7 @@ class NodeMetrics:
         """The term in which this node is campaigning, by service. A pre-vote starts no term and does not count."""
 
     def on_leadership_changed(self, service: str, before: Leadership, after: Leadership) -> None:
-        """Update the election and leader change counters after a group's leadership has changed."""
+        """Update the election and leader change counters. For a shard, `service` is its `ReplicatedGroup.name`."""
         if service not in self.leader_changes:
             self.leader_changes[service] = self.elections[service, "won"] = self.elections[service, "lost"] = 0
         if after.leader is not None and after.leader != self._last_leader.get(service):
@@ -127,6 +127,8 @@ class NodeMetrics:
         self.leader_transfers[reason] += 1
 
 
+_GROUP_LABELS: Final = ("service", "shard")
+"""These come last, so that a series without a value for `shard` omits that label."""
 # Maps a status key to the name and help text of its gauge. Booleans become 0 or 1.
 _NODE_GAUGES: Final = MappingProxyType(
     {
@@ -222,12 +224,13 @@ def _create_collector(
         def collect(self) -> Iterator[Metric]:
             document = status()
             yield from _node_metrics(document)
-            # The series are labeled by service, so only the oldest group of each service is exported.
+            # The series are labeled by service and shard, so of groups with the same name only the oldest is exported.
             oldest: dict[str, Mapping[str, Any]] = {}
             for group in document["groups"]:
-                oldest.setdefault(group["service"], group)
+                oldest.setdefault(group.get("name", group["service"]), group)
             yield from _group_metrics([*oldest.values()])
-            yield from _service_metrics([*oldest.values()])
+            routers = [router for router in document.get("routers", ()) if router["map_version"]]
+            yield from _service_metrics([*oldest.values(), *routers])
             yield from _counter_metrics(metrics)
             yield from _flow_control_metrics(scheduler, memory)
 
@@ -305,11 +308,16 @@ def _member_role(member: Mapping[str, Any]) -> str:
     return "learner"
 
 
+def _label_values(name: str) -> list[str]:
+    """Return the values of `_GROUP_LABELS` for a group's name, such as `objects/3`. Only a shard has the second."""
+    return name.split("/")
+
+
 def _group_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
     from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily
 
     def family(name: str, help_text: str, *labels: str) -> GaugeMetricFamily:
-        return GaugeMetricFamily(f"quorate_{name}", help_text, labels=["service", *labels])
+        return GaugeMetricFamily(f"quorate_{name}", help_text, labels=[*labels, *_GROUP_LABELS])
 
     has_leader = family("has_leader", "1 if this node knows a leader of the group.")
     is_leader = family("is_leader", "1 if this node is the leader of the group.")
@@ -324,30 +332,30 @@ def _group_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
     corruption_checks = CounterMetricFamily(
         "quorate_corruption_checks",
         "Data ranges whose checksums this node has compared with other voters.",
-        labels=["service"],
+        labels=_GROUP_LABELS,
     )
     gauges = {key: family(name, help_text) for key, (name, help_text) in _GROUP_GAUGES.items()}
     for group in groups:
-        service = group["service"]
-        has_leader.add_metric([service], float(group["leader"] is not None))
-        is_leader.add_metric([service], float(group["role"] == "leader"))
-        lag.add_metric([service], max(0, group["commit_index"] - group["applied_index"]))
+        labels = _label_values(group.get("name", group["service"]))
+        has_leader.add_metric(labels, float(group["leader"] is not None))
+        is_leader.add_metric(labels, float(group["role"] == "leader"))
+        lag.add_metric(labels, max(0, group["commit_index"] - group["applied_index"]))
         if group["role"] == "leader":
             for peer, index in group["match_indexes"].items():
-                peer_lag.add_metric([service, str(peer)], max(0, group["last_index"] - index))
-        divergent.add_metric([service], float(len(group["divergent_voters"])))
-        corruption_checks.add_metric([service], group["corruption_checks"])
+                peer_lag.add_metric([str(peer), *labels], max(0, group["last_index"] - index))
+        divergent.add_metric(labels, float(len(group["divergent_voters"])))
+        corruption_checks.add_metric(labels, group["corruption_checks"])
         for role, key in (("voter", "voters"), ("learner", "learners"), ("old_voter", "old_voters")):
-            group_members.add_metric([service, role], len(group[key]))
+            group_members.add_metric([role, *labels], len(group[key]))
         for key, gauge in gauges.items():
-            gauge.add_metric([service], float(group[key]))
+            gauge.add_metric(labels, float(group[key]))
     yield from (has_leader, is_leader, lag, peer_lag, group_members, divergent, corruption_checks, *gauges.values())
 
 
 def _service_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
     from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily
 
-    labels = ["service"]
+    labels = _GROUP_LABELS
     families: dict[str, CounterMetricFamily | GaugeMetricFamily] = {
         key: GaugeMetricFamily(f"quorate_{name}", help_text, labels=labels)
         for key, (name, help_text) in _SUMMARY_GAUGES.items()
@@ -357,15 +365,16 @@ def _service_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
     service_values = GaugeMetricFamily(
         "quorate_service_value",
         "Service-specific statistics about the replicated data (store) and this node's clients (frontend).",
-        labels=["service", "part", "name"],
+        labels=["part", "name", *_GROUP_LABELS],
     )
     for group in groups:
+        values = _label_values(group.get("name", group["service"]))
         for part in ("store", "frontend"):
-            for key, value in group[part].items():
+            for key, value in group.get(part, {}).items():
                 if key in families:
-                    families[key].add_metric([group["service"]], float(value))
+                    families[key].add_metric(values, float(value))
                 else:
-                    service_values.add_metric([group["service"], part, key], float(value))
+                    service_values.add_metric([part, key, *values], float(value))
     yield from (*families.values(), service_values)
 
 
@@ -375,14 +384,14 @@ def _counter_metrics(metrics: NodeMetrics) -> Iterator[Metric]:
     elections = CounterMetricFamily(
         "quorate_elections",
         "Elections in which this node was a candidate, by outcome (won, lost).",
-        labels=["service", "outcome"],
+        labels=["outcome", *_GROUP_LABELS],
     )
     for (service, outcome), count in metrics.elections.items():
-        elections.add_metric([service, outcome], count)
+        elections.add_metric([outcome, *_label_values(service)], count)
     yield elections
-    changes = CounterMetricFamily("quorate_leader_changes", "Leader changes seen by this node.", labels=["service"])
+    changes = CounterMetricFamily("quorate_leader_changes", "Leader changes seen by this node.", labels=_GROUP_LABELS)
     for service, count in metrics.leader_changes.items():
-        changes.add_metric([service], count)
+        changes.add_metric(_label_values(service), count)
     yield changes
     transfers = CounterMetricFamily(
         "quorate_leader_transfers", "Leadership transfers from this node, by reason.", labels=["reason"]

@@ -7,12 +7,13 @@ client would wait for as long as the disks stay full.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
-from quorate.consensus.api.quorums import Quorum, ThresholdQuorum
+from quorate.consensus.api.quorums import Majority, Quorum, ThresholdQuorum
 from quorate.consensus.api.replica import NodeId
 from quorate.net.peer.transport import PeerTransport
 from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import DiskStatus
 from quorate.storage.wal.log import WriteAheadLog
 
@@ -24,7 +25,14 @@ ALLOCATE_INTERVAL_MS = 1000
 class DiskFullTracker:
     """Tracks which nodes have a full disk, so that the leader rejects writes that no quorum can store."""
 
-    def __init__(self, wal: WriteAheadLog, links: PeerTransport, schedule: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        wal: WriteAheadLog,
+        links: PeerTransport,
+        groups: Mapping[int, ReplicatedGroup],
+        schedule: Callable[[], None],
+    ) -> None:
+        self._groups = groups
         self._wal = wal
         self._links = links
         self._voters: tuple[NodeId, ...] = ()
@@ -43,9 +51,20 @@ class DiskFullTracker:
         """Return the connected peers whose disk is full."""
         return frozenset(self._full_peers)
 
-    def rejects_writes(self) -> bool:
-        """Return whether writes must be rejected, because the local disk is full or no quorum has free space."""
-        return self._wal.is_full or self._quorum_full
+    def rejects_writes(self, group_id: int) -> bool:
+        """Return whether the group must reject writes, because the local disk is full or no quorum has free space."""
+        if self._wal.is_full or not self._full_peers:
+            return self._wal.is_full
+        group = self._groups.get(group_id)
+        if group is None or group.replica_set is None:
+            return self._quorum_full
+        # A group with an explicit replica set always uses majorities.
+        configuration = group.replica.configuration()
+        return not all(
+            Majority(tuple(sorted(voters))).is_quorum([node for node in voters if node not in self._full_peers])
+            for voters in (configuration.voters, configuration.old_voters)
+            if voters
+        )
 
     def has_space_for(self, payload_bytes: int) -> bool:
         """Return whether the WAL, although full, can still persist entries of this size from the leader.
@@ -86,7 +105,7 @@ class DiskFullTracker:
         self._update_quorum_full()
 
     def set_voters(self, voters: Iterable[NodeId], quorums: Iterable[Quorum | ThresholdQuorum]) -> None:
-        """Set the voters and the quorums of all groups.
+        """Set the voters and the quorums of the groups that run on all members.
 
         Writes are accepted only if the voters with free space form each quorum.
         """

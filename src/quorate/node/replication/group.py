@@ -94,6 +94,10 @@ class ReplicatedGroup:
         boot_id = environment.random.getrandbits(63)
         self.replica = protocol.build(config, recovered, environment.random, host.now_ms())
         self.store = store
+        self.shard: int | None = None
+        """The ID of the shard that the group replicates, or None if its service cannot be sharded."""
+        self.local_shards = 1
+        """The number of the service's shards on this node, which divide its memory limits among them."""
         self.replica_set: ReplicaSet | None = None
         """The group's explicit replica set as far as this node knows, or None if all members hold a replica."""
         self.leadership = Leadership(Role.FOLLOWER, None, 0)
@@ -161,6 +165,21 @@ class ReplicatedGroup:
         self._reads = ReadConsistencyGate(host.clock, self.read_index, self.session_token)
 
     @property
+    def is_one_of_shards(self) -> bool:
+        """Whether the group's service has been resharded, which gives every shard an explicit replica set."""
+        return self.shard is not None and self.replica_set is not None
+
+    @property
+    def name(self) -> str:
+        """The name for operators: that of the service, or for example `objects/3` for a shard of a sharded service."""
+        return f"{self.service_name}/{self.shard}" if self.is_one_of_shards else self.service_name
+
+    def has_replica_on(self, node: NodeId) -> bool:
+        """Return whether the node may hold a replica. The directory and the log can each be the first to show that."""
+        replica_set = self.replica_set
+        return replica_set is None or node in replica_set.replica_ids or node in self.replica.configuration().members
+
+    @property
     def frontend(self) -> Frontend:
         assert self._frontend is not None, "the frontend must be attached before the node starts"
         return self._frontend
@@ -170,11 +189,17 @@ class ReplicatedGroup:
         self.proposals.attach(FrontendCallbacks(frontend.on_rejected, frontend.on_outcome_unknown))
 
     async def open(self, timeout_ms: int) -> None:
-        """Open the frontend to clients once this node has applied everything that was committed before this call.
+        """Open the frontend to clients once this node has caught up."""
+        await self.catch_up(timeout_ms)
+        await self.frontend.open()
+        self.opened.set()
+
+    async def catch_up(self, timeout_ms: int) -> None:
+        """Wait until this node has applied everything that was committed before this call.
 
         If no leader is known for `timeout_ms`, or a full disk blocks writes for that long, the commit index cannot be
-        determined. The frontend is then opened anyway, so that clients receive errors that explain the problem. Even
-        then, the node first replays the entries that it had applied before a restart, whose events are not new.
+        determined. The wait then ends anyway, so that clients receive errors that explain the problem. Even then, the
+        node first replays the entries that it had applied before a restart, whose events are not new.
         """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_ms / 1000
@@ -184,13 +209,11 @@ class ReplicatedGroup:
             await asyncio.wait([confirmed], timeout=timeout_ms / 1000)
             if confirmed.done() and confirmed.result():
                 break
-            if self.leadership.leader is not None and not self._host.rejects_writes():
+            if self.leadership.leader is not None and not self._host.rejects_writes(self.group_id):
                 deadline_s = loop.time() + timeout_ms / 1000
             await asyncio.sleep(READ_INDEX_RETRY_S)
         while self.applied_index < self._recovered_applied_index:  # noqa: ASYNC110 - only at start-up
             await asyncio.sleep(READ_INDEX_RETRY_S)
-        await self.frontend.open()
-        self.opened.set()
 
     # --- services.api.Group ------------------------------------------------------------------
 
@@ -243,6 +266,8 @@ class ReplicatedGroup:
         return {
             "group": self.group_id,
             "service": self.service_name,
+            "shard": self.shard,
+            "name": self.name,
             "protocol": self.protocol.name,
             "role": status.role.value,
             "leader": status.leader,
@@ -460,13 +485,13 @@ class ReplicatedGroup:
             _log.info(
                 "group %d (%s): %s, leader %s, this node is %s",
                 self.group_id,
-                self.service_name,
+                self.name,
                 self.protocol.describe_term(leadership.term),
                 "none" if leadership.leader is None else leadership.leader,
                 leadership.role.value,
             )
             self.proposals.on_leadership_change(leadership)
-        self._host.on_leadership_change(self.service_name, previous, leadership)
+        self._host.on_leadership_change(self.name, previous, leadership)
         self.frontend.on_leadership_change(leadership)
 
     def _continue_entry(self, deadline_s: float) -> bool:

@@ -91,8 +91,8 @@ class GroupHost(Protocol):
         """Load the snapshot at `index` into the group's store, then call `ReplicatedGroup.on_snapshot_loaded`."""
         ...
 
-    def on_leadership_change(self, service: str, before: Leadership, after: Leadership) -> None:
-        """Handle a change in this node's view of a group's leadership."""
+    def on_leadership_change(self, name: str, before: Leadership, after: Leadership) -> None:
+        """Handle a change in this node's view of the leadership of the group with this `ReplicatedGroup.name`."""
         ...
 
     def transfer_leadership(self, group_id: int, reason: str) -> None:
@@ -107,6 +107,6 @@ class GroupHost(Protocol):
         """Return whether this node's WAL has no space for more entries."""
         ...
 
-    def rejects_writes(self) -> bool:
-        """Return whether writes must be rejected, because the local disk is full or no quorum has free space."""
+    def rejects_writes(self, group_id: int) -> bool:
+        """Return whether the group must reject writes, because the local disk is full or no quorum has free space."""
         ...

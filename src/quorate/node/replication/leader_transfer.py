@@ -1,6 +1,6 @@
 """Transfers a group's leadership after pausing and draining all nodes' commands, so that no client request fails.
 
-    leader      sends `PauseForwarding` to every connected peer, and holds back its own new commands
+    leader      sends `PauseForwarding` to every connected replica, and holds back its own new commands
     followers   stop forwarding, and send `ForwardingPaused` once none of their commands is in flight
     leader      steps `TransferLeadership`; the target receives the whole log and campaigns immediately
     all nodes   see the new leadership, and send the commands they held back to the new leader
@@ -22,7 +22,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from quorate.consensus.api.replica import NodeId, TransferLeadership
+from quorate.consensus.api.replica import NodeId, Role, TransferLeadership
 from quorate.net.peer.transport import PeerTransport
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
@@ -90,13 +90,24 @@ class LeaderTransfer:
             self._on_transferred(group, trigger)
         return error
 
+    async def give_up(self, group: ReplicatedGroup, trigger: str, reason: str, timeout_ms: int) -> None:
+        """Like `transfer`, but first wait briefly if another transfer is running or the leader is not ready yet."""
+        deadline_ms = self._host.now_ms() + timeout_ms
+        while (  # noqa: ASYNC110 - the transfer itself polls too
+            (group.is_transferring or (group.leadership.role is Role.LEADER and not group.leadership.ready))
+            and _available_voters(group, self._links)
+            and self._host.now_ms() < deadline_ms
+        ):
+            await asyncio.sleep(POLL_INTERVAL_S)
+        await self.transfer(group, trigger, reason, timeout_ms=timeout_ms)
+
     async def _pause_and_transfer(
         self, group: ReplicatedGroup, reason: str, target: NodeId | None, wait_ms: int
     ) -> str | None:
         host, links = self._host, self._links
         term = group.leadership.term
         start_ms = host.now_ms()
-        peers = [peer for peer, link in links.links.items() if link.is_connected]
+        peers = [peer for peer, link in links.links.items() if link.is_connected and group.has_replica_on(peer)]
         group.paused_peers.clear()
         group.proposals.pause()
         for peer in peers:
@@ -115,14 +126,14 @@ class LeaderTransfer:
             _log.info(
                 "group %d (%s): transferred leadership to node %s in %d ms (%s)",
                 group.group_id,
-                group.service_name,
+                group.name,
                 group.leadership.leader,
                 host.now_ms() - start_ms,
                 reason,
             )
             return None
         level = logging.INFO if error == NO_AVAILABLE_VOTER else logging.WARNING
-        _log.log(level, "group %d (%s): leadership was not transferred: %s", group.group_id, group.service_name, error)
+        _log.log(level, "group %d (%s): leadership was not transferred: %s", group.group_id, group.name, error)
         group.proposals.resume()
         for peer in peers:
             host.send(group.group_id, peer, ResumeForwarding(term))

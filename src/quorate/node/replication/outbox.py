@@ -62,12 +62,20 @@ class Outbox:
 
     def send(self, group_id: int, to: NodeId, message: Message) -> bool:
         """Queue a node-level message, or return False if the peer is not connected. See `GroupHost.send`."""
+        return self.send_to_node(group_id, to, self._address(group_id, to, message))
+
+    def send_to_node(self, group_id: int, to: NodeId, message: Message) -> bool:
+        """Like `send`, but without a replica envelope, for a message that the peer handles even without a replica."""
         link = self._links.links.get(to)
         if link is None or not link.is_connected:
             return False
-        link.enqueue((group_id, self._address(group_id, to, message)))
+        link.enqueue((group_id, message))
         self.urgency = IMMEDIATE
         return True
+
+    def is_connected(self, peer: NodeId) -> bool:
+        link = self._links.links.get(peer)
+        return link is not None and link.is_connected
 
     def _address(self, group_id: int, to: NodeId, message: Message) -> Message:
         """Put the message in a `ReplicaEnvelope`, unless both replica IDs are 0."""

@@ -166,6 +166,10 @@ class ProposalQueue:
         """Set the frontend's callbacks. The frontend does not exist yet when the group is constructed."""
         self._callbacks = callbacks
 
+    def set_uncommitted_limit(self, limit_bytes: int) -> None:
+        """Propose only while fewer bytes than this are uncommitted. One entry of any size is always allowed."""
+        self._max_uncommitted_bytes = self._propose_limit_bytes = max(1, limit_bytes)
+
     @property
     def callbacks(self) -> FrontendCallbacks:
         assert self._callbacks is not None, "the frontend must be attached before the group accepts commands"
@@ -223,7 +227,7 @@ class ProposalQueue:
                     break
                 if in_flight_bytes and (self._should_linger() or self._should_delay(0, in_flight_bytes)):
                     break
-                if self._host.rejects_writes():
+                if self._host.rejects_writes(self._group_id):
                     self._reject_for_full_disk()
                     return
                 if not self._propose_one(in_flight_bytes):

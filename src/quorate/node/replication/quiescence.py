@@ -7,8 +7,8 @@ A sleeping replica receives no ticks. In place of the heartbeats of all sleeping
     follower    sleeps if it is idle and has applied that log, and otherwise responds with `WakeUp`
 
 Any event wakes a replica. A leader that wakes sends heartbeats, which wake its followers, and a follower that wakes
-sends `WakeUp` to its leader. All groups wake when a peer falls silent, returns, connects or disconnects. These are the
-only circumstances in which a `Sleep` or `WakeUp` can be lost.
+sends `WakeUp` to its leader. When a peer falls silent, returns, connects or disconnects, all groups with a replica on
+it wake. These are the only circumstances in which a `Sleep` or `WakeUp` can be lost.
 
 A replica that wakes first receives a `Wake` event with the time of each peer's last node heartbeat. Its timers
 therefore expire when they would have if the group had stayed awake.
@@ -113,7 +113,7 @@ class Quiescence:
     def _can_stop_heartbeats(self, group: ReplicatedGroup, now_ms: int) -> bool:
         """Return whether this node leads the group, and its live peers form a quorum and have the whole log.
 
-        A peer that is down does not keep the group awake, because its return wakes all groups.
+        A peer that is down does not keep the group awake, because its return wakes the group.
         """
         replica = group.replica
         contact_ms = group.quorum_contact_ms()
@@ -173,13 +173,20 @@ class Quiescence:
         for group_id in [*self.awake, *self._sleeping]:
             self.keep_awake(group_id)
 
-    def _wake_sleeping(self) -> None:
-        """Wake all groups without restarting any idle period.
+    def wake_groups_on(self, peer: NodeId) -> None:
+        """Like `wake_all`, but only for the groups that have a replica on the peer."""
+        for group in [*self.awake.values(), *(group for group, _ in self._sleeping.values())]:
+            if group.has_replica_on(peer):
+                self.keep_awake(group.group_id)
+
+    def _wake_sleeping(self, peer: NodeId) -> None:
+        """Wake the groups that have a replica on the peer, without restarting any idle period.
 
         The load of many awake groups can delay node heartbeats, and must not keep those groups awake in turn.
         """
-        for group_id in [*self._sleeping]:
-            self._wake(group_id)
+        for group, _ in [*self._sleeping.values()]:
+            if group.has_replica_on(peer):
+                self._wake(group.group_id)
 
     def _wake(self, group_id: int) -> None:
         if group_id not in self._sleeping:
@@ -203,12 +210,12 @@ class Quiescence:
 
     def on_heartbeat(self, peer: NodeId) -> None:
         if peer not in self._heard_ms:
-            self._wake_sleeping()
+            self._wake_sleeping(peer)
         self._heard_ms[peer] = self._host().now_ms()
 
     def on_peer_lost(self, peer: NodeId) -> None:
-        """Wake all groups, because a connection to a peer has closed."""
-        self.wake_all()
+        """Wake the groups that have a replica on a peer, because a connection to it has closed."""
+        self.wake_groups_on(peer)
         self._forget_peer(peer)
 
     def _forget_peer(self, peer: NodeId) -> None:
@@ -235,7 +242,7 @@ class Quiescence:
     def _drop_silent_peers(self, now_ms: int) -> None:
         for peer, heard_ms in [*self._heard_ms.items()]:
             if now_ms - heard_ms >= self._silence_ms:
-                self._wake_sleeping()
+                self._wake_sleeping(peer)
                 self._forget_peer(peer)
 
     def _reads_quiescence_messages(self, peer: NodeId) -> bool:

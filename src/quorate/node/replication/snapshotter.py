@@ -92,7 +92,7 @@ class Snapshotter:
         A snapshot is due if the group's current one is corrupt, or if its log has grown by `threshold_bytes` or by half
         the size of its last snapshot, whichever is more. This keeps the cost of snapshots proportional to the write
         volume, and the log that a restart must replay proportional to the snapshot. A snapshot is also due for a group
-        that keeps an oversized WAL from being truncated.
+        that keeps an oversized WAL from being truncated. A service's shards divide the threshold among them.
         """
         if self._snapshot_task is not None or now_ms < self._retry_at_ms or self._start_requested():
             return
@@ -101,7 +101,7 @@ class Snapshotter:
             if self.start(groups[group_id]):
                 return
         for group in candidates:
-            due_bytes = max(self._threshold_bytes, group.snapshot_bytes // 2)
+            due_bytes = max(self._threshold_bytes // group.local_shards, group.snapshot_bytes // 2)
             if group.bytes_since_snapshot >= due_bytes:
                 self.start(group)
                 return
@@ -269,7 +269,7 @@ class Snapshotter:
             raise
         group.on_snapshot_taken(info.index, info.size_bytes)
         self._clear_corruption(info)
-        self._host.step(group.group_id, Compacted(index))
+        self._host.step(group.group_id, Compacted(index, group.local_shards))
         # Until the WAL has durably recorded the compaction, a restart would still need the previous snapshot.
         self._host.when_durable(lambda: self._clean_up(group.group_id, index))
         _log.info(

@@ -21,8 +21,8 @@ from quorate.node.host.environment import ApplyLimits, NodeEnvironment
 from quorate.node.node import Node
 from quorate.node.rejoin import start_node
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.services.api import Service
 from quorate.services.membership.directory import FIRST_CREATED_GROUP
+from quorate.services.sharded import AnyService
 from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.simulation.runtime.machine import Machine
 from quorate.simulation.runtime.scheduler import Simulation
@@ -68,7 +68,7 @@ class ClusterSettings:
 
     nodes: int
     """Number of initial members."""
-    services: Sequence[Service]
+    services: Sequence[AnyService]
     protocol: str | None = "raft"
     """Consensus protocol as in `NodeConfig`."""
     spares: int = 0
@@ -93,7 +93,7 @@ class SimulatedCluster:
         settings: ClusterSettings,
         *,
         protocols: Callable[[int], Mapping[str, ConsensusProtocol]] | None = None,
-        services: Callable[[int], Sequence[Service]] | None = None,
+        services: Callable[[int], Sequence[AnyService]] | None = None,
     ) -> None:
         self.simulation = simulation
         self.settings = settings

@@ -18,7 +18,7 @@ from quorate.checking.history import HistoryError, Operation
 from quorate.checking.linearizability import Verdict, check
 from quorate.checking.models import Model
 from quorate.consensus.api.replica import NodeId
-from quorate.services.api import Service
+from quorate.services.sharded import AnyService
 from quorate.simulation.harness.cluster import client_host
 from quorate.simulation.harness.history import ClientHistory, RunHistory
 from quorate.simulation.invariants.state_hash import StateHashChecker
@@ -158,7 +158,7 @@ class SimulatedService:
 
     name: str
     """The name of the service that the nodes host."""
-    create: Callable[[NodeId, StateHashChecker], Service]
+    create: Callable[[NodeId, StateHashChecker], AnyService]
     """Returns the service for a node, whose store is a `CheckedStore` that reports to the checker."""
     describe: Callable[[bytes, bool], str]
     """Returns a short trace label for a client's traffic, given the bytes and whether the client sent them."""

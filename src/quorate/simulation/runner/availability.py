@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from itertools import combinations
 from random import Random
 
-from quorate.services.api import Service
+from quorate.services.sharded import AnyService
 from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster, node_host
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.textbook.availability import Graph, Link, majority
@@ -65,7 +65,7 @@ def sample_states(graph: Graph, count: int, seed: int) -> Iterator[FailureState]
         yield FailureState(graph.size, live_nodes, cut_links)
 
 
-def is_available(state: FailureState, protocol: str, service: Service, seed: int) -> bool:
+def is_available(state: FailureState, protocol: str, service: AnyService, seed: int) -> bool:
     """Return whether a healthy cluster has a working leader some time after the failures in `state` are injected."""
     simulation = Simulation(seed)
     cluster = SimulatedCluster(simulation, ClusterSettings(state.size, [service], protocol=protocol))

@@ -31,7 +31,7 @@ from quorate.consensus.api.replica import Message, NodeId
 from quorate.consensus.registry import PROTOCOLS
 from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols, parse_protocols, quorum_sizes
 from quorate.node.group_manager import resolve_protocol
-from quorate.services.api import Service
+from quorate.services.sharded import AnyService
 from quorate.simulation.faults import FAULTS, MEMBERSHIP_CHANGING_FAULTS, FaultContext
 from quorate.simulation.faults.disks import PersistentSlowDisk
 from quorate.simulation.faults.groups import choose_late_service
@@ -250,13 +250,13 @@ class _ServiceReplicas:
         self._service = service
         self._simulation = simulation
 
-    def create_service(self, node: NodeId) -> Service:
+    def create_service(self, node: NodeId) -> AnyService:
         service = self._service.create(node, self.checker)
 
-        def create_store() -> CheckedStore:
+        def create_store(*shard: int) -> CheckedStore:
             max_version = max((store.applied_count for store in self.stores.values()), default=0)
             self.starts[node_host(node)] = node, self._simulation.now_s, max_version
-            self.stores[node] = service.create_store()
+            self.stores[node] = service.create_store(*shard)
             return self.stores[node]
 
         return replace(service, create_store=create_store)
@@ -335,7 +335,7 @@ class _Run:
 
         return self._observer.protocols(node, self._cluster.machine(node).true_s, receive)
 
-    def _create_services(self, node: NodeId) -> list[Service]:
+    def _create_services(self, node: NodeId) -> list[AnyService]:
         return [replicas.create_service(node) for replicas in self._replicas.values()]
 
     def _enable_service(self, name: str, protocol: str) -> None:

@@ -122,7 +122,7 @@ class QueueHarness:
     def is_disk_full(self) -> bool:
         return self.full
 
-    def rejects_writes(self) -> bool:
+    def rejects_writes(self, group_id: int) -> bool:
         return self.full or self.quorum_full
 
     def submit(self, *commands: bytes, term: int | None = None) -> None:

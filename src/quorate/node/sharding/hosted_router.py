@@ -1,0 +1,203 @@
+"""Runs the router of a sharded service on one node, and implements the `RouterHost` through which it uses the node.
+
+The router starts before the frontends of the local shards and stops after them. Its listener opens once the replicas
+that the node had at that time have caught up. An unsharded service waits for its only group, as any service does. A
+sharded one waits for a limited time, because one shard without a quorum must not keep clients from the others.
+
+Routers exchange `ServiceMessage`s under the ID of the first shard's group, without a replica envelope. With one shard,
+these are the messages that the frontends of earlier releases exchange.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from quorate.consensus.api.replica import NodeId
+from quorate.node.config.config import TimingConfig
+from quorate.node.replication.group import ReplicatedGroup
+from quorate.node.replication.group_host import GroupHost
+from quorate.node.replication.messages import ServiceMessage
+from quorate.node.replication.outbox import Outbox
+from quorate.node.sharding.topology import Topology
+from quorate.runtime.random_source import RandomSource
+from quorate.services.api import Frontend, FrontendConfig
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap, SlotMove
+from quorate.services.membership.commands import FinishSlotMove
+from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError
+from quorate.services.sharded import ShardedService
+
+_log = logging.getLogger(__name__)
+
+IDLE_TICK_INTERVAL_MS: Final = 250
+SHARD_WAIT_ELECTION_TIMEOUTS: Final = 3
+"""How long the listener of a sharded service waits for the local replicas. It is enough for an ordinary election."""
+
+
+@dataclass(frozen=True, slots=True)
+class RouterEnvironment:
+    """The parts of a node that its routers use."""
+
+    node_id: NodeId
+    random: RandomSource
+    timing: TimingConfig
+    host: GroupHost
+    outbox: Outbox
+    peers: Callable[[], Collection[NodeId]]
+    """Returns the other members, as far as they are known without the cluster group."""
+    cluster_frontend: Callable[[], ClusterFrontend | None]
+
+
+class HostedRouter:
+    """The router of one sharded service on one node. It implements `quorate.services.sharded.RouterHost`."""
+
+    def __init__(
+        self,
+        service: ShardedService,
+        config: FrontendConfig,
+        group_id: int,
+        topology: Topology | None,
+        environment: RouterEnvironment,
+    ) -> None:
+        """`group_id` is the group of the first shard. `topology` is None if the service was never resharded."""
+        self.service_name = service.name
+        self.config = config
+        self.group_id = group_id
+        self.node_id = environment.node_id
+        self.random = environment.random
+        self.is_open = False
+        """Whether the listener serves clients."""
+        self._environment = environment
+        self._shard_map = ShardMap({FIRST_SHARD: group_id})
+        self._replicas: dict[ShardId, tuple[NodeId, ...]] = {}
+        self._next_shard = FIRST_SHARD + 1
+        if topology is not None:
+            self.set_topology(topology)
+        self._bound = asyncio.Event()
+        self._opened = asyncio.Event()
+        self._catching_up: dict[int, asyncio.Future[None]] = {}
+        """The replicas that the listener waits for, by group ID."""
+        self._next_idle_tick_ms = 0
+        self._is_stopped = False
+        self.router = service.create_router(self, config)
+
+    # --- lifecycle ---------------------------------------------------------------------------
+
+    def create_frontend(self, shard: ShardId, group: ReplicatedGroup) -> Frontend:
+        """Return the frontend of a local replica. The caller must then run `open_shard`."""
+        if not self.is_open:
+            self._catching_up[group.group_id] = asyncio.get_running_loop().create_future()
+        return self.router.create_frontend(shard, group.store, group)
+
+    async def start(self) -> None:
+        """Bind the listening address. Raises `OSError`."""
+        await self.router.start()
+        self._bound.set()
+
+    async def open(self) -> None:
+        """Serve clients once the local replicas have caught up. Raises `OSError`."""
+        limit_s = SHARD_WAIT_ELECTION_TIMEOUTS * self._environment.timing.election_timeout_ms / 1000
+        while self._catching_up:
+            await asyncio.wait([*self._catching_up.values()], timeout=limit_s)
+            if self._shard_map.version:
+                break
+        await self.router.open()
+        self.is_open = True
+        self._opened.set()
+
+    async def open_shard(self, group: ReplicatedGroup) -> None:
+        """Open a replica's frontend once it has caught up. The group counts as open when the listener is open too."""
+        await self._bound.wait()
+        await group.frontend.start()
+        await group.catch_up(self._environment.timing.longest_election_timeout_ms)
+        await group.frontend.open()
+        self.stop_waiting_for(group.group_id)
+        await self._opened.wait()
+        group.opened.set()
+
+    def stop_waiting_for(self, group_id: int) -> None:
+        """Let the listener open without this replica, which has caught up or was deleted."""
+        if (caught_up := self._catching_up.pop(group_id, None)) is not None:
+            caught_up.set_result(None)
+
+    async def stop(self) -> None:
+        self._is_stopped, self.is_open = True, False
+        await self.router.stop()
+
+    # --- events ------------------------------------------------------------------------------
+
+    def set_topology(self, topology: Topology) -> None:
+        """Route with a newer topology. The caller must then call `on_topology_change`."""
+        self._shard_map, self._replicas, self._next_shard = topology.shard_map, topology.replicas, topology.next_shard
+
+    def on_topology_change(self) -> None:
+        if not self._is_stopped:
+            self.router.on_topology_change()
+
+    def receive(self, sender: NodeId, message: bytes) -> None:
+        if self._is_stopped:
+            return
+        try:
+            self.router.on_message(sender, message)
+        except ValueError as error:
+            _log.error("%s: cannot decode a service message from node %d: %s", self.service_name, sender, error)
+
+    def tick(self, now_ms: int) -> None:
+        if not self._is_stopped and (now_ms >= self._next_idle_tick_ms or not self.router.is_idle()):
+            self._next_idle_tick_ms = now_ms + IDLE_TICK_INTERVAL_MS
+            self.router.tick(now_ms)
+
+    def describe(self) -> dict[str, Any]:
+        """Return this router's part of the node status."""
+        return {
+            "service": self.service_name,
+            "group": self.group_id,
+            "serving": self.is_open,
+            "map_version": self._shard_map.version,
+            "shards": {str(shard): group for shard, group in self._shard_map.groups.items()},
+            "frontend": self.router.stats(),
+        }
+
+    # --- services.sharded.RouterHost ---------------------------------------------------------
+
+    def shard_map(self) -> ShardMap:
+        return self._shard_map
+
+    def replicas(self, shard: ShardId) -> Sequence[NodeId]:
+        nodes = self._replicas.get(shard)
+        if nodes is not None:
+            return nodes
+        return sorted({self.node_id, *self._environment.peers()}) if shard in self._shard_map.groups else ()
+
+    def is_dropped(self, shard: ShardId) -> bool:
+        return shard not in self._shard_map.groups and shard < self._next_shard
+
+    def is_connected(self, node: NodeId) -> bool:
+        return node == self.node_id or self._environment.outbox.is_connected(node)
+
+    def send_message(self, node: NodeId, message: bytes) -> None:
+        if node == self.node_id:
+            asyncio.get_running_loop().call_soon(self.receive, node, message)
+        elif self._environment.outbox.send_to_node(self.group_id, node, ServiceMessage(message)):
+            self._environment.host.schedule()
+
+    async def finish_slot_move(self, move: SlotMove) -> bool:
+        frontend = self._environment.cluster_frontend()
+        if frontend is None or self._is_stopped:
+            return False
+        try:
+            return (await frontend.submit(FinishSlotMove(move))).problem is None
+        except (ChangeRejectedError, OutcomeUnknownError):
+            return False
+
+    def format(self) -> int:
+        return self._environment.host.format()
+
+    def now_ms(self) -> int:
+        return self._environment.host.now_ms()
+
+    def wall_ms(self) -> int:
+        return self._environment.host.wall_ms()

@@ -1,0 +1,174 @@
+"""Tests for running the router and the shards of a sharded service on simulated nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from quorate.node.admin.health import health, readyz
+from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.group_manager import HostedService
+from quorate.node.replication.group import ReplicatedGroup
+from quorate.services.api import FrontendConfig, Group
+from quorate.services.common.shard_map import ShardMap
+from quorate.services.frontends import NoFrontend
+from quorate.services.membership.commands import CreateGroup, DropGroup, StartReshard
+from quorate.services.sharded import RouterHost, ShardedService
+from tests.unit.node.test_group_manager import Cluster, Journal
+
+PLACEMENTS: dict[int, tuple[int, ...]] = {0: (0, 1, 2), 1: (1, 2, 3), 2: (0, 1, 3)}
+"""Node 4 holds no shard."""
+
+
+class ShardJournal(Journal):
+    def __init__(self, shard: int) -> None:
+        super().__init__()
+        self.shard = shard
+
+
+class RecordingRouter(NoFrontend):
+    def __init__(self, host: RouterHost, config: FrontendConfig) -> None:
+        self.host = host
+        self.calls: list[str] = []
+        self.messages: list[tuple[int, bytes]] = []
+
+    def create_frontend(self, shard: int, store: ShardJournal, group: Group) -> NoFrontend:
+        assert store.shard == shard
+        return NoFrontend()
+
+    async def start(self) -> None:
+        self.calls.append("start")
+
+    async def open(self) -> None:
+        self.calls.append("open")
+
+    async def stop(self) -> None:
+        self.calls.append("stop")
+
+    def on_message(self, sender: int, message: bytes) -> None:
+        self.messages.append((sender, message))
+
+    def on_topology_change(self) -> None: ...
+
+    def stats(self) -> dict[str, int]:
+        return {"requests": 7}
+
+
+class ShardedCluster(Cluster):
+    """Five nodes with a sharded service, whose three shards are placed as in `PLACEMENTS`."""
+
+    def __init__(self) -> None:
+        super().__init__(5)
+        service = ShardedService("journal", ShardJournal, RecordingRouter)
+        self.find_service = lambda node, name: HostedService(0, service)
+        self.first_group = self.execute(CreateGroup("journal", "raft")).group or 0
+        self.wait_until_open()
+        store = self.nodes[self.wait_for(lambda: self.leader(CLUSTER_GROUP))].members
+        self.execute(StartReshard(0, store.directory.version, "journal", 3, 3, PLACEMENTS))
+        assert store.shard_map is not None
+        self.shard_groups = store.shard_map.groups
+        for shard, group in self.shard_groups.items():
+            self.wait_for(lambda: self.holders(group) == set(PLACEMENTS[shard]) or None)  # noqa: B023
+            self.append(group, b"%d" % shard)
+
+    def router(self, node: int) -> RecordingRouter:
+        [hosted] = self.nodes[node].routers()
+        assert isinstance(hosted.router, RecordingRouter)
+        return hosted.router
+
+    def wait_until_open(self) -> None:
+        self.wait_for(lambda: all([r.is_open for r in n.routers()] == [True] for n in self.nodes.values()) or None)
+
+    def shards(self, node: int) -> list[ReplicatedGroup]:
+        return [group for group in self.nodes[node].groups() if group.shard is not None]
+
+    def call(self, node: int, function: Any, *arguments: Any) -> Any:
+        async def run() -> Any:
+            return function(*arguments)
+
+        return self.simulation.run(self.machine(node), run())
+
+
+def test_router_runs_without_a_replica_until_the_service_is_disabled() -> None:
+    cluster = ShardedCluster()
+    routers = {node: cluster.router(node) for node in cluster.nodes}
+    assert not cluster.shards(4)
+    for sender, recipient in ((4, 0), (0, 4), (3, 4), (4, 4)):
+        cluster.call(sender, routers[sender].host.send_message, recipient, b"hello")
+        cluster.wait_for(lambda: (sender, b"hello") in routers[recipient].messages or None)  # noqa: B023
+    host = routers[4].host
+    move = host.shard_map().next_move()
+    assert move is not None and cluster.simulation.run(cluster.machine(4), host.finish_slot_move(move))
+    assert host.shard_map().version == move.version
+    assert [group["name"] for group in cluster.call(3, cluster.nodes[3].status)["groups"]][1:3] == [
+        "journal/1",
+        "journal/2",
+    ]
+
+    cluster.execute(DropGroup(cluster.first_group))
+    cluster.wait_for(lambda: not any(node.routers() for node in cluster.nodes.values()) or None)
+    assert all(router.calls == ["start", "open", "stop"] for router in routers.values())
+    assert not any(cluster.shards(node) or "journal" in cluster.nodes[node].memory.children for node in cluster.nodes)
+
+    cluster.execute(CreateGroup("journal", "raft"))
+    cluster.wait_until_open()
+    assert cluster.router(4).host.shard_map() == ShardMap({0: cluster.shards(4)[0].group_id})
+
+
+def test_restarted_nodes_route_and_serve_without_the_cluster_group() -> None:
+    cluster = ShardedCluster()
+    host = cluster.router(4).host
+    move = host.shard_map().next_move()
+    assert move is not None and cluster.simulation.run(cluster.machine(4), host.finish_slot_move(move))
+    shard_map = host.shard_map()
+    cluster.run(asyncio.sleep(1))
+    for node in [*cluster.nodes]:
+        cluster.kill(node)
+    for node in (3, 4):
+        cluster.start_and_wait(node)
+    cluster.wait_until_open()
+    for node in (3, 4):
+        host = cluster.router(node).host
+        assert host.shard_map() == shard_map
+        assert {shard: tuple(host.replicas(shard)) for shard in PLACEMENTS} == PLACEMENTS
+    status = cluster.call(3, cluster.nodes[3].status)
+    assert not [reason for reason in readyz(status)[1]["reasons"] if "journal" in reason]
+    assert {"journal/1", "journal/2"} <= {*health(status)[1]["leaderless"]}
+
+    cluster.kill(4)
+    cluster.start_and_wait(2)
+    cluster.append(cluster.shard_groups[1], b"x")
+    cluster.wait_for_data(cluster.shard_groups[1], [2, 3], b"1x")
+    assert cluster.leader(CLUSTER_GROUP) is None
+
+
+def test_losing_a_peer_wakes_only_its_shards() -> None:
+    cluster = ShardedCluster()
+    cluster.wait_for(lambda: all(group.is_asleep for group in cluster.shards(1)) or None)
+    cluster.kill(3)
+    cluster.run(asyncio.sleep(0.1))
+    assert {group.shard: group.is_asleep for group in cluster.shards(1)} == {0: True, 1: False, 2: False}
+
+
+def test_full_disks_block_only_the_shards_that_lose_their_quorum() -> None:
+    cluster = ShardedCluster()
+    tracker = cluster.nodes[1]._disk_tracker
+    for peer in (2, 3, 4):
+        tracker.on_disk_status(peer, True)
+    assert [tracker.rejects_writes(group) for group in cluster.shard_groups.values()] == [False, True, False]
+    assert {group.local_shards for group in cluster.shards(1)} == {3}
+
+
+def test_graceful_stop_transfers_every_shard_without_waiting_for_other_nodes() -> None:
+    cluster = ShardedCluster()
+    for group in cluster.shard_groups.values():
+        leader = cluster.wait_for(lambda: cluster.leader(group))  # noqa: B023
+        if leader != 1:
+            transfer = cluster.nodes[leader].leader_transfer.transfer(cluster.replica(leader, group), "request", "", 1)
+            started_s = cluster.simulation.now_s
+            assert cluster.simulation.run(cluster.machine(leader), transfer) is None
+            assert cluster.simulation.now_s - started_s < 0.2
+    shards, router = cluster.shards(1), cluster.router(1)
+    cluster.simulation.run(cluster.machine(1), cluster.nodes[1].stop())
+    assert all(group.leadership.leader not in (None, 1) for group in shards)
+    assert router.calls == ["start", "open", "stop"]
