@@ -200,6 +200,8 @@ class Postpone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 
     task_id: str
     due_ms: int
+    is_failure: bool = True
+    """If False, the attempt is not counted, because it only lacked another shard."""
 
 
 class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):

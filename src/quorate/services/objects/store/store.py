@@ -67,6 +67,7 @@ from quorate.services.objects.store.table import Rows, Table
 from quorate.services.objects.store.task_index import (
     TaskIndex,
     creation_revision,
+    due_key,
     owner_of,
     place_tasks,
     slots_of,
@@ -423,7 +424,8 @@ class Store:
         self.revision += 1
         self._task_index.remove(task, key)
         spec = msgspec.structs.replace(task.spec, due_ms=command.due_ms)
-        task = msgspec.structs.replace(task, spec=spec, attempts=task.attempts + 1)
+        is_failure = command.is_failure or self.cluster_format < SHARDING_FORMAT
+        task = msgspec.structs.replace(task, spec=spec, attempts=task.attempts + is_failure)
         self.tasks.put(key, self.revision, _encode_task(task))
         self._task_index.add(task, key)
         return self.revision
@@ -562,9 +564,15 @@ class Store:
         """Return the key of the existing task that has the same origin and name as `task`, if there is one."""
         return self._task_index.find_by_name(task) if task.spec.name else None
 
-    def due_tasks(self, now_ms: int, limit: int, queue: int = 0) -> list[bytes]:
-        """Return the keys of up to `limit` due tasks in a queue, oldest first."""
-        return self._task_index.due(now_ms, limit, queue)
+    def due_tasks(self, now_ms: int, limit: int, queue: int = 0, after: bytes = b"") -> list[bytes]:
+        """Return the keys of up to `limit` due tasks in a queue, oldest first. `after` is a `due_position`."""
+        return self._task_index.due(now_ms, limit, queue, after)
+
+    def due_position(self, key: bytes) -> bytes:
+        """Return the position of a task, which may be cancelled, in its queue."""
+        row = self.tasks.get(key)
+        assert row is not None
+        return due_key(msgspec.msgpack.decode(row[1], type=Task), key)
 
     # --- snapshots and checksums -----------------------------------------------------------------------
 

@@ -55,7 +55,7 @@ class TaskIndex:
         """The ids of the tasks that need a marker before a slot can move."""
 
     def add(self, task: Task, key: bytes) -> None:
-        self._by_due_time[queue_of(task)].add(_due_key(task, key))
+        self._by_due_time[queue_of(task)].add(due_key(task, key))
         if owner := owner_of(task):
             self._by_owner.add(_owned_key(owner, creation_revision(key)) + key)
         if task.spec.name:
@@ -64,7 +64,7 @@ class TaskIndex:
                 self.unmarked.add(key)
 
     def remove(self, task: Task, key: bytes) -> None:
-        self._by_due_time[queue_of(task)].remove(_due_key(task, key))
+        self._by_due_time[queue_of(task)].remove(due_key(task, key))
         if owner := owner_of(task):
             self._by_owner.remove(_owned_key(owner, creation_revision(key)) + key)
         if task.spec.name:
@@ -92,9 +92,9 @@ class TaskIndex:
         """Return the number of pending outbound HTTP requests."""
         return sum(map(len, self._by_due_time[1:]))
 
-    def due(self, now_ms: int, limit: int, queue: int) -> list[bytes]:
+    def due(self, now_ms: int, limit: int, queue: int, after: bytes) -> list[bytes]:
         """Return the keys of up to `limit` due tasks in a queue, oldest first."""
-        return [key[6:] for key in self._by_due_time[queue].take(b"", time_prefix(now_ms + 1), limit)]
+        return [key[6:] for key in self._by_due_time[queue].take(after + b"\0", time_prefix(now_ms + 1), limit)]
 
 
 def queue_of(task: Task) -> int:
@@ -179,5 +179,5 @@ def _owned_key(owner: bytes, revision: int) -> bytes:
     return owner + b"\xff" + revision.to_bytes(8, "big")
 
 
-def _due_key(task: Task, key: bytes) -> bytes:
+def due_key(task: Task, key: bytes) -> bytes:
     return time_prefix(task.spec.due_ms) + key
