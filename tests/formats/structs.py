@@ -22,6 +22,7 @@ from quorate.objects.model import reflection as objects_reflection
 from quorate.objects.model import schema as objects_schema
 from quorate.objects.protocol import messages as objects_messages
 from quorate.objects.protocol import session_token
+from quorate.services.api import ConsistencyLevel, RejectReason
 from quorate.services.common import shard_map
 from quorate.services.etcd.mvcc import key_value as etcd_key_value
 from quorate.services.etcd.store import auth_records
@@ -30,7 +31,8 @@ from quorate.services.etcd.store import snapshot as etcd_snapshot
 from quorate.services.membership import commands as cluster_commands
 from quorate.services.membership import directory, sharding
 from quorate.services.membership import store as cluster_store
-from quorate.services.objects.execution import messages as execution_messages
+from quorate.services.objects.execution.result import ObjectReadOptions
+from quorate.services.objects.routing import messages as routing_messages
 from quorate.services.objects.store import commands as objects_commands
 from quorate.services.objects.store import snapshot as objects_snapshot
 from quorate.services.objects.store import store as objects_store
@@ -590,7 +592,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         attempt=objects_commands.Attempt(id=b"b1", primary_slot=2, deadline_ms=3), is_committed=True, participants=(4,)
     ),
     objects_store.Aborted(reason=objects_store.AbortReason.WRONG_SHARD, key=b"b1", slot=2),
-    execution_messages.ForwardRequest(
+    routing_messages.ForwardRequest(
         call_id=1,
         target=objects_messages.ObjectName(type_name="s2", key="s3"),
         call=objects_messages.Call(method="s4", arguments=b"b5", request_id="s6", task_name="s7"),
@@ -598,13 +600,20 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         attempt=9,
         is_retry=True,
     ),
-    execution_messages.ForwardResponse(
+    routing_messages.ForwardResponse(
         call_id=1,
         value=b"b2",
         problem=objects_messages.Problem(code="s3", name="s4", message="s5", details=b"b6"),
         token=7,
         attempt=8,
     ),
+    routing_messages.FindLeader(shard=1),
+    routing_messages.LeaderStatus(shard=1, leader=2, term=3),
+    routing_messages.SubmitCommand(command=b"b1", rows=2),
+    routing_messages.CommandOutcome(result=1, rejection=RejectReason.DISK_FULL, index=2, version=3),
+    routing_messages.ShardRequest(call_id=1, shard=2, body=routing_messages.SubmitCommand(b"b3")),
+    routing_messages.ShardResponse(call_id=1, body=None, was_refused=True),
+    ObjectReadOptions(level=ConsistencyLevel.BOUNDED, max_age_ms=1),
     objects_snapshot.SnapshotHeader(
         format_version=1,
         revision=2,

@@ -14,9 +14,11 @@ from quorate.objects.protocol.messages import ObjectName, OutboundRequest
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.result import RequestResult
-from quorate.services.objects.frontend import ObjectsFrontend
+from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.service import make_service
+from quorate.services.objects.shard import ShardFrontend
 from quorate.services.settings import ClientLimits
+from quorate.services.sharded import RouterHost
 from quorate.simulation.harness.cluster import ClusterSettings, SimulatedCluster
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.workloads.objects.worker_process import (
@@ -89,7 +91,7 @@ async def roll(t: quorate.Transaction) -> int:
 class NullHttpServer:
     """A no-op replacement for the HTTP server, because tests call the frontend directly."""
 
-    def __init__(self, frontend: ObjectsFrontend, config: FrontendConfig) -> None:
+    def __init__(self, frontend: ObjectsRouter, config: FrontendConfig) -> None:
         pass
 
     async def start(self) -> None: ...
@@ -117,12 +119,12 @@ class Cluster:
         service = make_service(
             lambda: simulated_worker(code, self.process_behavior, self._post), NullHttpServer, settings
         )
-        create_frontend = service.create_frontend
+        create_router = service.create_router
 
-        def with_quota(store: Any, group: Any, config: FrontendConfig) -> Any:
-            return create_frontend(store, group, replace(config, limits=ClientLimits(quota_bytes=quota_bytes)))
+        def with_quota(host: RouterHost, config: FrontendConfig) -> Any:
+            return create_router(host, replace(config, limits=ClientLimits(quota_bytes=quota_bytes)))
 
-        service = replace(service, create_frontend=with_quota)
+        service = replace(service, create_router=with_quota)
         self.simulation = Simulation(seed)
         self.nodes = SimulatedCluster(self.simulation, ClusterSettings(3, [service]))
         for node in range(3):
@@ -134,10 +136,13 @@ class Cluster:
         status = self.statuses.pop(0)
         return await asyncio.Future[int]() if status is None else status
 
-    def frontend(self, node: int) -> ObjectsFrontend:
-        group = self.nodes.group(node)
-        assert group is not None and isinstance(group.frontend, ObjectsFrontend)
-        return group.frontend
+    def frontend(self, node: int) -> ObjectsRouter:
+        router = self.nodes.nodes[node].routers()[0].router
+        assert isinstance(router, ObjectsRouter)
+        return router
+
+    def shard(self, node: int, shard_id: int = 0) -> ShardFrontend:
+        return self.frontend(node).shards[shard_id]
 
     @property
     def leader(self) -> int:

@@ -12,7 +12,7 @@ These are excluded from `MODULE_GROUPS` although a node spends time in them:
   references in the same field, which crashes the garbage collector.
 - `net.http1.server`. Values that h11 declares as `bytes` are often a `bytearray`, for which compiled code raises
   `TypeError`. Also, an `await` in a `finally` block re-raised an exception that had been handled long before.
-- The frontend, the HTTP API and most of `workers` in `services.objects`. Compiling them made calls at the leader less
+- The router, the HTTP API and most of `workers` in `services.objects`. Compiling them made calls at the leader less
   than 10% faster, and tripled the amount of C in that group.
 
 Everything that is not on the request path is excluded too.
@@ -79,11 +79,12 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.objects.protocol.pipe",
             "quorate.services.common.sorted_keys",
             "quorate.services.objects.execution.call_queues",
-            "quorate.services.objects.execution.leader_forwarder",
             "quorate.services.objects.execution.quota",
             "quorate.services.objects.execution.read_only_calls",
-            "quorate.services.objects.execution.request_ids",
             "quorate.services.objects.execution.speculative_state",
+            "quorate.services.objects.routing.leader_forwarder",
+            "quorate.services.objects.routing.locator",
+            "quorate.services.objects.routing.request_ids",
             "quorate.services.objects.store.table",
             "quorate.services.objects.workers.client",
         ),

@@ -30,8 +30,8 @@ from quorate.runtime.loop_thread import LoopThread
 from quorate.services.config import ServiceConfig
 from quorate.services.etcd.frontend import EtcdFrontend
 from quorate.services.etcd.store.store import Store as EtcdStore
-from quorate.services.objects.frontend import ObjectsFrontend
 from quorate.services.objects.http import HttpListener
+from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.service import make_service
 from quorate.services.registry import SERVICES
 from quorate.services.zookeeper.frontend import ZooKeeperFrontend
@@ -229,8 +229,9 @@ class Server:
                 self._etcd_address = Address(HOST, group.frontend.port)
             elif isinstance(group.frontend, ZooKeeperFrontend):
                 self._zookeeper_address = Address(HOST, group.frontend.listener.port)
-            elif isinstance(group.frontend, ObjectsFrontend) and isinstance(group.frontend.listener, HttpListener):
-                self._objects_address = Address(HOST, group.frontend.listener.port)
+        for hosted in node.routers():
+            if isinstance(hosted.router, ObjectsRouter) and isinstance(hosted.router.listener, HttpListener):
+                self._objects_address = Address(HOST, hosted.router.listener.port)
 
     def _object_services(self) -> list[HostedService]:
         code = self._code

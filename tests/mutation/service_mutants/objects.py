@@ -9,6 +9,7 @@ from tests.mutation.mutant import Change, Mutant
 _CALL_QUEUES: Final = "quorate.services.objects.execution.call_queues"
 _READ_CONSISTENCY: Final = "quorate.node.replication.read_consistency"
 _EXECUTOR: Final = "quorate.objects.worker.executor"
+_DELETION: Final = "quorate.services.objects.execution.deletion"
 _TRANSACTIONS: Final = "quorate.services.objects.execution.transactions"
 _STORE: Final = "quorate.services.objects.store.store"
 _TABLE: Final = "quorate.services.objects.store.table"
@@ -46,7 +47,7 @@ MUTANTS: Final = (
     _mutant(
         "delete_removes_concurrently_created_object",
         "Serializability: a delete reports that nothing existed but removes a concurrently created object",
-        Change(_TRANSACTIONS, "((key, revision),),", "(),"),
+        Change(_DELETION, "((key, revision),),", "(),"),
     ),
     _mutant(
         "respond_before_commit_is_applied",

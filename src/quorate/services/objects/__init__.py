@@ -4,18 +4,20 @@ User code need not be deterministic, because it never runs in the state machine.
 the result is replicated, together with the revisions that it read. The store rejects the result if one of those
 revisions has changed. See section 11 of docs/internals/design.md.
 
-Start with `frontend`, which connects these parts:
+Start with `router`, which runs once on every node, and `shard`, which runs once for each replica. They connect these
+parts:
 
 - `http` parses client requests. `audit` logs them, and `browse` serves the console's data browser.
-- `execution` routes, batches, retries and commits calls, transactions and scheduled tasks.
+- `routing` finds the shard and the node for each request.
+- `execution` batches, retries and commits calls, transactions and scheduled tasks.
 - `workers` starts and supervises the worker processes, and sends them work.
 - `store` is the deterministic state machine. It holds objects, cached results and tasks.
 - `service` registers the service with a node.
 
 A call such as `POST /stock/apples/take` takes this path:
 
-1. `http.HttpListener` parses the request and passes it to `frontend.ObjectsFrontend.submit_call`.
-2. `execution.leader_forwarder` assigns a request id if there is none, and sends the call to the leader.
+1. `http.HttpListener` parses the request and passes it to `router.ObjectsRouter.submit_call`.
+2. `routing.leader_forwarder` assigns a request id if there is none, and sends the call to its shard's leader.
 3. On the leader, `execution.call_queues` batches it with other waiting calls to the same object.
 4. `workers.client` sends the batch to a worker process, where `quorate.objects.worker.executor` runs the method.
 5. The leader proposes the new state and the results as one `Commit`, through `execution.commits`.

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 from quorate.objects.protocol.messages import Catalogue, ObjectName
 from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.runtime.steps import STEP_ITEMS
-from quorate.services.api import ConsistencyLevel, ReadOptions
+from quorate.services.api import ConsistencyLevel
 from quorate.services.common.browse import (
     MAX_VALUE_BYTES,
     PAGE_SIZE,
@@ -19,16 +19,16 @@ from quorate.services.common.browse import (
     WaitQueueView,
     as_text,
 )
-from quorate.services.objects.execution.result import KeyPage, RequestResult
+from quorate.services.objects.execution.result import KeyPage, ObjectReadOptions, RequestResult
 from quorate.services.objects.store.commands import object_key
 from quorate.services.objects.store.table import Row
 
-LOCAL_READ: Final = ReadOptions(ConsistencyLevel.EVENTUAL)
+LOCAL_READ: Final = ObjectReadOptions(ConsistencyLevel.EVENTUAL)
 SEARCH_BATCH_SIZE: Final = STEP_ITEMS // 2
 
 
 class ObjectAccess(Protocol):
-    """The operations on replicated objects that the console's data browser needs from `ObjectsFrontend`."""
+    """The operations on replicated objects that the console's data browser needs from `ObjectsRouter`."""
 
     @property
     def catalogue(self) -> Catalogue | None:
@@ -39,10 +39,10 @@ class ObjectAccess(Protocol):
 
     def keys(self, start: bytes, limit: int) -> Sequence[bytes]: ...
 
-    async def list(self, type_name: str, after_key: str, limit: int, read_options: ReadOptions) -> KeyPage: ...
+    async def list(self, type_name: str, after_key: str, limit: int, read_options: ObjectReadOptions) -> KeyPage: ...
 
     async def call(
-        self, target: ObjectName, method: str, arguments: bytes, *, read_options: ReadOptions
+        self, target: ObjectName, method: str, arguments: bytes, *, read_options: ObjectReadOptions
     ) -> RequestResult: ...
 
     async def delete(self, target: ObjectName) -> RequestResult: ...

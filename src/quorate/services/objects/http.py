@@ -40,10 +40,11 @@ from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
 from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S
+from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken, parse_token
 from quorate.security.principal import OBSERVER_DENIED_MESSAGE, AuthMethod, Principal
-from quorate.services.api import ConsistencyLevel, FrontendConfig, ReadOptions
+from quorate.services.api import ConsistencyLevel, FrontendConfig
 from quorate.services.objects.audit import with_audit_log
-from quorate.services.objects.execution.result import RequestResult, await_result, unavailable
+from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult, await_result, unavailable
 from quorate.web import load_page
 
 _log = logging.getLogger(__name__)
@@ -88,7 +89,7 @@ _READ_FIELDS: Final = Call("", b"{}")
 
 
 class RequestExecutor(Protocol):
-    """The operations on replicated objects that the HTTP listener needs from `ObjectsFrontend`."""
+    """The operations on replicated objects that the HTTP listener needs from `ObjectsRouter`."""
 
     @property
     def catalogue(self) -> Catalogue | None:
@@ -106,7 +107,7 @@ class RequestExecutor(Protocol):
         on_result: Callable[[RequestResult], None],
         *,
         is_retry: bool = False,
-        read_options: ReadOptions | None = None,
+        read_options: ObjectReadOptions | None = None,
         timeout_s: float = DEFAULT_TIMEOUT_S,
     ) -> None: ...
 
@@ -121,7 +122,7 @@ class RequestExecutor(Protocol):
     ) -> RequestResult: ...
 
     async def list(
-        self, type_name: str, after_key: str = "", limit: int = 100, read_options: ReadOptions = ...
+        self, type_name: str, after_key: str = "", limit: int = 100, read_options: ObjectReadOptions = ...
     ) -> Any: ...
 
     async def delete(
@@ -316,7 +317,7 @@ class HttpListener:
         raise _RequestError("not_found", f"POST {request.path}: expected /CLASS/KEY/METHOD or /TRANSACTION")
 
     def _submit_call(
-        self, target: ObjectName, call: Call, is_retry: bool, read_options: ReadOptions | None, timeout_s: float
+        self, target: ObjectName, call: Call, is_retry: bool, read_options: ObjectReadOptions | None, timeout_s: float
     ) -> DeferredResponse:
         pending = DeferredResponse()
         on_result = partial(_complete_response, pending)
@@ -341,7 +342,7 @@ class HttpListener:
         )
 
     async def _list(
-        self, type_name: str, query: dict[str, str], read_options: ReadOptions, timeout_s: float
+        self, type_name: str, query: dict[str, str], read_options: ObjectReadOptions, timeout_s: float
     ) -> Response:
         limit = query.get("limit", "100")
         if not limit.isascii() or not limit.isdigit() or len(limit) > 9 or not 1 <= int(limit) <= MAX_PAGE_SIZE:
@@ -354,10 +355,10 @@ class HttpListener:
         except TimeoutError:
             return _to_response(unavailable("the request timed out"))
 
-    async def _build_page(self, type_name: str, after: str, limit: int, read_options: ReadOptions) -> Response:
+    async def _build_page(self, type_name: str, after: str, limit: int, read_options: ObjectReadOptions) -> Response:
         page = await self._executor.list(type_name, after, limit, read_options)
         # Read states that are at least as recent as the list of keys.
-        session = ReadOptions(ConsistencyLevel.SESSION, token=page.result.token)
+        session = ObjectReadOptions(ConsistencyLevel.SESSION, token=page.result.token)
         states: list[RequestResult] = []
         while len(states) < len(page.keys):
             batch = page.keys[len(states) : len(states) + LIST_READ_BATCH_SIZE]
@@ -376,7 +377,7 @@ class HttpListener:
         return _ok_response(msgspec.json.encode({"objects": objects, "next": next_path}), page.result)
 
     def _read_fields(
-        self, target: ObjectName, read_options: ReadOptions, on_result: Callable[[RequestResult], None]
+        self, target: ObjectName, read_options: ObjectReadOptions, on_result: Callable[[RequestResult], None]
     ) -> None:
         self._executor.submit_call(target, _READ_FIELDS, on_result, read_options=read_options)
 
@@ -442,13 +443,20 @@ def _parse_timeout_s(request: Request) -> float:
     return DEFAULT_TIMEOUT_S if text is None else _parse_seconds("quorate-timeout", text, MAX_TIMEOUT_S)
 
 
-def _parse_read_options(request: Request) -> ReadOptions:
+def _parse_read_options(request: Request) -> ObjectReadOptions:
     """Parse the consistency level and the session token. Raises `_RequestError` if either is invalid."""
     level, max_age_ms = _parse_consistency(request.headers.get("quorate-consistency", "strong"))
-    token = request.headers.get("quorate-token", "0")
-    if not token.isascii() or not token.isdigit() or len(token) > 19:
-        raise _RequestError("invalid", f"quorate-token: {token}: must be the token from a previous response")
-    return ReadOptions(level, max_age_ms, int(token))
+    return ObjectReadOptions(level, max_age_ms, _parse_token(request))
+
+
+def _parse_token(request: Request) -> SessionToken:
+    text = request.headers.get("quorate-token")
+    try:
+        return NO_TOKEN if text is None else parse_token(text)
+    except ValueError:
+        raise _RequestError(
+            "invalid", f"quorate-token: {(text or '')[:80]}: must be the token from a previous response"
+        ) from None
 
 
 @lru_cache(maxsize=64)
@@ -519,7 +527,7 @@ def _ok_response(body: bytes, result: RequestResult) -> Response:
 
 @lru_cache(maxsize=64)
 def _response_headers(
-    token: int, level: ConsistencyLevel, age_ms: int | None, revision: int
+    token: SessionToken, level: ConsistencyLevel, age_ms: int | None, revision: int
 ) -> tuple[tuple[str, str], ...]:
     """Return the response headers. They are cached, because calls that were committed together share them."""
     age = "" if age_ms is None else f"; age={age_ms / 1000:g}"
@@ -530,7 +538,7 @@ def _response_headers(
     )
 
 
-def problem_response(problem: Problem, token: int = 0) -> Response:
+def problem_response(problem: Problem, token: SessionToken = NO_TOKEN) -> Response:
     """Return an RFC 9457 error response. An error that is based on stored state has that state's session token."""
     status = STATUS_BY_CODE.get(problem.code, HTTPStatus.INTERNAL_SERVER_ERROR)
     document = {
@@ -542,7 +550,7 @@ def problem_response(problem: Problem, token: int = 0) -> Response:
         "error": problem.name,
         **msgspec.json.decode(problem.details),
     }
-    headers: tuple[tuple[str, str], ...] = (("quorate-token", str(token)),) if token else ()
+    headers: tuple[tuple[str, str], ...] = (("quorate-token", str(token)),) if token != NO_TOKEN else ()
     if status is HTTPStatus.UNAUTHORIZED:
         headers += (("www-authenticate", "Bearer"),)
     return Response(status, "application/problem+json", msgspec.json.encode(document) + b"\n", headers)

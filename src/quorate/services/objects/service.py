@@ -1,4 +1,4 @@
-"""Builds the `Service` definition through which a node hosts the objects service."""
+"""Builds the `ShardedService` definition through which a node hosts the objects service."""
 
 from __future__ import annotations
 
@@ -7,18 +7,19 @@ from dataclasses import replace
 from functools import partial
 
 from quorate.objects.protocol.worker_api import Worker
-from quorate.services.api import FrontendConfig, Group, Service
+from quorate.services.api import FrontendConfig
 from quorate.services.config import ServiceContext
 from quorate.services.objects.config import ObjectsConfig
-from quorate.services.objects.frontend import Listener, ObjectsFrontend
 from quorate.services.objects.http import HttpListener
+from quorate.services.objects.router import Listener, ObjectsRouter
 from quorate.services.objects.store.store import Store
 from quorate.services.objects.workers.code_check import find_code_problem
 from quorate.services.objects.workers.pool import WorkerPair
 from quorate.services.objects.workers.supervisor import WorkerOptions
+from quorate.services.sharded import RouterHost, ShardedService
 
 
-def create_service(config: ObjectsConfig, context: ServiceContext) -> Service:
+def create_service(config: ObjectsConfig, context: ServiceContext) -> ShardedService:
     """Return the objects service for one node, which serves HTTP and runs the user's code in worker processes."""
     assert config.code is not None, "the node checks `missing_settings` first"
     code, time_limit_s = config.code, config.call_timeout_ms / 1000
@@ -37,9 +38,9 @@ def create_store() -> Store:
 
 def make_service(
     create_worker: Callable[[], Worker],
-    create_listener: Callable[[ObjectsFrontend, FrontendConfig], Listener],
+    create_listener: Callable[[ObjectsRouter, FrontendConfig], Listener],
     settings: ObjectsConfig | None = None,
-) -> Service:
+) -> ShardedService:
     """Return the objects service with the given kind of worker and listener.
 
     Args:
@@ -48,7 +49,7 @@ def make_service(
         settings: The `[objects]` section. `None` uses the defaults.
     """
 
-    def create_frontend(store: Store, group: Group, config: FrontendConfig) -> ObjectsFrontend:
-        return ObjectsFrontend(store, group, config, create_worker(), create_listener, settings or ObjectsConfig())
+    def create_router(host: RouterHost, config: FrontendConfig) -> ObjectsRouter:
+        return ObjectsRouter(host, config, create_worker(), create_listener, settings or ObjectsConfig())
 
-    return Service("objects", Store, create_frontend)
+    return ShardedService("objects", Store, create_router)

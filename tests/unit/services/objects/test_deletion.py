@@ -97,8 +97,8 @@ def client_and_store(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[quorate.
     stores: list[Store] = []
     original_init = Store.__init__
 
-    def record(store: Store) -> None:
-        original_init(store)
+    def record(store: Store, shard: int) -> None:
+        original_init(store, shard)
         stores.append(store)
 
     monkeypatch.setattr(Store, "__init__", record)

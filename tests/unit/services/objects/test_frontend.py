@@ -13,12 +13,12 @@ import pytest
 
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.protocol.messages import ObjectName
-from quorate.services.api import ConsistencyLevel, ReadOptions
+from quorate.services.api import ConsistencyLevel
 from quorate.services.objects.execution import transactions
-from quorate.services.objects.execution.leader_forwarder import MAX_IN_FLIGHT_BYTES
-from quorate.services.objects.execution.messages import ForwardRequest, PeerMessage, PeerMessenger
-from quorate.services.objects.execution.result import RequestResult
+from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
 from quorate.services.objects.execution.task_scheduler import MAX_OUTBOUND_PER_QUEUE
+from quorate.services.objects.routing.leader_forwarder import MAX_IN_FLIGHT_BYTES
+from quorate.services.objects.routing.messages import ForwardRequest, PeerMessage, PeerMessenger
 from quorate.services.objects.store.store import MAX_CLOCK_SKEW_MS
 from quorate.simulation.harness.cluster import node_host
 from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster
@@ -65,7 +65,7 @@ def test_contending_transactions_are_serialized_with_few_retries(cluster: Cluste
     cluster.simulation.step_while(lambda: not all(task.done() for task in [*runs, *calls]))
     assert sorted(run.result().value for run in runs) == sorted(b"[%d,%d]" % (90 - n, n) for n in range(1, 91))
     # Without queueing, each transaction would be re-executed once for every transaction that commits before it.
-    assert sum(cluster.frontend(node).stats()["reexecutions"] for node in range(3)) < 3 * len(runs)
+    assert sum(cluster.shard(node).stats()["reexecutions"] for node in range(3)) < 3 * len(runs)
 
 
 def _is_pending(task: asyncio.Task[RequestResult]) -> bool:
@@ -179,7 +179,7 @@ def test_large_calls_are_forwarded_one_at_a_time(cluster: Cluster, monkeypatch: 
     assert len(forwarded_sizes) == 4
 
 
-@pytest.mark.parametrize("cluster", [1], indirect=True)  # with seed 0, the node learns the result before the partition
+@pytest.mark.parametrize("cluster", [2], indirect=True)  # with seed 0, the node learns the result before the partition
 @pytest.mark.parametrize("name", ["call", "run"])
 def test_possibly_executed_request_is_reported_as_unknown_not_too_old(cluster: Cluster, name: str) -> None:
     cluster.add(0, PEARS, 5)
@@ -192,7 +192,7 @@ def test_possibly_executed_request_is_reported_as_unknown_not_too_old(cluster: C
     else:
         operation = frontend.run("move", b'{"source":"pears","to":"apples","n":1}', request_id=request_id)
     call = cluster.simulation.start(machine, operation)
-    leader_frontend = cluster.frontend(leader)
+    leader_frontend = cluster.shard(leader)
     cluster.simulation.step_while(lambda: not leader_frontend.stats()["waiting"] and group.store.stats()["objects"] < 2)
     # Partition the node from the leader until the stored result has expired.
     cluster.simulation.network.cut(node_host(leader), node_host(node))
@@ -270,21 +270,23 @@ def test_leader_that_cannot_load_the_code_gives_up_leadership(cluster: Cluster) 
 def test_reads_report_their_consistency_level_and_age(cluster: Cluster) -> None:
     written = cluster.add(cluster.leader, APPLES, 5)
 
-    def read(read_options: ReadOptions) -> RequestResult:
+    def read(read_options: ObjectReadOptions) -> RequestResult:
         node = cluster.follower
         return cluster.run(node, cluster.frontend(node).call(APPLES, "count", b"{}", read_options=read_options))
 
-    assert read(ReadOptions(ConsistencyLevel.SESSION, token=written.token)).value == b"5"
-    strong = read(ReadOptions())
+    assert read(ObjectReadOptions(ConsistencyLevel.SESSION, token=written.token)).value == b"5"
+    strong = read(ObjectReadOptions())
     assert (strong.value, strong.level, strong.age_ms) == (b"5", ConsistencyLevel.STRONG, 0)
-    bounded = read(ReadOptions(ConsistencyLevel.BOUNDED, max_age_ms=1000))
+    bounded = read(ObjectReadOptions(ConsistencyLevel.BOUNDED, max_age_ms=1000))
     assert bounded.level is ConsistencyLevel.BOUNDED and bounded.age_ms is not None and 0 < bounded.age_ms < 1000
-    assert read(ReadOptions(ConsistencyLevel.EVENTUAL)).level is ConsistencyLevel.EVENTUAL
+    assert read(ObjectReadOptions(ConsistencyLevel.EVENTUAL)).level is ConsistencyLevel.EVENTUAL
     # A method that turns out to change the object is forwarded to the leader.
     node = cluster.follower
     changed = cluster.run(
         node,
-        cluster.frontend(node).call(APPLES, "add", b'{"n":1}', read_options=ReadOptions(ConsistencyLevel.EVENTUAL)),
+        cluster.frontend(node).call(
+            APPLES, "add", b'{"n":1}', read_options=ObjectReadOptions(ConsistencyLevel.EVENTUAL)
+        ),
     )
     assert (changed.value, changed.level) == (b"6", ConsistencyLevel.STRONG)
 
@@ -314,7 +316,7 @@ def test_scheduled_transaction_runs_once_on_a_leader_that_recently_forwarded_it(
     group = cluster.nodes.group(leader)
     assert group is not None
     # A node has this state if it forwarded a contended transaction just before it became the leader.
-    cluster.frontend(leader)._transactions._last_forwarded_ms["move"] = group.now_ms()
+    cluster.shard(leader).transactions._last_forwarded_ms["move"] = group.now_ms()
     cluster.run(leader, cluster.frontend(leader).call(APPLES, "add", json.dumps({"n": 5, "later": [task]}).encode()))
     cluster.run(leader, asyncio.sleep(3))
     assert cluster.add(leader, PEARS, 0).value == b"1"

@@ -1,6 +1,6 @@
-"""Routes, schedules and commits method calls, transactions and scheduled tasks.
+"""Schedules and commits method calls, transactions and scheduled tasks.
 
-Start with `call_queues`, which runs method calls on the leader after `leader_forwarder` has sent them there.
+Start with `call_queues`, which runs method calls on the leader after `routing` has sent them there.
 `transactions`, `read_only_calls` and `task_scheduler` handle the other kinds of work. The remaining modules support
-these five.
+these four.
 """

@@ -39,6 +39,7 @@ from quorate.services.objects.execution.result import (
     over_quota,
     replay_cached_result,
     request_id_reused,
+    session_token,
     too_large,
     too_old,
     unavailable,
@@ -418,7 +419,7 @@ class CallQueues:
             self._respond(
                 queued,
                 replay_cached_result(
-                    cached[1], self._group.session_token(), request_fingerprint(queued.target, queued.call)
+                    cached[1], session_token(self._store, self._group), request_fingerprint(queued.target, queued.call)
                 ),
             )
         elif not self._store.is_in_window(queued.result_key):
@@ -565,7 +566,7 @@ class CallQueues:
             self._delayed.append(queue)
 
     def _respond_to_batch(self, batch: _Batch) -> None:
-        token = self._group.session_token()
+        token = session_token(self._store, self._group)
         for queued, call_result in zip(batch.calls, batch.results, strict=True):
             if queued.is_retry and queued not in batch.cached_calls and not queued.task_id:
                 # A retry arrived after the call ran. Run it again, so that its result is cached.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final, Protocol
 
 from quorate.services.api import Cost, Flows, Group, RejectReason
@@ -23,6 +24,27 @@ class Waiter(Protocol):
     def on_rejected(self, reason: RejectReason) -> None: ...
 
     def on_outcome_unknown(self) -> None: ...
+
+
+class FutureWaiter:
+    """A `Waiter` that exposes the outcome of a submitted command as a future."""
+
+    def __init__(self) -> None:
+        self.future: asyncio.Future[ApplyResult | RejectReason | None] = asyncio.get_running_loop().create_future()
+        """Resolves to None if the outcome is unknown."""
+
+    def on_applied(self, result: ApplyResult) -> None:
+        self._set(result)
+
+    def on_rejected(self, reason: RejectReason) -> None:
+        self._set(reason)
+
+    def on_outcome_unknown(self) -> None:
+        self._set(None)
+
+    def _set(self, outcome: ApplyResult | RejectReason | None) -> None:
+        if not self.future.done():
+            self.future.set_result(outcome)
 
 
 def submit_commit(

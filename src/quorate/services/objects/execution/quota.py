@@ -30,10 +30,12 @@ class Quota:
         self._store: Final = store
         self._quota_bytes: Final = quota_bytes
 
-    def is_exhausted(self) -> bool:
+    def used_bytes(self) -> int:
         store = self._store
-        used_bytes = _table_bytes(store.objects) + _table_bytes(store.tasks)
-        return used_bytes + store.prepared.table.size_bytes >= self._quota_bytes
+        return _table_bytes(store.objects) + _table_bytes(store.tasks) + store.prepared.table.size_bytes
+
+    def is_exhausted(self) -> bool:
+        return self.used_bytes() >= self._quota_bytes
 
     def rejects(self, commit: Commit) -> bool:
         """Return whether the quota is exhausted and the commit would add more bytes than it frees."""

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final
 
 from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
+from quorate.objects.protocol.session_token import SessionToken
 from quorate.runtime.deadlines import DeadlineQueue
 from quorate.services.api import Group, ReadInfo, ReadOptions
 from quorate.services.objects.execution.json_cache import JsonCache
@@ -93,7 +94,12 @@ class ReadOnlyCalls:
         target, call = read.target, read.call
         row = self._store.objects.get(object_key(target))
         if row is not None and not call.method and (cached := self._json_cache.get(target, row[0])) is not None:
-            self._respond(read, RequestResult(cached, None, read_info.token, read_info.level, read_info.age_ms, row[0]))
+            self._respond(
+                read,
+                RequestResult(
+                    cached, None, SessionToken(0, ((0, read_info.token),)), read_info.level, read_info.age_ms, row[0]
+                ),
+            )
             return
         self._send_to_worker(read, row, read_info)
 
@@ -118,6 +124,11 @@ class ReadOnlyCalls:
             self._respond(
                 read,
                 RequestResult(
-                    call_result.value, call_result.problem, read_info.token, read_info.level, read_info.age_ms, revision
+                    call_result.value,
+                    call_result.problem,
+                    SessionToken(0, ((0, read_info.token),)),
+                    read_info.level,
+                    read_info.age_ms,
+                    revision,
                 ),
             )

@@ -12,12 +12,29 @@ from urllib.parse import quote
 import msgspec
 
 from quorate.objects.protocol.messages import UNKNOWN_TARGET, Problem
-from quorate.services.api import ConsistencyLevel
+from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
+from quorate.services.api import ConsistencyLevel, Group
+from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.store.commands import CachedResult, parse_object_key
 from quorate.services.objects.store.store import Store
 
 OVER_QUOTA: Final = "OverQuota"
 """The `Problem.name` of a request that was rejected because the quota is exhausted."""
+_OUTCOME_UNKNOWN: Final = "the request may or may not have been executed; it is safe to retry with the same request id"
+REFUSED: Final = "refused"
+"""The `Problem.code` with which a node that is overloaded or not the leader makes the forwarder try again."""
+WRONG_SHARD: Final = "wrong_shard"
+"""The `Problem.code` with which a shard makes the forwarder look for a slot's owner. Clients never see these two."""
+MAYBE_EXECUTED: Final = "MaybeExecuted"
+"""The `Problem.name` of a `WRONG_SHARD` refusal if the request may have taken effect before its slot moved."""
+
+
+class ObjectReadOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The consistency that a client requests for a read of objects. It is `ReadOptions` with a token for all shards."""
+
+    level: ConsistencyLevel = ConsistencyLevel.STRONG
+    max_age_ms: int = 0
+    token: SessionToken = NO_TOKEN
 
 
 class RequestResult(msgspec.Struct, frozen=True, gc=False):
@@ -26,13 +43,18 @@ class RequestResult(msgspec.Struct, frozen=True, gc=False):
     value: bytes = b""
     """The return value, as JSON."""
     problem: Problem | None = None
-    token: int = 0
-    """The session token, which the client passes as `ReadOptions.token` in its later reads on any node."""
+    token: SessionToken = NO_TOKEN
+    """The session token, which the client passes as `ObjectReadOptions.token` in its later reads on any node."""
     level: ConsistencyLevel = ConsistencyLevel.STRONG
     age_ms: int | None = 0
     """The maximum staleness of the state when the request arrived, or None if it is unknown."""
     revision: int = 0
     """The revision of the object whose fields were read. It is 0 for a missing object and for a method call."""
+
+
+def session_token(store: Store, group: Group) -> SessionToken:
+    """Return the session token for a replica's current state."""
+    return SessionToken(store.ownership.version, ((store.shard, group.session_token()),))
 
 
 def is_retryable(problem: Problem) -> bool:
@@ -52,7 +74,7 @@ async def await_result(start: Callable[[Callable[[RequestResult], None]], None])
     return await future
 
 
-def replay_cached_result(data: bytes, token: int, fingerprint: int) -> RequestResult:
+def replay_cached_result(data: bytes, token: SessionToken, fingerprint: int) -> RequestResult:
     """Return the cached result for a retry, or an error if the id was used for a different request."""
     cached = msgspec.msgpack.decode(data, type=CachedResult)
     if cached.fingerprint != fingerprint:
@@ -92,6 +114,29 @@ def unavailable(reason: str) -> RequestResult:
     return _error_result("unavailable", "Unavailable", f"not executed: {reason}")
 
 
+def refused() -> RequestResult:
+    return _error_result(REFUSED, "Refused", "not executed: this node is overloaded, or not the shard's leader")
+
+
+def wrong_shard(in_doubt: bool) -> RequestResult:
+    """Return the refusal of a slot that the shard does not own. If `in_doubt`, a commit may have been applied."""
+    return _error_result(WRONG_SHARD, MAYBE_EXECUTED if in_doubt else "WrongShard", "the shard does not own the slot")
+
+
+def shard_failure(shard: ShardId, reason: str, in_doubt: bool = False) -> RequestResult:
+    """Return the error for a request that a shard has not completed by its deadline. `reason` must name the shard."""
+    if in_doubt:
+        return _error_result("unknown", "OutcomeUnknown", f"{reason}; {_OUTCOME_UNKNOWN}", shard=shard)
+    return _error_result("unavailable", "Unavailable", f"not executed: {reason}", shard=shard)
+
+
+def stale_map_reason(shard: ShardId, slot: int, map_version: int) -> str:
+    return (
+        f"shard {shard} does not own slot {slot}: this node's slot map (version {map_version}) is stale, or the slot "
+        "is still being moved; retry, or use another node"
+    )
+
+
 def over_quota() -> RequestResult:
     message = "not executed: the storage quota is exhausted; delete some objects, or raise limits.quota_bytes"
     return _error_result("unavailable", OVER_QUOTA, message)
@@ -114,8 +159,7 @@ def upgrade_incomplete() -> RequestResult:
 
 
 def outcome_unknown() -> RequestResult:
-    message = "the request may or may not have been executed; it is safe to retry with the same request id"
-    return _error_result("unknown", "OutcomeUnknown", message)
+    return _error_result("unknown", "OutcomeUnknown", _OUTCOME_UNKNOWN)
 
 
 def conflict(key: bytes) -> RequestResult:

@@ -35,8 +35,7 @@ from quorate.objects.protocol.messages import (
 )
 from quorate.services.api import Group, RejectReason
 from quorate.services.objects.execution.call_queues import CallQueues, TransactionLock
-from quorate.services.objects.execution.commits import submit_commit
-from quorate.services.objects.execution.leader_forwarder import LeaderForwarder
+from quorate.services.objects.execution.commits import FutureWaiter, submit_commit
 from quorate.services.objects.execution.prefetch import ReadSetPredictor
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.execution.result import (
@@ -47,11 +46,13 @@ from quorate.services.objects.execution.result import (
     outcome_unknown,
     over_quota,
     replay_cached_result,
+    session_token,
     too_large,
     too_old,
     unavailable,
 )
 from quorate.services.objects.execution.speculative_state import ReadVersion, SpeculativeState
+from quorate.services.objects.routing.leader_forwarder import LeaderForwarder
 from quorate.services.objects.store.commands import (
     CachedResult,
     Commit,
@@ -67,7 +68,6 @@ from quorate.services.objects.store.store import (
     MAX_STATE_BYTES,
     Aborted,
     AbortReason,
-    ApplyResult,
     Store,
 )
 from quorate.services.objects.workers.client import WorkerClient
@@ -170,27 +170,6 @@ class _TransactionAttempt:
         return True
 
 
-class _CommitWaiter:
-    """A `Waiter` that exposes the outcome of a submitted commit as a future."""
-
-    def __init__(self) -> None:
-        self.future: asyncio.Future[ApplyResult | RejectReason | None] = asyncio.get_running_loop().create_future()
-        """Resolves to None if the outcome is unknown."""
-
-    def on_applied(self, result: ApplyResult) -> None:
-        self._set(result)
-
-    def on_rejected(self, reason: RejectReason) -> None:
-        self._set(reason)
-
-    def on_outcome_unknown(self) -> None:
-        self._set(None)
-
-    def _set(self, outcome: ApplyResult | RejectReason | None) -> None:
-        if not self.future.done():
-            self.future.set_result(outcome)
-
-
 class _TransactionRequest:
     """A client's request to run a transaction on replicated objects, with the state that outlasts each attempt."""
 
@@ -233,7 +212,7 @@ class _TransactionRequest:
 
 
 class TransactionExecutor:
-    """Runs object transactions and deletions optimistically, and after a conflict on the leader with locks."""
+    """Runs object transactions optimistically, and after a conflict on the leader with locks."""
 
     def __init__(
         self,
@@ -349,42 +328,6 @@ class TransactionExecutor:
                 await asyncio.sleep(self._group.random.randrange(0, int(backoff_s * 1e6)) / 1e6)
                 backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
 
-    async def delete(self, target: ObjectName, request_id: str, *, is_retry: bool, timeout_s: float) -> RequestResult:
-        """Delete an object with a commit that needs no user code. Raises `ValueError` if the request id is invalid."""
-        key, result_key, in_doubt, reason = object_key(target), make_result_key(request_id), False, "there is no leader"
-        fingerprint = request_fingerprint(target, Call("", b""))
-        try:
-            async with asyncio.timeout(timeout_s):
-                while True:
-                    cached = self._store.results.get(result_key)
-                    if cached is not None:
-                        return replay_cached_result(cached[1], self._group.session_token(), fingerprint)
-                    if not self._store.is_in_window(result_key):
-                        return outcome_unknown() if in_doubt else too_old(self._store, self._group.wall_ms())
-                    revision, _ = self._store.objects.get(key) or (0, None)
-                    existed = b"true" if revision else b"false"
-                    command = Commit(
-                        ((key, revision),),
-                        ((key, None),),
-                        ((result_key, msgspec.msgpack.encode(CachedResult(existed, None, fingerprint))),),
-                        deleted=(key,),
-                    )
-                    await self._wait_for_leader()
-                    waiter = _CommitWaiter()
-                    was_in_doubt, in_doubt = in_doubt, True
-                    self._group.submit([msgspec.msgpack.encode(command)], [waiter])
-                    result = await waiter.future
-                    if isinstance(result, int):
-                        return RequestResult(existed, token=self._group.session_token())
-                    in_doubt = was_in_doubt or result is None
-                    if isinstance(result, Aborted) and result.reason is AbortReason.TOO_OLD:
-                        return outcome_unknown() if in_doubt else too_old(self._store)
-                    if isinstance(result, RejectReason):
-                        reason = result.value
-                        await asyncio.sleep(MAX_BACKOFF_S)
-        except TimeoutError:
-            return outcome_unknown() if in_doubt or is_retry else unavailable(reason)
-
     async def _wait_for_leader(self) -> None:
         """Wait until a leader is known.
 
@@ -443,7 +386,7 @@ class TransactionExecutor:
 
     def _known_result(self, txn: _TransactionRequest) -> RequestResult | None:
         """Return the result if the request has already finished or is too old, and None if it must be executed."""
-        token = self._group.session_token()
+        token = session_token(self._store, self._group)
         if txn.task_id:
             return None if self._store.has_task(txn.task_id) else RequestResult(token=token)
         cached = self._store.results.get(txn.result_key)
@@ -464,7 +407,7 @@ class TransactionExecutor:
         if not attempt.validate(applied_only=True):
             txn.conflict_key = attempt.conflict_key
             return None
-        return RequestResult(value, problem, self._group.session_token())
+        return RequestResult(value, problem, session_token(self._store, self._group))
 
     async def _commit(
         self,
@@ -491,7 +434,7 @@ class TransactionExecutor:
         )
         if self._quota.rejects(command):
             return outcome_unknown() if txn.in_doubt else over_quota()
-        waiter = _CommitWaiter()
+        waiter = FutureWaiter()
         was_in_doubt, txn.in_doubt = txn.in_doubt, True
         is_dependent = any(isinstance(read_version, bytes) for read_version in attempt.reads.values())
         rows = len(command.writes) + len(command.tasks)
@@ -520,7 +463,7 @@ class TransactionExecutor:
             if result.reason is AbortReason.CONFLICT:
                 txn.conflict_key = result.key
             return too_old(self._store) if result.reason is AbortReason.TOO_OLD else None
-        return RequestResult(response.value, response.problem, self._group.session_token())
+        return RequestResult(response.value, response.problem, session_token(self._store, self._group))
 
 
 def _is_too_old(outcome: RequestResult) -> bool:

@@ -15,6 +15,7 @@ import msgspec
 from quorate.errors import OutcomeUnknown, Refused
 from quorate.objects.protocol.messages import Problem
 from quorate.objects.protocol.request_id import make_request_id
+from quorate.objects.protocol.session_token import NO_TOKEN
 from quorate.services.api import ConsistencyLevel
 from quorate.simulation.harness.state_machine_client import StateMachineClient
 from quorate.simulation.harness.workload import ClientWorld
@@ -45,7 +46,7 @@ class WorkloadClient:
         self._history: Final = history
         self._world: Final = world
         self._clients: Final = clients
-        self._session_token = 0
+        self._session_token = NO_TOKEN
         self._seen_versions: dict[str, int] = {}
         """The newest version of each cell that this session has read or written."""
         self._clock_offset_ms = 0
@@ -214,7 +215,7 @@ class WorkloadClient:
         reply = msgspec.msgpack.decode(
             await self._world.random.choice(self._clients).call(msgspec.msgpack.encode(request)), type=Reply
         )
-        self._session_token = max(self._session_token, reply.token)
+        self._session_token = self._session_token.merge(reply.token)
         return reply
 
     # --- reads ---------------------------------------------------------------------------------

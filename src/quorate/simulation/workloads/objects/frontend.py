@@ -11,9 +11,11 @@ from typing import Final, cast
 import msgspec
 
 from quorate.objects.protocol.messages import ObjectName, Problem
+from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.runtime.framing import FrameDecoder, FrameError
-from quorate.services.api import ConsistencyLevel, FrontendConfig, ReadOptions
-from quorate.services.objects.frontend import ObjectsFrontend
+from quorate.services.api import ConsistencyLevel, FrontendConfig
+from quorate.services.objects.execution.result import ObjectReadOptions
+from quorate.services.objects.router import ObjectsRouter
 from quorate.simulation.harness.framed_wire import REQUEST_HEADER, ReplyStatus, encode_reply
 
 DEADLINE_S: Final = 2.0
@@ -36,7 +38,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
     level: str = ""
     """The consistency level. Only reads set it."""
     max_age_ms: int = 0
-    token: int = 0
+    token: SessionToken = NO_TOKEN
     kind: str = "cell"
 
 
@@ -45,15 +47,15 @@ class Reply(msgspec.Struct, frozen=True, array_like=True):
 
     result: bytes
     problem: Problem | None
-    token: int
+    token: SessionToken
     age_ms: int | None
     revision: int
 
 
 class FramedServer:
-    """A server that decodes framed requests from simulated clients and passes them to `ObjectsFrontend`."""
+    """A server that decodes framed requests from simulated clients and passes them to `ObjectsRouter`."""
 
-    def __init__(self, frontend: ObjectsFrontend, config: FrontendConfig) -> None:
+    def __init__(self, frontend: ObjectsRouter, config: FrontendConfig) -> None:
         self.frontend: Final = frontend
         self._config: Final = config
         self._server: asyncio.Server | None = None
@@ -89,7 +91,7 @@ class FramedServer:
             result = await self.frontend.delete(target, request_id=request.request, timeout_s=DEADLINE_S)
         else:
             read_options = (
-                ReadOptions(ConsistencyLevel(request.level), request.max_age_ms, request.token)
+                ObjectReadOptions(ConsistencyLevel(request.level), request.max_age_ms, request.token)
                 if request.level
                 else None
             )

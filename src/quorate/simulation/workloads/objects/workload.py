@@ -8,8 +8,8 @@ from typing import Final
 
 from quorate.consensus.api.replica import NodeId
 from quorate.objects.model.loader import UserCode
-from quorate.services.api import Service
 from quorate.services.objects.service import make_service
+from quorate.services.sharded import ShardedService
 from quorate.simulation.harness.framed_wire import describe
 from quorate.simulation.harness.workload import Scenario, SimulatedService, Workload
 from quorate.simulation.invariants.state_hash import StateHashChecker
@@ -27,10 +27,10 @@ def _load_code() -> UserCode:
     return UserCode(DEFINITIONS)
 
 
-def _make_observed_objects(node: NodeId, checker: StateHashChecker) -> Service:
+def _make_observed_objects(node: NodeId, checker: StateHashChecker) -> ShardedService:
     """Return the objects frontend and store, with the production worker in simulated processes."""
     service = make_service(lambda: simulated_worker(_load_code(), PROCESS_BEHAVIOR), FramedServer)
-    return replace(service, create_store=lambda: ObservedStore(checker, node))
+    return replace(service, create_store=lambda shard: ObservedStore(checker, node))
 
 
 def _create_scenario(workload: Workload) -> Scenario:

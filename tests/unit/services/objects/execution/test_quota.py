@@ -33,7 +33,7 @@ def test_growth_is_rejected_while_the_quota_is_exhausted(role: str) -> None:
     cluster.add(node, APPLES, 5)
     exhaust_quota(cluster)
     cluster.add(node, APPLES, 0)
-    assert cluster.frontend(node).stats()["alarm"] == 1
+    assert cluster.shard(node).stats()["alarm"] == 1
     for rejected in (
         cluster.add(node, PEARS, 1),
         cluster.move(node, "apples", "pears", 1),
@@ -46,7 +46,7 @@ def test_growth_is_rejected_while_the_quota_is_exhausted(role: str) -> None:
     assert cluster.add(node, APPLES, 1).value == b"6", "a change that does not grow the object is allowed"
     assert cluster.run(node, cluster.frontend(node).delete(LARGE)).value == b"true"
     assert cluster.move(node, "apples", "pears", 1).value == b"[5,1]"
-    assert cluster.frontend(node).stats()["alarm"] == 0
+    assert cluster.shard(node).stats()["alarm"] == 0
 
 
 def test_call_over_quota_does_not_fail_the_rest_of_its_batch() -> None:

@@ -18,8 +18,8 @@ import pytest
 
 import quorate
 from quorate.objects.protocol.messages import ObjectName
-from quorate.services.api import ReadOptions
-from quorate.services.objects.frontend import ObjectsFrontend
+from quorate.services.objects.execution.result import ObjectReadOptions
+from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.store.commands import object_key
 from quorate.services.objects.store.store import Store
 from tests.support.objects_cluster import Cluster
@@ -164,7 +164,7 @@ def has_sequential_order(results: Sequence[Result], final: dict[str, tuple[Seen,
 
 
 async def send_random_request(
-    frontend: ObjectsFrontend, random: Random, id: str, keys: Sequence[str], mixed: bool
+    frontend: ObjectsRouter, random: Random, id: str, keys: Sequence[str], mixed: bool
 ) -> Result:
     """Send one random request.
 
@@ -193,10 +193,10 @@ async def send_random_request(
     return ((step, msgspec.json.decode(result.value, type=Seen)),)
 
 
-async def read_final(frontend: ObjectsFrontend, store: Store, key: str) -> tuple[Seen, set[str]]:
+async def read_final(frontend: ObjectsRouter, store: Store, key: str) -> tuple[Seen, set[str]]:
     """Return the stored state of an object, and the ids of the tasks that it still has."""
     target = ObjectName("log", key)
-    read_result = await frontend.call(target, "", b"{}", read_options=ReadOptions())
+    read_result = await frontend.call(target, "", b"{}", read_options=ObjectReadOptions())
     tasks = [store.get_task(task_key) for task_key in store.tasks.keys(b"", None, len(store.tasks))]
     bodies = [msgspec.json.decode(task.spec.body) for task in tasks if task and task.origin == object_key(target)]
     seen = Seen(tuple(msgspec.json.decode(read_result.value)["entries"]), read_result.revision)

@@ -1,0 +1,78 @@
+"""Deletes an object, with a commit that needs no user code."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import msgspec
+
+from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.services.api import Group, RejectReason
+from quorate.services.objects.execution.commits import FutureWaiter
+from quorate.services.objects.execution.result import (
+    RequestResult,
+    outcome_unknown,
+    replay_cached_result,
+    session_token,
+    too_old,
+    unavailable,
+)
+from quorate.services.objects.store.commands import (
+    CachedResult,
+    Commit,
+    make_result_key,
+    object_key,
+    request_fingerprint,
+)
+from quorate.services.objects.store.store import Aborted, AbortReason, Store
+
+LEADER_POLL_S: Final = 0.02
+REJECTION_BACKOFF_S: Final = 0.25
+
+
+def deletion_call(request_id: str) -> Call:
+    """Return the call that stands for a deletion. Clients cannot call a method with an empty name."""
+    return Call("", b"", request_id)
+
+
+def is_deletion(call: Call) -> bool:
+    return not call.method and not call.arguments
+
+
+async def delete_object(
+    store: Store, group: Group, target: ObjectName, request_id: str, *, is_retry: bool, timeout_s: float
+) -> RequestResult:
+    """Delete an object through a replica of its shard. Raises `ValueError` if the request id is invalid."""
+    key, result_key, in_doubt, reason = object_key(target), make_result_key(request_id), False, "there is no leader"
+    fingerprint = request_fingerprint(target, deletion_call(request_id))
+    try:
+        async with asyncio.timeout(timeout_s):
+            while True:
+                cached = store.results.get(result_key)
+                if cached is not None:
+                    return replay_cached_result(cached[1], session_token(store, group), fingerprint)
+                if not store.is_in_window(result_key):
+                    return outcome_unknown() if in_doubt else too_old(store, group.wall_ms())
+                if group.leadership.leader is None:
+                    # A command submitted now could be executed after its caller has timed out.
+                    await asyncio.sleep(LEADER_POLL_S)
+                    continue
+                revision, _ = store.objects.get(key) or (0, None)
+                existed = b"true" if revision else b"false"
+                encoded_result = msgspec.msgpack.encode(CachedResult(existed, None, fingerprint))
+                command = Commit(((key, revision),), ((key, None),), ((result_key, encoded_result),), deleted=(key,))
+                waiter = FutureWaiter()
+                was_in_doubt, in_doubt = in_doubt, True
+                group.submit([msgspec.msgpack.encode(command)], [waiter])
+                result = await waiter.future
+                if isinstance(result, int):
+                    return RequestResult(existed, token=session_token(store, group))
+                in_doubt = was_in_doubt or result is None
+                if isinstance(result, Aborted) and result.reason is AbortReason.TOO_OLD:
+                    return outcome_unknown() if in_doubt else too_old(store)
+                if isinstance(result, RejectReason):
+                    reason = result.value
+                    await asyncio.sleep(REJECTION_BACKOFF_S)
+    except TimeoutError:
+        return outcome_unknown() if in_doubt or is_retry else unavailable(reason)

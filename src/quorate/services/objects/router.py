@@ -1,0 +1,402 @@
+"""The objects router of one node, which accepts clients' requests and sends each to the shard that owns its slot.
+
+It offers four operations:
+
+- `call` runs a method on its shard's leader, or on any replica if the caller declares it read-only.
+- `run` runs a transaction. It starts on this node until the service is sharded, and then on its primary slot's leader.
+- `list` returns a page of the keys of a class's objects, from all shards.
+- `delete` deletes an object.
+
+In production, these are called by the HTTP `Listener` and the console's data browser. The router implements
+`quorate.services.sharded.Router`. It owns the worker processes, and creates a `ShardFrontend` for each local replica.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Final, Protocol
+
+import msgspec
+
+from quorate.consensus.api.replica import NodeId
+from quorate.objects.protocol.messages import Call, Catalogue, ObjectName
+from quorate.objects.protocol.worker_api import Worker
+from quorate.services.api import FrontendConfig, Group, ReadInfo, ReadOptions
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId
+from quorate.services.objects.browse import ObjectsBrowser
+from quorate.services.objects.config import ObjectsConfig
+from quorate.services.objects.execution.background import BackgroundTasks
+from quorate.services.objects.execution.deletion import delete_object, deletion_call
+from quorate.services.objects.execution.read_only_calls import READ_RETRY_DELAY_S
+from quorate.services.objects.execution.result import KeyPage, ObjectReadOptions, RequestResult, await_result
+from quorate.services.objects.routing.leader_forwarder import MAX_ID_ATTEMPTS, LeaderForwarder
+from quorate.services.objects.routing.locator import ShardLocator
+from quorate.services.objects.routing.messages import (
+    FindLeader,
+    ForwardRequest,
+    ForwardResponse,
+    LeaderStatus,
+    PeerMessenger,
+    ShardRequest,
+    SubmitCommand,
+)
+from quorate.services.objects.routing.shard_client import ShardClient, ShardGone
+from quorate.services.objects.shard import ShardContext, ShardFrontend
+from quorate.services.objects.store.commands import EnableOutbound, make_result_key, object_key, parse_object_key
+from quorate.services.objects.store.store import Store
+from quorate.services.objects.store.table import Row
+from quorate.services.objects.workers.client import WorkerClient
+from quorate.services.sharded import RouterHost
+
+DEFAULT_TIMEOUT_S: Final = 10.0
+STRONG_READ: Final = ObjectReadOptions()
+MAX_PAGE_SIZE: Final = 1_000
+MAX_PAGE_BYTES: Final = 4 << 20
+"""A page ends with the object that brings its states to this size."""
+
+
+class Listener(Protocol):
+    """The interface of a server that accepts client connections and passes their requests to `ObjectsRouter`."""
+
+    async def start(self) -> None:
+        """Bind the address without accepting connections yet. Raises `OSError` if that fails."""
+        ...
+
+    async def open(self) -> None: ...
+
+    async def stop(self) -> None: ...
+
+
+class ObjectsRouter:
+    """Handles one node's client requests for objects: method calls, transactions, listing and deletion."""
+
+    def __init__(
+        self,
+        host: RouterHost,
+        config: FrontendConfig,
+        worker: Worker,
+        create_listener: Callable[[ObjectsRouter, FrontendConfig], Listener],
+        settings: ObjectsConfig,
+    ) -> None:
+        self.shards: Final[dict[ShardId, ShardFrontend]] = {}
+        """The replicas on this node."""
+        self._worker: Final = WorkerClient(worker, host.format)
+        self._messenger: Final = PeerMessenger(host)
+        self.locator: Final = ShardLocator(host, self._messenger)
+        self._forwarder: Final = LeaderForwarder(host, self.locator, self._messenger)
+        self.client: Final = ShardClient(host, self.locator, self._messenger)
+        self._context: Final = ShardContext(
+            host, config, settings, self._worker, self.locator, self._forwarder, self.client, self._detach, self.stats
+        )
+        self._tasks: Final = BackgroundTasks()
+        self._register_handlers()
+        self.listener: Final = create_listener(self, config)
+
+    def _register_handlers(self) -> None:
+        """Register the handler for each `routing.messages.RequestBody`."""
+        self.client.register(SubmitCommand, ShardFrontend.on_submit_command)
+
+    @property
+    def catalogue(self) -> Catalogue | None:
+        """The classes and transactions of the user's code, or None until the code is loaded."""
+        return self._worker.catalogue
+
+    def has_leader(self) -> bool:
+        """Return whether this node knows a leader."""
+        return self.locator.known_leader(FIRST_SHARD) is not None
+
+    def _only_shard(self) -> ShardFrontend | None:
+        """Return the local replica if the service is not sharded. Requests then start on it instead of on a leader."""
+        return None if self.locator.is_sharded else self.shards.get(FIRST_SHARD)
+
+    # --- client operations -----------------------------------------------------------------------------
+
+    def submit_call(
+        self,
+        target: ObjectName,
+        call: Call,
+        on_result: Callable[[RequestResult], None],
+        *,
+        is_retry: bool = False,
+        read_options: ObjectReadOptions | None = None,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+    ) -> None:
+        """Start a method call, and report its result through a callback.
+
+        Args:
+            target: The object to call.
+            call: The method and arguments. If its request id is empty, one is generated.
+            on_result: Receives the result exactly once. It must not raise.
+            is_retry: Whether the client has sent this request before without learning the outcome.
+            read_options: If given, the call runs on this node at this consistency level. It is still forwarded to the
+                leader if it turns out to have effects.
+            timeout_s: Seconds until the call fails.
+
+        Raises:
+            ValueError: The request id is invalid.
+        """
+        shard = self._only_shard()
+        is_checked = shard is not None and bool(call.request_id) and shard.needs_admission_check(call.request_id)
+        is_blocked = shard is not None and (is_checked or not shard.has_capacity.is_set())
+        if not is_blocked and read_options is None:
+            self._forwarder.submit(target, call, timeout_s, on_result, is_retry=is_retry)
+            return
+        if call.request_id:
+            make_result_key(call.request_id)
+        start = partial(self._forwarder.submit, target, call, timeout_s, on_result, is_retry=is_retry)
+        if read_options is not None and not is_checked:
+            on_read = partial(_respond_or_forward, on_result, start)
+            start = partial(
+                self.shards[0].read_only_calls.submit, target, call, _local(read_options), timeout_s, on_read
+            )
+        if shard is not None and is_blocked:
+            self._tasks.spawn(_start_if_admitted(shard, call.request_id, timeout_s, start, on_result))
+        else:
+            start()
+
+    async def call(
+        self,
+        target: ObjectName,
+        method: str,
+        arguments: bytes,
+        *,
+        request_id: str = "",
+        is_retry: bool = False,
+        read_options: ObjectReadOptions | None = None,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+    ) -> RequestResult:
+        """Call a method and wait for the result. See `submit_call` for the arguments."""
+        call = Call(method, arguments, request_id)
+        return await await_result(
+            lambda on_result: self.submit_call(
+                target, call, on_result, is_retry=is_retry, read_options=read_options, timeout_s=timeout_s
+            )
+        )
+
+    async def run(
+        self,
+        transaction: str,
+        arguments: bytes,
+        *,
+        request_id: str = "",
+        is_retry: bool = False,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+    ) -> RequestResult:
+        """Run a transaction and wait for the result.
+
+        `is_retry` indicates that the client has sent this request before without learning the outcome.
+
+        Raises:
+            ValueError: The request id is invalid.
+        """
+        shard = self._only_shard()
+        if shard is None:
+            return await self._forward(
+                ObjectName("", transaction), Call("", arguments, request_id), is_retry, timeout_s
+            )
+        return await self._execute_locally(
+            shard,
+            request_id,
+            timeout_s,
+            lambda request_id: shard.transactions.run(
+                transaction, arguments, request_id, is_retry=is_retry, timeout_s=timeout_s
+            ),
+        )
+
+    async def list(
+        self, type_name: str, after_key: str = "", limit: int = 100, read_options: ObjectReadOptions = STRONG_READ
+    ) -> KeyPage:
+        """Return a page of a class's keys after `after_key`. This waits until the consistency level can be met."""
+        read_info = await self._read_until_confirmed(_local(read_options))
+        start = object_key(ObjectName(type_name, after_key)) + (b"\0" if after_key else b"")
+        limit = min(max(limit, 1), MAX_PAGE_SIZE)
+        keys = self.shards[0].store.objects.keys(start, f"{type_name}\1".encode(), limit + 1)
+        object_keys: list[str] = []
+        budget_bytes = MAX_PAGE_BYTES
+        for key in keys[:limit]:
+            object_keys.append(parse_object_key(key).key)
+            budget_bytes -= len((self.shards[0].store.objects.get(key) or (0, b""))[1])
+            if budget_bytes <= 0:
+                break
+        # Use the current token, because the store may have advanced since the read was confirmed.
+        result = RequestResult(token=self.shards[0].session_token(), level=read_info.level, age_ms=read_info.age_ms)
+        return KeyPage(tuple(object_keys), result, len(keys) > len(object_keys))
+
+    async def delete(
+        self, target: ObjectName, *, request_id: str = "", is_retry: bool = False, timeout_s: float = DEFAULT_TIMEOUT_S
+    ) -> RequestResult:
+        """Delete an object.
+
+        The result's value is `true` if it existed. Raises `ValueError` for an invalid request id.
+        """
+        shard = self._only_shard()
+        if shard is None:
+            return await self._forward(target, deletion_call(request_id), is_retry, timeout_s)
+        return await self._execute_locally(
+            shard,
+            request_id,
+            timeout_s,
+            partial(delete_object, shard.store, shard.group, target, is_retry=is_retry, timeout_s=timeout_s),
+        )
+
+    async def _forward(self, target: ObjectName, call: Call, is_retry: bool, timeout_s: float) -> RequestResult:
+        return await await_result(partial(self._forwarder.submit, target, call, timeout_s, is_retry=is_retry))
+
+    async def _execute_locally(
+        self,
+        shard: ShardFrontend,
+        request_id: str,
+        timeout_s: float,
+        execute: Callable[[str], Awaitable[RequestResult]],
+    ) -> RequestResult:
+        """Call `execute` with the client's request id, or with a generated id if the client supplied none."""
+        await shard.has_capacity.wait()
+        if request_id:
+            is_checked = shard.needs_admission_check(request_id)
+            rejection = await shard.check_admission(request_id, timeout_s) if is_checked else None
+            return await execute(request_id) if rejection is None else rejection
+        request_ids = self._forwarder.request_ids
+        for _ in range(MAX_ID_ATTEMPTS):
+            result = await execute(request_ids.generate(shard.shard_id)[0])
+            if not request_ids.correct_clock(shard.shard_id, result):
+                break
+        return result
+
+    async def _read_until_confirmed(self, read_options: ReadOptions) -> ReadInfo:
+        read_info = await self._read(read_options)
+        while read_info is None:
+            await asyncio.sleep(READ_RETRY_DELAY_S)
+            read_info = await self._read(read_options)
+        return read_info
+
+    async def _read(self, read_options: ReadOptions) -> ReadInfo | None:
+        future: asyncio.Future[ReadInfo | None] = asyncio.get_running_loop().create_future()
+        self.shards[0].group.read(
+            read_options, lambda read_info: None if future.done() else future.set_result(read_info)
+        )
+        return await future
+
+    def row(self, key: bytes) -> Row | None:
+        """Return the revision and state of an object in this node's replica, or None."""
+        return self.shards[0].store.objects.get(key)
+
+    def keys(self, start: bytes, limit: int) -> Sequence[bytes]:
+        """Return up to `limit` row keys of the objects in this node's replica, beginning at `start`."""
+        return self.shards[0].store.objects.keys(start, None, limit)
+
+    # --- services.sharded.Router -----------------------------------------------------------------------
+
+    def create_frontend(self, shard: ShardId, store: Store, group: Group) -> ShardFrontend:
+        frontend = self.shards[shard] = self.locator.local[shard] = ShardFrontend(shard, store, group, self._context)
+        return frontend
+
+    def _detach(self, frontend: ShardFrontend) -> None:
+        shard = frontend.shard_id
+        if self.shards.get(shard) is frontend:
+            del self.shards[shard], self.locator.local[shard]
+            self.client.on_local_change(shard)
+            self.locator.on_local_change(shard)
+
+    async def start(self) -> None:
+        await self._worker.start()
+        await self.listener.start()
+
+    async def open(self) -> None:
+        await self._worker.loaded.wait()
+        await self.listener.open()
+
+    async def stop(self) -> None:
+        for shard in self.shards.values():
+            shard.has_capacity.set()
+        await self.listener.stop()
+        self._forwarder.deadlines.close()
+        self.client.stop()
+        self._tasks.cancel()
+        await self._worker.stop()
+
+    def on_message(self, sender: NodeId, message: bytes) -> None:
+        for item in self._messenger.decode(message):
+            if isinstance(item, ForwardRequest):
+                self._forwarder.on_request(sender, item)
+            elif isinstance(item, ForwardResponse):
+                self._forwarder.on_response(item)
+            elif isinstance(item, FindLeader):
+                self.locator.send_status(sender, item.shard)
+            elif isinstance(item, LeaderStatus):
+                self.locator.on_status(sender, item)
+            elif isinstance(item, ShardRequest):
+                self.client.on_request(sender, item)
+            else:
+                self.client.on_response(sender, item)
+
+    def on_topology_change(self) -> None:
+        self.locator.on_topology_change()
+        self._forwarder.on_topology_change()
+        self.client.on_topology_change()
+
+    def tick(self, now_ms: int) -> None:
+        self.locator.tick(now_ms)
+        self._forwarder.tick(now_ms)
+
+    async def enable_outbound(self) -> bool:
+        """Resume outbound requests of all shards after a restore. See `quorate.services.api.OutboundResumer`."""
+        if (shard := self._only_shard()) is not None:
+            return await shard.enable_outbound()
+        request = SubmitCommand(msgspec.msgpack.encode(EnableOutbound()))
+        try:
+            async with asyncio.timeout(DEFAULT_TIMEOUT_S):
+                for shard_id in self.locator.map.groups:
+                    with contextlib.suppress(ShardGone):
+                        if (await self.client.request(shard_id, request)).result is None:
+                            return False
+        except TimeoutError:
+            return False
+        return True
+
+    def data_browser(self) -> ObjectsBrowser:
+        return ObjectsBrowser(self, self._context.config.scheduler)
+
+    def is_idle(self) -> bool:
+        return not (self._forwarder.pending_count() or self.client.pending_count() or self._worker.in_flight_count())
+
+    def stats(self) -> dict[str, int]:
+        catalogue = self._worker.catalogue
+        return {
+            "in_flight": self._forwarder.pending_count(),
+            "running_requests": self._worker.in_flight_count(),
+            "code_hash": 0 if catalogue is None else int(catalogue.digest[:8], 16),
+        }
+
+
+def _local(options: ObjectReadOptions) -> ReadOptions:
+    return ReadOptions(options.level, options.max_age_ms, options.token.index_of(FIRST_SHARD))
+
+
+async def _start_if_admitted(
+    shard: ShardFrontend,
+    request_id: str,
+    timeout_s: float,
+    start: Callable[[], None],
+    on_result: Callable[[RequestResult], None],
+) -> None:
+    """Start a call once its id has been admitted and the shard has capacity."""
+    if request_id and shard.needs_admission_check(request_id):
+        rejection = await shard.check_admission(request_id, timeout_s)
+        if rejection is not None:
+            on_result(rejection)
+            return
+    await shard.has_capacity.wait()
+    start()
+
+
+def _respond_or_forward(
+    on_result: Callable[[RequestResult], None], forward: Callable[[], None], result: RequestResult | None
+) -> None:
+    """Deliver the result of a read-only call, or forward the call to the leader if it turned out to have effects."""
+    if result is None:
+        forward()
+    else:
+        on_result(result)

@@ -1,0 +1,405 @@
+"""Forwards calls to their shard's leader, and resends them until a response arrives or their deadline passes.
+
+A message can be lost, and the leader can fail. The call is then sent again with the same request id, so it takes effect
+only once.
+
+However, one attempt may be rejected while another succeeds a moment later. Only the response to the latest attempt
+therefore counts, because an earlier response proves nothing while the latest attempt can still take effect. In
+addition, the leader caches the result of every retried call, even an error, so that a delayed earlier attempt finds
+that result (`QueuedCall.is_retry`).
+
+In a sharded service, an attempt can be *refused*: the node is not the leader, the shard does not own the slot, or it is
+overloaded. The call is then sent again, to the slot's new shard if it has moved. Cached results move with their slot,
+so this is just another retry. A refused attempt cannot take effect, so it does not make the outcome unknown.
+
+Calls with large arguments are forwarded a few at a time. Otherwise, if a hundred clients sent a megabyte each, all of
+that data would be in flight at once and would be resent whenever it was slow, which would saturate both nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from quorate.consensus.api.replica import NodeId, Role
+from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
+from quorate.objects.protocol.slots import key_slot, primary_slot
+from quorate.runtime.deadlines import DeadlineQueue
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId
+from quorate.services.objects.execution.call_queues import QueuedCall
+from quorate.services.objects.execution.result import (
+    MAYBE_EXECUTED,
+    REFUSED,
+    WRONG_SHARD,
+    RequestResult,
+    outcome_unknown,
+    refused,
+    shard_failure,
+    stale_map_reason,
+    unavailable,
+)
+from quorate.services.objects.routing.locator import ShardLocator
+from quorate.services.objects.routing.messages import ForwardRequest, ForwardResponse, PeerMessenger
+from quorate.services.objects.routing.request_ids import RequestIdGenerator
+from quorate.services.objects.store.commands import make_result_key
+from quorate.services.sharded import RouterHost
+
+RESEND_INTERVAL_MS: Final = 500
+LARGE_CALL_BYTES: Final = 16 << 10
+"""A call whose arguments exceed this size is subject to flow control."""
+MAX_IN_FLIGHT_BYTES: Final = 512 << 10
+"""The limit on the total size of large calls in flight to one shard. A single call may exceed it."""
+MAX_ID_ATTEMPTS: Final = 3
+"""How many ids are generated for one request if they are rejected because this node's clock is wrong."""
+
+
+def request_slot(target: ObjectName, call: Call) -> int:
+    """Return the slot whose shard executes a request: the object's slot, or a transaction's primary slot."""
+    return key_slot(target.key) if target.type_name else primary_slot(call.arguments, call.request_id)
+
+
+class _Route:
+    """The pending calls for one shard. Each shard has its own flow control, so that it cannot hold up the others."""
+
+    __slots__ = ("calls", "large_in_flight", "large_queue", "shard")
+
+    def __init__(self, shard: ShardId) -> None:
+        self.shard = shard
+        self.calls: dict[int, _PendingCall] = {}
+        self.large_in_flight: dict[int, int] = {}
+        """Maps the id of each large call in flight to a remote leader to its size in bytes."""
+        self.large_queue: dict[int, None] = {}
+        """The large calls that wait for capacity, oldest first."""
+
+    def try_admit(self, pending: _PendingCall) -> bool:
+        """Return whether flow control lets the call go to a remote leader now. If not, queue it."""
+        if len(pending.call.arguments) <= LARGE_CALL_BYTES or pending.call_id in self.large_in_flight:
+            return True
+        is_first = next(iter(self.large_queue), pending.call_id) == pending.call_id
+        if not (is_first and self.has_capacity(pending)):
+            self.large_queue[pending.call_id] = None
+            return False
+        self.large_queue.pop(pending.call_id, None)
+        self.large_in_flight[pending.call_id] = len(pending.call.arguments)
+        return True
+
+    def has_capacity(self, pending: _PendingCall) -> bool:
+        return (
+            not self.large_in_flight
+            or sum(self.large_in_flight.values()) + len(pending.call.arguments) <= MAX_IN_FLIGHT_BYTES
+        )
+
+
+class _PendingCall:
+    """A request for replicated objects that this node has accepted, and for which it awaits the leader's response."""
+
+    __slots__ = (
+        "attempts",
+        "call",
+        "call_id",
+        "deadline_ms",
+        "ids_left",
+        "is_retry",
+        "on_result",
+        "open_attempts",
+        "refusal",
+        "result_key",
+        "route",
+        "sent_ms",
+        "target",
+    )
+
+    def __init__(
+        self,
+        call_id: int,
+        route: _Route,
+        target: ObjectName,
+        call: Call,
+        result_key: bytes,
+        deadline_ms: int,
+        is_retry: bool,
+        on_result: Callable[[RequestResult], None],
+        ids_left: int,
+    ) -> None:
+        self.call_id = call_id
+        self.route = route
+        self.target = target
+        self.call = call
+        self.result_key = result_key
+        self.deadline_ms = deadline_ms
+        self.is_retry = is_retry
+        self.attempts = 0
+        self.open_attempts = 0
+        """The number of attempts that may have taken effect, or still may."""
+        self.sent_ms: int | None = None
+        """When the latest attempt was sent, or None if there is none or it was refused."""
+        self.refusal = ""
+        """The problem code of the latest refusal, or empty."""
+        self.on_result = on_result
+        self.ids_left = ids_left
+        """How many ids may still be generated, including the current one. It is 0 if the client supplied the id."""
+
+
+class LeaderForwarder:
+    """Forwards this node's calls on replicated objects to their leaders with retries, and receives them as leader."""
+
+    def __init__(self, host: RouterHost, locator: ShardLocator, messenger: PeerMessenger) -> None:
+        self._host: Final = host
+        self._locator: Final = locator
+        self._messenger: Final = messenger
+        self._last_call_id = host.random.randrange(0, 1 << 52)
+        """Starts at a random value, so that responses to an earlier process of this node match no call."""
+        self.request_ids: Final = RequestIdGenerator(host, locator)
+        self._pending: dict[int, _PendingCall] = {}
+        self._routes: Final[dict[ShardId, _Route]] = {}
+        self._delayed: dict[_PendingCall, None] = {}
+        """The calls that were refused or found no leader, and are tried again on the next tick."""
+        self.deadlines: Final = DeadlineQueue(self._expire)
+        self._next_resend_ms = 0
+        self._map_version = locator.map.version
+        locator.listeners.append(self._on_leader_change)
+
+    def submit(
+        self,
+        target: ObjectName,
+        call: Call,
+        timeout_s: float,
+        on_result: Callable[[RequestResult], None],
+        *,
+        is_retry: bool = False,
+    ) -> None:
+        """Send a call to its shard's leader, and generate a request id if it has none.
+
+        `is_retry` indicates that the client may have sent the request before.
+
+        Raises:
+            ValueError: The request id is invalid.
+        """
+        deadline_ms = self._host.now_ms() + int(timeout_s * 1000)
+        self._start(target, call, deadline_ms, on_result, is_retry, 0 if call.request_id else MAX_ID_ATTEMPTS)
+
+    def _start(
+        self,
+        target: ObjectName,
+        call: Call,
+        deadline_ms: int,
+        on_result: Callable[[RequestResult], None],
+        is_retry: bool,
+        ids_left: int,
+    ) -> None:
+        shard: ShardId | None = None
+        if target.type_name or not self._locator.is_sharded:
+            shard = self._shard_of(target, call)
+        if ids_left:
+            request_id, key = self.request_ids.generate(shard)
+            call = Call(call.method, call.arguments, request_id)
+        else:
+            key = make_result_key(call.request_id)
+        route = self._route(self._shard_of(target, call) if shard is None else shard)
+        self._last_call_id = call_id = self._last_call_id + 1
+        pending = _PendingCall(call_id, route, target, call, key, deadline_ms, is_retry, on_result, ids_left)
+        self._pending[call_id] = route.calls[call_id] = pending
+        self.deadlines.add(pending, deadline_ms / 1000)
+        self._send(pending)
+
+    def _shard_of(self, target: ObjectName, call: Call) -> ShardId:
+        return self._locator.owner(request_slot(target, call)) if self._locator.is_sharded else FIRST_SHARD
+
+    def _route(self, shard: ShardId) -> _Route:
+        route = self._routes.get(shard)
+        if route is None:
+            route = self._routes[shard] = _Route(shard)
+        return route
+
+    def _send(self, pending: _PendingCall) -> None:
+        route = pending.route
+        leader = self._locator.find_leader(route.shard)
+        if leader is None:
+            if self._locator.is_sharded:
+                self._delayed[pending] = None
+            return
+        is_local = leader == self._host.node_id
+        if not is_local and not route.try_admit(pending):
+            return
+        if self._delayed:
+            self._delayed.pop(pending, None)
+        now_ms = pending.sent_ms = self._host.now_ms()
+        pending.attempts = attempt = pending.attempts + 1
+        is_retry = pending.is_retry or pending.open_attempts > 0
+        pending.open_attempts += 1
+        target, call, deadline_ms = pending.target, pending.call, pending.deadline_ms
+        if is_local:
+            on_result = partial(self._on_result, pending, attempt)
+            self._locator.local[route.shard].execute(
+                QueuedCall(target, call, pending.result_key, deadline_ms, pending.call_id, on_result, b"", is_retry)
+            )
+        else:
+            self._messenger.send(
+                leader,
+                ForwardRequest(pending.call_id, target, call, deadline_ms - now_ms, attempt, is_retry, route.shard),
+            )
+
+    def _on_result(self, pending: _PendingCall, attempt: int, result: RequestResult) -> None:
+        """Handle the response to an attempt. It is ignored unless that attempt is the latest."""
+        if attempt != pending.attempts or pending.call_id not in self._pending:
+            return
+        problem = result.problem
+        if problem is not None:
+            if problem.code in (REFUSED, WRONG_SHARD):
+                self._on_refusal(pending, problem.code, problem.name == MAYBE_EXECUTED)
+                return
+            if pending.open_attempts > 1 and problem.code in ("too_old", "unavailable"):
+                # An earlier attempt may have been executed, and its result may have been evicted since.
+                result = outcome_unknown()
+        self._complete(pending, result)
+
+    def _on_refusal(self, pending: _PendingCall, code: str, maybe_executed: bool) -> None:
+        pending.sent_ms, pending.refusal = None, code
+        pending.attempts += 1  # An attempt can be refused only once.
+        if not maybe_executed:
+            pending.open_attempts -= 1
+        self._delayed[pending] = None
+        if code == WRONG_SHARD:
+            slot = request_slot(pending.target, pending.call)
+            if self._locator.on_wrong_shard(slot, pending.route.shard) and self._reroute(pending):
+                self._send(pending)
+
+    def _reroute(self, pending: _PendingCall) -> bool:
+        """Assign the call to the shard that now seems to own its slot. Return whether that is a different one."""
+        shard = self._shard_of(pending.target, pending.call)
+        if shard == pending.route.shard:
+            return False
+        self._leave_route(pending)
+        pending.route = self._route(shard)
+        pending.route.calls[pending.call_id] = pending
+        return True
+
+    def _complete(self, pending: _PendingCall, result: RequestResult) -> None:
+        """Deliver a call's result, or restart the call if its generated id was too old."""
+        del self._pending[pending.call_id]
+        if self._delayed:
+            self._delayed.pop(pending, None)
+        self.deadlines.remove(pending, pending.deadline_ms / 1000)
+        self._leave_route(pending)
+        if pending.ids_left > 1 and self.request_ids.correct_clock(pending.route.shard, result):
+            ids_left = pending.ids_left - 1
+            self._start(
+                pending.target, pending.call, pending.deadline_ms, pending.on_result, pending.is_retry, ids_left
+            )
+        else:
+            pending.on_result(result)
+
+    def _leave_route(self, pending: _PendingCall) -> None:
+        """Free the capacity that a call used, and send the queued large calls that now fit."""
+        route = pending.route
+        del route.calls[pending.call_id]
+        if len(pending.call.arguments) <= LARGE_CALL_BYTES:
+            return
+        route.large_queue.pop(pending.call_id, None)
+        route.large_in_flight.pop(pending.call_id, None)
+        while route.large_queue and route.has_capacity(first := route.calls[next(iter(route.large_queue))]):
+            self._send(first)
+            route.large_queue.pop(first.call_id, None)
+
+    def _expire(self, expired: list[_PendingCall]) -> None:
+        for pending in expired:
+            # All of them first, or completing one would send the next.
+            pending.route.large_queue.pop(pending.call_id, None)
+        for pending in expired:
+            if pending.call_id in self._pending:
+                self._complete(pending, self._timeout_result(pending))
+
+    def _timeout_result(self, pending: _PendingCall) -> RequestResult:
+        shard, is_in_doubt = pending.route.shard, pending.is_retry or pending.open_attempts > 0
+        has_leader = self._locator.known_leader(shard) is not None
+        too_many = "too many large calls are in flight to the leader"
+        if not self._locator.is_sharded and pending.refusal != WRONG_SHARD:
+            return outcome_unknown() if is_in_doubt else unavailable(too_many if has_leader else "there is no leader")
+        if not has_leader:
+            reason = f"shard {shard} has no leader that this node can reach; it may have lost its quorum"
+        elif pending.refusal == WRONG_SHARD:
+            reason = stale_map_reason(shard, request_slot(pending.target, pending.call), self._locator.map.version)
+        elif pending.sent_ms is not None:
+            reason = f"shard {shard} did not respond in time"
+        else:
+            reason = f"shard {shard} is overloaded" if pending.refusal else f"{too_many} of shard {shard}"
+        return shard_failure(shard, reason, is_in_doubt)
+
+    def pending_count(self) -> int:
+        return len(self._pending)
+
+    # --- events ------------------------------------------------------------------------------
+
+    def _on_leader_change(self, shard: ShardId) -> None:
+        """Resend the shard's pending calls to its current leader."""
+        route = self._routes.get(shard)
+        if route is None:
+            return
+        route.large_in_flight.clear()
+        route.large_queue.clear()
+        for pending in [*route.calls.values()]:
+            if pending.call_id in route.calls:
+                self._send(pending)
+
+    def on_response(self, response: ForwardResponse) -> None:
+        pending = self._pending.get(response.call_id)
+        if pending is not None:
+            token = response.sharded_token
+            if token is None:
+                token = SessionToken(0, ((FIRST_SHARD, response.token),)) if response.token else NO_TOKEN
+            self._on_result(pending, response.attempt, RequestResult(response.value, response.problem, token))
+
+    def on_topology_change(self) -> None:
+        """Send the delayed calls at once if the slot map has changed, because their slots may have arrived."""
+        if self._map_version != self._locator.map.version:
+            self._map_version = self._locator.map.version
+            self._send_delayed()
+
+    def _send_delayed(self) -> None:
+        delayed, self._delayed = self._delayed, {}
+        for pending in delayed:
+            if pending.call_id in self._pending:
+                self._reroute(pending)
+                self._send(pending)
+
+    def tick(self, now_ms: int) -> None:
+        """Send the delayed calls, and resend those that have had no response."""
+        self._send_delayed()
+        if now_ms < self._next_resend_ms:
+            return
+        self._next_resend_ms = now_ms + RESEND_INTERVAL_MS
+        for pending in [*self._pending.values()]:
+            shard = pending.route.shard
+            is_overdue = pending.sent_ms is None or now_ms - pending.sent_ms >= RESEND_INTERVAL_MS
+            if is_overdue and pending.call_id in self._pending and not self._locator.is_leading(shard):
+                self._locator.query(shard)
+                self._reroute(pending)
+                self._send(pending)
+
+    # --- on the leader ---------------------------------------------------------------------------------
+
+    def on_request(self, sender: NodeId, request: ForwardRequest) -> None:
+        """Execute a call that another node has forwarded. Raises `ValueError` if its request id is invalid."""
+        local = self._locator.local.get(request.shard)
+        on_result = partial(self._respond, sender, request)
+        # A leader that is not ready yet keeps the call. Before the service is sharded, any node may be about to lead.
+        if local is not None and (local.group.leadership.role is Role.LEADER or not self._locator.is_sharded):
+            key, deadline_ms = make_result_key(request.call.request_id), self._host.now_ms() + request.timeout_ms
+            caller = sender, request.call_id
+            local.execute(
+                QueuedCall(request.target, request.call, key, deadline_ms, caller, on_result, b"", request.is_retry)
+            )
+        elif self._locator.is_sharded or request.shard != FIRST_SHARD:
+            on_result(refused())
+            self._locator.send_status(sender, request.shard)
+
+    def _respond(self, sender: NodeId, request: ForwardRequest, result: RequestResult) -> None:
+        token = result.token
+        if token.version or (token.indexes and token.indexes[-1][0] != FIRST_SHARD):
+            response = ForwardResponse(request.call_id, result.value, result.problem, 0, request.attempt, token)
+        else:
+            index = token.indexes[0][1] if token.indexes else 0
+            response = ForwardResponse(request.call_id, result.value, result.problem, index, request.attempt)
+        self._messenger.send(sender, response)

@@ -1,0 +1,213 @@
+"""Tracks which shard owns a slot and which node leads a shard, as far as this node knows.
+
+Both are only hints: a node refuses a request for a shard that it does not lead, and a shard refuses a slot that it does
+not own.
+
+A local replica reports its shard's leader. Without one, or while it knows none, this node asks all replicas
+(`FindLeader`), and believes only the node that names itself. Requests are never sent to a guessed node, because a write
+that is sent to a dead node has an unknown outcome, whereas a write that waits here is known not to have been executed.
+A leader is forgotten when it steps down, when the connection to it is lost, and when it stops responding.
+
+Until the service is sharded, every node has a replica, and nothing but that replica is consulted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, Protocol
+
+from msgspec.structs import replace
+
+from quorate.consensus.api.replica import NodeId, Role
+from quorate.services.api import Group
+from quorate.services.common.shard_map import ShardId, ShardMap
+from quorate.services.objects.execution.call_queues import QueuedCall
+from quorate.services.objects.routing.messages import FindLeader, LeaderStatus, PeerMessenger
+from quorate.services.objects.store.store import Store
+from quorate.services.sharded import RouterHost
+
+QUERY_INTERVAL_MS: Final = 100
+"""The minimum time between two rounds of `FindLeader` for one shard."""
+MAX_SILENCE_MS: Final = 1_000
+"""A remote leader is forgotten if it has not responded to `FindLeader` for this long."""
+
+
+class LocalShard(Protocol):
+    """The part of `ShardFrontend` that routing needs."""
+
+    @property
+    def store(self) -> Store: ...
+
+    @property
+    def group(self) -> Group: ...
+
+    def execute(self, queued: QueuedCall) -> None:
+        """Execute a client's request as the shard's leader."""
+        ...
+
+
+class _Leader:
+    """This node's knowledge of one shard's leader."""
+
+    __slots__ = ("next_query_ms", "node", "silent_since_ms", "term")
+
+    def __init__(self) -> None:
+        self.node: NodeId | None = None
+        self.term = 0
+        self.next_query_ms = 0
+        self.silent_since_ms: int | None = None
+        """When the first `FindLeader` was sent to which `node` has not responded."""
+
+
+class ShardLocator:
+    """Finds the shard of a slot and the leader of a shard, for everything that one node routes."""
+
+    def __init__(self, host: RouterHost, messenger: PeerMessenger) -> None:
+        self._host: Final = host
+        self._messenger: Final = messenger
+        self.local: Final[dict[ShardId, LocalShard]] = {}
+        """The replicas on this node."""
+        self.listeners: Final[list[Callable[[ShardId], None]]] = []
+        """Each is called when a shard's leadership has changed, so that requests in flight may be lost."""
+        self.map: ShardMap = host.shard_map()
+        self.is_sharded = self.map.version > 0
+        self._leaders: Final[dict[ShardId, _Leader]] = {}
+        self._subscribers: Final[dict[ShardId, dict[NodeId, None]]] = {}
+        """The nodes that have asked for the leader of each local replica's shard."""
+        self._moved_slots: Final[dict[int, ShardId]] = {}
+        """The slots that seem to have reached their target shard, although `map` does not say so yet."""
+
+    # --- slots -----------------------------------------------------------------------------------------
+
+    def owner(self, slot: int) -> ShardId:
+        """Return the best guess for the shard that owns a slot."""
+        moved_to = self._moved_slots.get(slot)
+        return self.map.owner(slot) if moved_to is None else moved_to
+
+    def final_owner(self, slot: int) -> ShardId:
+        """Return the shard that owns a slot once the reshard in progress, if any, is complete."""
+        return (replace(self.map, ranges=self.map.target) if self.map.target else self.map).owner(slot)
+
+    def on_wrong_shard(self, slot: int, shard: ShardId) -> bool:
+        """Learn from a shard's refusal of a slot, and return whether another shard is worth trying at once.
+
+        If not, the slot is frozen between two shards or the map is stale, and the caller must wait a moment.
+        """
+        final_owner = self.final_owner(slot)
+        if shard == final_owner:
+            self._moved_slots.pop(slot, None)
+            return False
+        if shard == self.map.owner(slot):
+            self._moved_slots[slot] = final_owner
+        return True
+
+    # --- leaders ---------------------------------------------------------------------------------------
+
+    def known_leader(self, shard: ShardId) -> NodeId | None:
+        leader = self._leaders.get(shard)
+        return None if leader is None else leader.node
+
+    def find_leader(self, shard: ShardId) -> NodeId | None:
+        """Return the shard's leader. If none is known, look for it, and notify `listeners` when it is found."""
+        node = self.known_leader(shard)
+        if node is None:
+            self.query(shard)
+        return node
+
+    def query(self, shard: ShardId) -> None:
+        """Ask the shard's replicas for their leader, because none is known or a response from it is overdue."""
+        leader, now_ms = self._leader(shard), self._host.now_ms()
+        if not self.is_sharded or now_ms < leader.next_query_ms or leader.node == self._host.node_id:
+            return
+        leader.next_query_ms = now_ms + QUERY_INTERVAL_MS
+        nodes = dict.fromkeys(self._host.replicas(shard))
+        if leader.node is not None:
+            nodes[leader.node] = None
+            if leader.silent_since_ms is None:
+                leader.silent_since_ms = now_ms
+        for node in nodes:
+            if node != self._host.node_id and self._host.is_connected(node):
+                self._messenger.send(node, FindLeader(shard))
+
+    def is_leading(self, shard: ShardId) -> bool:
+        """Return whether this node is the shard's ready leader."""
+        local = self.local.get(shard)
+        return local is not None and local.group.leadership.role is Role.LEADER and local.group.leadership.ready
+
+    def send_status(self, node: NodeId, shard: ShardId) -> None:
+        """Tell a node which leader this node's replica follows, now and after each change."""
+        if shard in self.local:
+            self._subscribers.setdefault(shard, {})[node] = None
+        self._messenger.send(node, self._local_status(shard))
+
+    def _local_status(self, shard: ShardId) -> LeaderStatus:
+        local = self.local.get(shard)
+        if local is None:
+            return LeaderStatus(shard, None, 0)
+        leadership = local.group.leadership
+        is_unready_leader = leadership.role is Role.LEADER and not leadership.ready
+        return LeaderStatus(shard, None if is_unready_leader else leadership.leader, leadership.term)
+
+    def _leader(self, shard: ShardId) -> _Leader:
+        leader = self._leaders.get(shard)
+        if leader is None:
+            leader = self._leaders[shard] = _Leader()
+        return leader
+
+    def _set_leader(self, shard: ShardId, node: NodeId | None, term: int) -> None:
+        leader = self._leader(shard)
+        if node is None and leader.node is not None:
+            leader.next_query_ms = 0
+        leader.node, leader.term, leader.silent_since_ms = node, term, None
+        for listener in self.listeners:
+            listener(shard)
+
+    # --- events ----------------------------------------------------------------------------------------
+
+    def on_local_change(self, shard: ShardId) -> None:
+        """Handle the removal of a local replica, or a change of its leadership."""
+        status, leader = self._local_status(shard), self._leader(shard)
+        for node in self._subscribers.get(shard, ()):
+            self._messenger.send(node, status)
+        if shard not in self.local:
+            self._subscribers.pop(shard, None)
+        # A replica that is joining or leaving may know less than the other nodes have reported.
+        if status.term >= leader.term or leader.node in (None, self._host.node_id) or not self.is_sharded:
+            self._set_leader(shard, status.leader, status.term)
+
+    def on_status(self, sender: NodeId, status: LeaderStatus) -> None:
+        if not self.is_sharded or self.is_leading(status.shard):
+            return
+        leader = self._leader(status.shard)
+        if status.leader == sender:
+            if leader.node is None or status.term > leader.term:
+                self._set_leader(status.shard, sender, status.term)
+            elif leader.node == sender:
+                leader.silent_since_ms = None
+            return
+        if leader.node == sender:
+            self._set_leader(status.shard, None, leader.term)
+        if leader.node is None and status.leader is not None:
+            is_known_replica = status.leader in self._host.replicas(status.shard)
+            if not is_known_replica and status.leader != self._host.node_id:
+                self._messenger.send(status.leader, FindLeader(status.shard))
+
+    def on_topology_change(self) -> None:
+        shard_map = self._host.shard_map()
+        if shard_map.version != self.map.version:
+            self._moved_slots.clear()
+        self.map, self.is_sharded = shard_map, shard_map.version > 0
+        if not self.is_sharded:
+            return
+        for shard, leader in [*self._leaders.items()]:
+            if self._host.is_dropped(shard):
+                self._set_leader(shard, None, 0)
+                self._leaders.pop(shard, None)
+            elif leader.node is not None and not self._host.is_connected(leader.node):
+                self._set_leader(shard, None, leader.term)
+
+    def tick(self, now_ms: int) -> None:
+        """Forget the leaders that have stopped responding."""
+        for shard, leader in [*self._leaders.items()]:
+            if leader.silent_since_ms is not None and now_ms - leader.silent_since_ms >= MAX_SILENCE_MS:
+                self._set_leader(shard, None, leader.term)

@@ -1,0 +1,145 @@
+"""The messages between the routers of two nodes.
+
+Delivery is at most once (`RouterHost.send_message`), so the sender retries. All messages other than `ForwardRequest`
+and `ForwardResponse` need format 7, and are sent only once the service is sharded.
+
+To add a request between shards, define it and its response with unused tags, add them to `RequestBody` and
+`ResponseBody`, and register a handler in `ObjectsRouter`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, TypeAlias
+
+import msgspec
+
+from quorate.consensus.api.replica import NodeId
+from quorate.objects.protocol.messages import Call, ObjectName, Problem
+from quorate.objects.protocol.session_token import SessionToken
+from quorate.services.api import RejectReason
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId
+from quorate.services.objects.store.store import ApplyResult
+from quorate.services.sharded import RouterHost
+
+
+class ForwardRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
+    """Asks the leader to execute an object's method call, or a transaction if the target's class name is empty.
+
+    A call without a method and without arguments deletes the object.
+    """
+
+    call_id: int
+    """Matches the response to this request. The sender starts at a random value, so ids are not reused after a
+    restart.
+    """
+    target: ObjectName
+    call: Call
+    timeout_ms: int
+    """The time that remains until the caller's deadline."""
+    attempt: int = 1
+    """The number of times that this node has sent the request, including this time."""
+    is_retry: bool = False
+    """Whether the request was sent before, possibly by the client to another node."""
+    shard: ShardId = FIRST_SHARD
+
+
+class ForwardResponse(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
+    """The leader's response to a forwarded method call or transaction on replicated objects."""
+
+    call_id: int
+    value: bytes
+    problem: Problem | None
+    token: int
+    """The session token if it is only a log index of the first shard, as it is until the service is sharded."""
+    attempt: int
+    sharded_token: SessionToken | None = None
+    """Any other session token."""
+
+
+class FindLeader(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
+    """Asks a node for a `LeaderStatus` of the shard, now and whenever its replica's leadership changes."""
+
+    shard: ShardId
+
+
+class LeaderStatus(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
+    """The leader of a shard according to the sender, which names itself only if it is ready."""
+
+    shard: ShardId
+    leader: NodeId | None
+    term: int
+
+
+# --- requests between shards (`shard_client`) ----------------------------------------------------------
+
+
+class SubmitCommand(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
+    """Asks a shard's leader to replicate an encoded store command. The response is a `CommandOutcome`."""
+
+    command: bytes
+    rows: int = 0
+    """The number of rows that the command writes, from which its cost is estimated."""
+
+
+class CommandOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
+    """The outcome of one `SubmitCommand`, which is unknown if both `result` and `rejection` are None."""
+
+    result: ApplyResult | None
+    rejection: RejectReason | None
+    index: int
+    """A log index of the shard that includes the command, if it was applied."""
+    version: int
+    """The shard's `Ownership.version` at that index."""
+
+
+RequestBody: TypeAlias = SubmitCommand
+ResponseBody: TypeAlias = CommandOutcome
+
+
+class ShardRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
+    """Carries a request to a replica of a shard. A request that is sent again keeps its `call_id`."""
+
+    call_id: int
+    shard: ShardId
+    body: RequestBody
+
+
+class ShardResponse(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
+    """Carries the response to a `ShardRequest`."""
+
+    call_id: int
+    body: ResponseBody | None
+    """None if the node could not finish the request."""
+    was_refused: bool = False
+    """Whether the node did not even start the request, because it has no replica or is not the leader."""
+
+
+PeerMessage: TypeAlias = ForwardRequest | ForwardResponse | FindLeader | LeaderStatus | ShardRequest | ShardResponse
+
+
+class PeerMessenger:
+    """Sends messages to the routers of other nodes, batched per node and loop iteration."""
+
+    def __init__(self, host: RouterHost) -> None:
+        self._host: Final = host
+        self._outbox: dict[NodeId, list[PeerMessage]] = {}
+        self._encode = msgspec.msgpack.Encoder().encode
+        self._decode = msgspec.msgpack.Decoder(list[PeerMessage]).decode
+
+    def send(self, node: NodeId, message: PeerMessage) -> None:
+        if not self._outbox:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._outbox.setdefault(node, []).append(message)
+
+    def _flush(self) -> None:
+        outbox, self._outbox = self._outbox, {}
+        for node, messages in outbox.items():
+            self._host.send_message(node, self._encode(messages))
+
+    def decode(self, data: bytes) -> list[PeerMessage]:
+        """Decode a batch of messages. Raises `ValueError` if the data is invalid."""
+        try:
+            return self._decode(data)
+        except msgspec.MsgspecError as error:
+            raise ValueError(f"invalid message from another node's objects router: {error}") from error

@@ -1,0 +1,262 @@
+"""Sends requests to a shard's leader or to any of its replicas, and runs the handlers for those that arrive here.
+
+Transactions, slot moves, backups and remote reads all use this one mechanism. A request is sent again until it has a
+response, so its handler must be idempotent, unless the caller passes `resend=False`. A duplicate that arrives while the
+handler is still running is ignored, so a slow handler does not run many times at once.
+
+A leader's handlers are cancelled when its leadership changes. A handler returns None if it cannot respond, for example
+because a read index failed. In both cases the request counts as lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+from quorate.consensus.api.replica import NodeId
+from quorate.services.common.shard_map import ShardId
+from quorate.services.objects.execution.background import BackgroundTasks
+from quorate.services.objects.routing.locator import ShardLocator
+from quorate.services.objects.routing.messages import PeerMessenger, RequestBody, ShardRequest, ShardResponse
+from quorate.services.sharded import RouterHost
+
+RESEND_INTERVAL_S: Final = 0.5
+"""The time until a request is first sent again. It doubles with each attempt, because requests may be large."""
+MAX_RESEND_INTERVAL_S: Final = 2.0
+LOST_AFTER_S: Final = 2.0
+"""How long a request that must not be resent waits for its response."""
+RETRY_DELAY_S: Final = 0.05
+MAX_HANDLER_S: Final = 30.0
+"""A handler is cancelled after this time, because its caller may have given up long ago."""
+
+Handler: TypeAlias = Callable[[Any, Any], Awaitable[Any]]
+"""Receives the local `ShardFrontend` and a `RequestBody`, and returns a `ResponseBody` or None."""
+
+
+class ShardGone(Exception):
+    """Raised for a request to a shard that was dropped, after all of its slots had moved to other shards."""
+
+
+class RequestLost(Exception):
+    """Raised if a request that must not be resent has no response. It may have been executed, or may still be."""
+
+
+class _PendingRequest:
+    """A request to a shard whose caller is waiting for the response."""
+
+    __slots__ = ("node", "response", "shard", "waiter")
+
+    def __init__(self, shard: ShardId) -> None:
+        self.shard = shard
+        self.node: NodeId | None = None
+        """The node to which the request was last sent."""
+        self.response: ShardResponse | None = None
+        self.waiter: asyncio.Future[None] | None = None
+
+    async def wait(self, timeout_s: float) -> None:
+        """Wait for `wake` or for the timeout."""
+        loop = asyncio.get_running_loop()
+        self.waiter = loop.create_future()
+        timer = loop.call_later(timeout_s, self.wake)
+        try:
+            await self.waiter
+        finally:
+            timer.cancel()
+
+    def wake(self) -> None:
+        if self.waiter is not None and not self.waiter.done():
+            self.waiter.set_result(None)
+
+
+class ShardClient:
+    """Makes this node's requests to shards, wherever their replicas are, and serves those of other nodes."""
+
+    def __init__(self, host: RouterHost, locator: ShardLocator, messenger: PeerMessenger) -> None:
+        self._host: Final = host
+        self._locator: Final = locator
+        self._messenger: Final = messenger
+        self._handlers: Final[dict[type, tuple[Handler, bool]]] = {}
+        self._last_call_id = host.random.randrange(0, 1 << 52)
+        """Starts at a random value, so that responses to an earlier process of this node match no request."""
+        self._pending: Final[dict[int, _PendingRequest]] = {}
+        self._tasks: Final = BackgroundTasks()
+        self._running: Final[dict[ShardId, dict[tuple[NodeId, int], tuple[asyncio.Task[None], bool]]]] = {}
+        """For each shard, the task of each running handler and whether it needs the leader, by sender and call id."""
+        self._preferred: Final[dict[ShardId, NodeId]] = {}
+        """The replica of each shard that last responded to `request_any`."""
+        locator.listeners.append(self._on_leader_change)
+
+    def register(self, request_type: type, handler: Handler, *, needs_leader: bool = True) -> None:
+        """Set the handler for a type of request. If it `needs_leader`, it starts only on a ready leader."""
+        self._handlers[request_type] = handler, needs_leader
+
+    def owner(self, slot: int) -> ShardId:
+        """Return the best guess for the shard that owns a slot."""
+        return self._locator.owner(slot)
+
+    async def on_wrong_shard(self, slot: int, shard_id: ShardId) -> None:
+        """Improve `owner` after a shard has refused a slot. Without a better guess, wait briefly for a newer map."""
+        if not self._locator.on_wrong_shard(slot, shard_id) or self.owner(slot) == shard_id:
+            await asyncio.sleep(RETRY_DELAY_S / 2)
+
+    async def request(self, shard_id: ShardId, request: RequestBody, resend: bool = True) -> Any:
+        """Send a request to a shard's leader, and return its handler's response. The caller must set a timeout.
+
+        Args:
+            shard_id: The shard, which may have its leader on this node.
+            request: The request.
+            resend: If False, the request is executed at most once.
+
+        Raises:
+            ShardGone: The shard was dropped. With `resend`, an earlier attempt may have been executed before that.
+            RequestLost: `resend` is False, and the request was sent but has no response.
+        """
+        call_id, pending = self._add_pending(shard_id)
+        interval_s = RESEND_INTERVAL_S if resend else LOST_AFTER_S
+        try:
+            while True:
+                self._check_exists(shard_id)
+                leader = self._locator.find_leader(shard_id)
+                if leader is not None:
+                    response = await self._send(leader, ShardRequest(call_id, shard_id, request), pending, interval_s)
+                    if response is not None and response.body is not None:
+                        return response.body
+                    if response is None:
+                        self._locator.query(shard_id)
+                    if not resend and (response is None or not response.was_refused):
+                        raise RequestLost(f"shard {shard_id} did not respond")
+                    if response is None:
+                        interval_s = min(2 * interval_s, MAX_RESEND_INTERVAL_S)
+                    if response is None or self._locator.known_leader(shard_id) != leader:
+                        continue
+                await pending.wait(RETRY_DELAY_S)
+        finally:
+            del self._pending[call_id]
+
+    async def request_any(self, shard_id: ShardId, request: RequestBody) -> Any:
+        """Send a request to the shard's replicas in turn, and return the first response. The caller must set a timeout.
+
+        Raises:
+            ShardGone: The shard was dropped.
+        """
+        call_id, pending = self._add_pending(shard_id)
+        try:
+            while True:
+                self._check_exists(shard_id)
+                for node in self._replicas_by_preference(shard_id):
+                    message = ShardRequest(call_id, shard_id, request)
+                    response = await self._send(node, message, pending, RESEND_INTERVAL_S)
+                    if response is not None and response.body is not None:
+                        return response.body
+                await pending.wait(RETRY_DELAY_S)
+        finally:
+            del self._pending[call_id]
+
+    def _replicas_by_preference(self, shard: ShardId) -> list[NodeId]:
+        """Return the reachable replicas: the last one that responded, then the leader, then the others."""
+        host = self._host
+        candidates = [self._preferred.get(shard), self._locator.find_leader(shard), *host.replicas(shard)]
+        return [node for node in dict.fromkeys(candidates) if node is not None and host.is_connected(node)]
+
+    def _add_pending(self, shard: ShardId) -> tuple[int, _PendingRequest]:
+        self._last_call_id += 1
+        pending = self._pending[self._last_call_id] = _PendingRequest(shard)
+        return self._last_call_id, pending
+
+    def _check_exists(self, shard: ShardId) -> None:
+        if self._host.is_dropped(shard):
+            raise ShardGone(f"shard {shard} was dropped")
+
+    async def _send(
+        self, node: NodeId, message: ShardRequest, pending: _PendingRequest, timeout_s: float
+    ) -> ShardResponse | None:
+        """Send one attempt. Return its response, or None after a timeout, a leader change or a lost connection."""
+        if pending.response is None or pending.response.body is None:
+            pending.node, pending.response = node, None
+            if node == self._host.node_id:
+                self.on_request(node, message)
+            else:
+                self._messenger.send(node, message)
+            if pending.response is None:
+                await pending.wait(timeout_s)
+        pending.node = None
+        return pending.response
+
+    def pending_count(self) -> int:
+        return len(self._pending)
+
+    def stop(self) -> None:
+        self._tasks.cancel()
+
+    # --- events ----------------------------------------------------------------------------------------
+
+    def on_response(self, sender: NodeId, response: ShardResponse) -> None:
+        pending = self._pending.get(response.call_id)
+        if pending is None or (pending.response is not None and pending.response.body is not None):
+            return
+        if response.body is not None:
+            self._preferred[pending.shard] = sender
+        elif sender != pending.node:
+            return
+        pending.response = response
+        pending.wake()
+
+    def on_topology_change(self) -> None:
+        """Stop waiting for responses from nodes that are no longer connected."""
+        for pending in self._pending.values():
+            if pending.node is not None and not self._host.is_connected(pending.node):
+                pending.wake()
+
+    def _on_leader_change(self, shard: ShardId) -> None:
+        for pending in self._pending.values():
+            # A request to a node that has turned out to be the leader is still in progress.
+            if pending.shard == shard and (pending.node is None or pending.node != self._locator.known_leader(shard)):
+                pending.wake()
+
+    def on_local_change(self, shard: ShardId) -> None:
+        """Cancel the handlers that cannot finish, because a replica was removed or its leadership has changed."""
+        for task, needs_leader in [*self._running.get(shard, {}).values()]:
+            if needs_leader or shard not in self._locator.local:
+                task.cancel()
+
+    # --- on the replica --------------------------------------------------------------------------------
+
+    def on_request(self, sender: NodeId, request: ShardRequest) -> None:
+        running, caller = self._running.setdefault(request.shard, {}), (sender, request.call_id)
+        if caller in running:
+            return
+        handler, needs_leader = self._handlers[type(request.body)]
+        if self._can_serve(request.shard, needs_leader):
+            task = self._tasks.spawn(self._run_handler(sender, request, handler, needs_leader))
+            running[caller] = task, needs_leader
+            task.add_done_callback(partial(self._on_handler_done, sender, request))
+            return
+        self._respond(sender, ShardResponse(request.call_id, None, was_refused=True))
+        if sender != self._host.node_id:
+            self._locator.send_status(sender, request.shard)
+
+    def _can_serve(self, shard: ShardId, needs_leader: bool) -> bool:
+        return self._locator.is_leading(shard) if needs_leader else shard in self._locator.local
+
+    async def _run_handler(self, sender: NodeId, request: ShardRequest, handler: Handler, needs_leader: bool) -> None:
+        body = None
+        if self._can_serve(request.shard, needs_leader):
+            try:
+                async with asyncio.timeout(MAX_HANDLER_S):
+                    body = await handler(self._locator.local[request.shard], request.body)
+            except TimeoutError:
+                pass
+        self._respond(sender, ShardResponse(request.call_id, body))
+
+    def _on_handler_done(self, sender: NodeId, request: ShardRequest, task: asyncio.Task[None]) -> None:
+        del self._running[request.shard][sender, request.call_id]
+        if task.cancelled():
+            self._respond(sender, ShardResponse(request.call_id, None))
+
+    def _respond(self, node: NodeId, response: ShardResponse) -> None:
+        if node == self._host.node_id:
+            self.on_response(node, response)
+        else:
+            self._messenger.send(node, response)

@@ -1,0 +1,318 @@
+"""The frontend of one replica of an objects shard, which executes the requests that routers send to it.
+
+It serves no clients itself. It implements `quorate.services.api.Frontend`, and passes the group's events on to the
+components in `execution`. All shards of a node share the router's worker processes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from quorate.consensus.api.replica import Leadership, NodeId
+from quorate.objects.protocol.session_token import SessionToken
+from quorate.services.api import FrontendConfig, Group, RejectReason
+from quorate.services.common.shard_map import ShardId
+from quorate.services.objects.config import ObjectsConfig
+from quorate.services.objects.execution.background import BackgroundTasks
+from quorate.services.objects.execution.call_queues import CallQueues, QueuedCall
+from quorate.services.objects.execution.commits import COMMIT_FLOW, FutureWaiter, Waiter, submit_commit
+from quorate.services.objects.execution.deletion import delete_object, is_deletion
+from quorate.services.objects.execution.quota import Quota, opaque_key_bytes
+from quorate.services.objects.execution.read_only_calls import READ_RETRY_DELAY_S, ReadOnlyCalls
+from quorate.services.objects.execution.result import (
+    RequestResult,
+    key_cache_full,
+    outcome_unknown,
+    refused,
+    session_token,
+    upgrade_incomplete,
+)
+from quorate.services.objects.execution.speculative_state import SpeculativeState
+from quorate.services.objects.execution.sweeper import Sweeper
+from quorate.services.objects.execution.task_scheduler import TASK_TIMEOUT_MS, TaskScheduler
+from quorate.services.objects.execution.transactions import TransactionExecutor
+from quorate.services.objects.routing.leader_forwarder import LeaderForwarder
+from quorate.services.objects.routing.locator import ShardLocator
+from quorate.services.objects.routing.messages import CommandOutcome, SubmitCommand
+from quorate.services.objects.routing.shard_client import ShardClient
+from quorate.services.objects.store.commands import OPAQUE_PREFIX, SWEEP_FORMAT, make_result_key
+from quorate.services.objects.store.store import ApplyResult, Store
+from quorate.services.objects.workers.client import WorkerClient
+from quorate.services.sharded import RouterHost
+
+CODE_LOAD_GRACE_MS: Final = 200
+EXECUTION_TIME_FRACTION: Final = 0.97
+"""The fraction of a forwarded request's remaining time that is used for execution. The rest is left for the
+response.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class ShardContext:
+    """The parts of a node's router that all of its shard frontends use."""
+
+    host: RouterHost
+    config: FrontendConfig
+    settings: ObjectsConfig
+    worker: WorkerClient
+    locator: ShardLocator
+    forwarder: LeaderForwarder
+    client: ShardClient
+    detach: Callable[[ShardFrontend], None]
+    """Removes a stopping replica from the router."""
+    router_stats: Callable[[], dict[str, int]]
+
+
+class ShardFrontend:
+    """Executes calls, transactions, reads and tasks on this node's replica of one shard."""
+
+    def __init__(self, shard_id: ShardId, store: Store, group: Group, context: ShardContext) -> None:
+        self.shard_id: Final = shard_id
+        self.store: Final = store
+        self.group: Final = group
+        self.context: Final = context
+        worker = context.worker
+        self.speculative: Final = SpeculativeState(store)
+        self.quota: Final = Quota(store, context.config.limits.quota_bytes)
+        self.call_queues: Final = CallQueues(store, group, worker, self.speculative, self.quota)
+        self.read_only_calls: Final = ReadOnlyCalls(store, group, worker)
+        self.transactions: Final = TransactionExecutor(
+            store, group, worker, self.speculative, self.call_queues, context.forwarder, self.quota
+        )
+        self._scheduler: Final = TaskScheduler(store, group, worker, self.call_queues, self._run_task)
+        self._sweeper: Final = Sweeper(
+            store, group, self.call_queues.is_leader, context.settings.idempotency_retention_s * 1_000
+        )
+        self.has_capacity: Final = asyncio.Event()
+        """Cleared while too many commits are waiting, to apply backpressure."""
+        self.has_capacity.set()
+        self.has_caught_up = False
+        """Whether the replica has applied everything that was committed before it started."""
+        self._transfer_at_ms = 0
+        """The time at which this node transfers its leadership if calls are waiting and its code is still not
+        loaded.
+        """
+        self._forwarded: dict[str, QueuedCall] = {}
+        """The transactions and deletions that were forwarded to this replica, by request id."""
+        self._tasks: Final = BackgroundTasks()
+        self._call_count = 0
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a task that is cancelled when this replica stops. An exception in it stops the node."""
+        return self._tasks.spawn(coroutine)
+
+    def session_token(self) -> SessionToken:
+        """Return the session token for this replica's current state."""
+        return session_token(self.store, self.group)
+
+    async def submit(self, command: bytes, term: int | None = None, rows: int = 0) -> ApplyResult | RejectReason | None:
+        """Replicate an encoded store command. Return its result or its rejection, or None if the outcome is unknown.
+
+        Args:
+            command: The encoded command.
+            term: If given, the command is valid only while this node leads in this term. See `Group.submit`.
+            rows: The number of rows that the command writes, from which its cost is estimated.
+        """
+        waiter = FutureWaiter()
+        submit_commit(self.group, command, waiter, rows, term)
+        return await waiter.future
+
+    async def read_index(self) -> bool:
+        """Wait until this replica has applied everything committed before this call. Return False if that failed."""
+        future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self.group.read_index(lambda is_confirmed: None if future.done() else future.set_result(is_confirmed))
+        return await future
+
+    async def on_submit_command(self, request: SubmitCommand) -> CommandOutcome:
+        outcome = await self.submit(request.command, self.group.leadership.term, request.rows)
+        result, rejection = (None, outcome) if isinstance(outcome, RejectReason) else (outcome, None)
+        return CommandOutcome(result, rejection, self.group.session_token(), self.session_token().version)
+
+    # --- admission of opaque request ids ---------------------------------------------------------------
+
+    def needs_admission_check(self, request_id: str) -> bool:
+        """Return whether the request has to pass `check_admission` first. Raises `ValueError` for an invalid id."""
+        if self.store.cluster_format < SWEEP_FORMAT:
+            return make_result_key(request_id) >= OPAQUE_PREFIX
+        return self._is_cache_full_for(request_id)
+
+    def _is_cache_full_for(self, request_id: str) -> bool:
+        """Return whether the id is opaque and new while the cache is full, according to this replica."""
+        store = self.store
+        if not len(store.opaque_index) or opaque_key_bytes(store) < self.context.settings.idempotency_cache_bytes:
+            return False
+        key = make_result_key(request_id)
+        return key >= OPAQUE_PREFIX and store.results.get(key) is None
+
+    async def check_admission(self, request_id: str, timeout_s: float) -> RequestResult | None:
+        """Return the error for an opaque id that cannot be accepted, or None.
+
+        The check follows a read index, because a lagging replica must not reject the retry of a known key.
+        """
+        try:
+            async with asyncio.timeout(timeout_s):
+                while not await self.read_index():  # noqa: ASYNC110
+                    await asyncio.sleep(READ_RETRY_DELAY_S)
+                # Once the cluster has adopted the format, the store learns of it through the leader's first `Sweep`.
+                while self.store.cluster_format < SWEEP_FORMAT:
+                    if self.group.format() < SWEEP_FORMAT:
+                        return upgrade_incomplete()
+                    await asyncio.sleep(READ_RETRY_DELAY_S)
+        except TimeoutError:
+            return outcome_unknown()
+        return key_cache_full() if self._is_cache_full_for(request_id) else None
+
+    # --- on the leader ---------------------------------------------------------------------------------
+
+    def execute(self, queued: QueuedCall) -> None:
+        """Execute a method call, transaction or deletion that was sent to this node as the shard's leader.
+
+        Until the service is sharded, the node that received the request has already applied backpressure and checked
+        its id. Afterwards that node may have no replica, so the leader does both.
+        """
+        if not self.context.locator.is_sharded:
+            self._execute_admitted(queued)
+        elif not self.has_capacity.is_set():
+            queued.respond(refused())
+        elif queued.result_key >= OPAQUE_PREFIX and self.needs_admission_check(queued.call.request_id):
+            self.spawn(self._execute_if_admitted(queued))
+        else:
+            self._execute_admitted(queued)
+
+    async def _execute_if_admitted(self, queued: QueuedCall) -> None:
+        rejection = await self.check_admission(queued.call.request_id, self._remaining_s(queued))
+        if rejection is None:
+            self._execute_admitted(queued)
+        else:
+            queued.respond(rejection)
+
+    def _execute_admitted(self, queued: QueuedCall) -> None:
+        self._call_count += 1
+        if queued.target.type_name and not is_deletion(queued.call):
+            self.call_queues.submit(queued)
+        elif (existing := self._forwarded.get(queued.call.request_id)) is not None:
+            existing.join(queued)
+        else:
+            self._forwarded[queued.call.request_id] = queued
+            self.spawn(self._run_forwarded(queued))
+
+    def _remaining_s(self, queued: QueuedCall) -> float:
+        return (queued.deadline_ms - self.group.now_ms()) / 1000 * EXECUTION_TIME_FRACTION
+
+    async def _run_forwarded(self, queued: QueuedCall) -> None:
+        target, call, is_retry = queued.target, queued.call, not queued.is_retry
+        try:
+            while is_retry != queued.is_retry:
+                # If a retry arrives during the execution, run the request again so that its result is cached.
+                is_retry, timeout_s = queued.is_retry, self._remaining_s(queued)
+                if target.type_name:
+                    result = await delete_object(
+                        self.store, self.group, target, call.request_id, is_retry=is_retry, timeout_s=timeout_s
+                    )
+                else:
+                    result = await self.transactions.run(
+                        target.key,
+                        call.arguments,
+                        call.request_id,
+                        is_retry=is_retry,
+                        timeout_s=timeout_s,
+                        local_only=True,
+                    )
+        finally:
+            del self._forwarded[call.request_id]
+        queued.respond(result)
+
+    def _run_task(
+        self, transaction: str, arguments: bytes, task_id: bytes, on_result: Callable[[RequestResult], None]
+    ) -> None:
+        """Run a scheduled transaction in the background."""
+
+        async def run() -> None:
+            timeout_s = TASK_TIMEOUT_MS / 1000
+            on_result(
+                await self.transactions.run(
+                    transaction, arguments, task_id.decode(), is_retry=False, timeout_s=timeout_s, task_id=task_id
+                )
+            )
+
+        self.spawn(run())
+
+    # --- services.api.Frontend -------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Do nothing, because the router owns the listener and the workers."""
+
+    async def open(self) -> None:
+        self.has_caught_up = True
+
+    async def stop(self) -> None:
+        self.has_capacity.set()
+        self.context.detach(self)
+        self.read_only_calls.deadlines.close()
+        self._tasks.cancel()
+
+    def on_applied(self, results: Sequence[ApplyResult], waiters: Sequence[Waiter] | None) -> None:
+        if waiters is not None:
+            for result, waiter in zip(results, waiters, strict=True):
+                waiter.on_applied(result)
+
+    def on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
+        for waiter in waiters:
+            waiter.on_rejected(reason)
+
+    def on_outcome_unknown(self, waiters: Sequence[Waiter]) -> None:
+        for waiter in waiters:
+            waiter.on_outcome_unknown()
+
+    def on_restored(self) -> None:
+        """Do nothing, because the components always read the store's current tables."""
+
+    def on_leadership_change(self, leadership: Leadership) -> None:
+        self.call_queues.on_leadership_change(leadership)
+        self._scheduler.on_leadership_change()
+        self._sweeper.tick()
+        self.context.client.on_local_change(self.shard_id)
+        # This resends the pending calls, so it must follow the change in the call queues.
+        self.context.locator.on_local_change(self.shard_id)
+        self.transactions.on_leadership_change(leadership)
+
+    def on_message(self, sender: NodeId, message: bytes) -> None:
+        raise ValueError("messages of the objects service are addressed to its router, not to a shard")
+
+    def tick(self, now_ms: int) -> None:
+        if self.group.defer_if_backlogged(COMMIT_FLOW, self.has_capacity.set):
+            self.has_capacity.clear()
+        self.call_queues.tick()
+        self._scheduler.tick()
+        self._sweeper.tick()
+        has_pending_calls = self.call_queues.pending_count() or self._forwarded
+        if self.context.worker.catalogue is not None or not self.call_queues.is_leader() or not has_pending_calls:
+            self._transfer_at_ms = now_ms + CODE_LOAD_GRACE_MS
+        elif now_ms >= self._transfer_at_ms:
+            # This node has just started, or its code cannot be loaded. A node that is accepting calls has loaded the
+            # code.
+            self._transfer_at_ms = now_ms + 5 * CODE_LOAD_GRACE_MS
+            self.group.transfer_leadership("the code for its objects is not loaded")
+
+    async def enable_outbound(self) -> bool:
+        """Resume outbound requests after a restore."""
+        return await self._scheduler.enable_outbound()
+
+    def data_browser(self) -> None:
+        """Return None, because the router's browser covers all shards."""
+
+    def is_idle(self) -> bool:
+        return not (len(self.store.tasks) or self.call_queues.pending_count() or self._forwarded)
+
+    def stats(self) -> dict[str, int]:
+        """Return this replica's counters. They include the router's, which are the same for all local shards."""
+        return self.context.router_stats() | {
+            "waiting": self.call_queues.pending_count(),
+            "reexecutions": self.transactions.retry_count,
+            "alarm": int(self.quota.is_exhausted()),
+            "calls": self._call_count,
+            "size_bytes": self.quota.used_bytes(),
+        }
