@@ -16,12 +16,30 @@ groups:
           description: "Prometheus cannot scrape any node. If the nodes are running, check whether its client certificate has expired."
           runbook: docs/operations/troubleshoot.md#a-node-is-down
       - alert: QuorateNoLeader
-        expr: max by (cluster, service) (quorate_has_leader) == 0
+        expr: max by (cluster, service) (quorate_has_leader{shard=""}) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: "Service {{ $labels.service }} in cluster {{ $labels.cluster }} has no leader"
           description: "All writes fail. A majority of the nodes is down or partitioned."
+          runbook: docs/operations/troubleshoot.md#the-cluster-has-no-leader
+      - alert: QuorateShardNoLeader
+        expr: |
+          max by (cluster, service, shard) (quorate_shard_known)
+            unless on (cluster, service, shard) quorate_has_leader == 1
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Shard {{ $labels.shard }} of {{ $labels.service }} in cluster {{ $labels.cluster }} has no leader"
+          description: "Requests for its objects fail. A majority of its replicas is down or partitioned."
+          runbook: docs/operations/troubleshoot.md#the-cluster-has-no-leader
+      - alert: QuorateTransactionStuck
+        expr: time() - max by (cluster, service, shard) (quorate_prepared_deadline_timestamp_seconds > 0) > 60
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Shard {{ $labels.shard }} in cluster {{ $labels.cluster }} has an overdue prepared transaction"
+          description: "Its objects stay locked until this shard and the transaction's primary shard both have a leader."
           runbook: docs/operations/troubleshoot.md#the-cluster-has-no-leader
       - alert: QuorateDiskFull
         expr: quorate_disk_full == 1
@@ -38,14 +56,14 @@ groups:
           description: "Writes are rejected until keys are deleted or their history is compacted."
           runbook: docs/operations/troubleshoot.md#a-quota-is-reached
       - alert: QuorateQuotaReached
-        expr: max by (cluster, service) (quorate_service_value{service!="etcd", part="frontend", name="alarm"}) == 1
+        expr: max by (cluster, service, shard) (quorate_service_value{service!="etcd", part="frontend", name="alarm"}) == 1
         labels: {severity: critical}
         annotations:
           summary: "Service {{ $labels.service }} in cluster {{ $labels.cluster }} has reached limits.quota_bytes"
           description: "Writes that add data are rejected until data is deleted."
           runbook: docs/operations/troubleshoot.md#a-quota-is-reached
       - alert: QuorateDataDiverged
-        expr: max by (cluster, service) (quorate_divergent_voters) > 0
+        expr: max by (cluster, service, shard) (quorate_divergent_voters) > 0
         labels: {severity: critical}
         annotations:
           summary: "Replicas of service {{ $labels.service }} in cluster {{ $labels.cluster }} have diverged"
@@ -77,7 +95,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} unapplied entries for service {{ $labels.service }}"
-          description: "The node cannot keep up with the load and fails its readiness check."
+          description: "The node cannot keep up with the load and, unless the service is sharded, fails its readiness check."
           runbook: docs/operations/troubleshoot.md#a-node-is-not-ready
       - alert: QuorateNodeResynced
         expr: sum by (cluster) (increase(quorate_member_resyncs_total[1h])) > 0

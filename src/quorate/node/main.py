@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Iterator
 from functools import partial
+from typing import NoReturn
 
 from quorate.net.server.connection_budget import ConnectionBudget
 from quorate.node.config.address import Address, wildcard_mismatch
@@ -33,6 +34,7 @@ from quorate.services.api import Service
 from quorate.services.config import ServiceContext
 from quorate.services.frontends import NoFrontend
 from quorate.services.registry import SERVICES
+from quorate.services.sharded import ShardedService
 from quorate.storage.datadir.metadata import IdentityMismatchError
 from quorate.storage.disk.api import Disk
 from quorate.storage.disk.posix import DataDirInUseError, PosixDisk
@@ -208,8 +210,14 @@ async def _find_service(config: NodeConfig, security: SecurityContext, name: str
         hosted = await asyncio.to_thread(build_service, name, config, security.authorizer)
         await security.preload_credentials(name)
     except OSError as error:
+        if spec.is_sharded:
+            return HostedService(spec.group_id, ShardedService(name, spec.create_store, _no_router), problem=str(error))
         return HostedService(spec.group_id, Service(name, spec.create_store, NoFrontend), problem=str(error))
     return hosted
+
+
+def _no_router(*arguments: object) -> NoReturn:
+    raise AssertionError("a node creates no router for a service that it cannot serve")
 
 
 def read_stored_objects(disk: Disk) -> tuple[int, Iterator[tuple[ObjectName, bytes]]]:

@@ -47,6 +47,8 @@ class ServiceSpec:
     """The application protocols that the listener offers in a TLS handshake."""
     is_default: bool = False
     """Whether a cluster is bootstrapped with this service if `services` is not set."""
+    is_sharded: bool = False
+    """Whether `create_service` returns a `ShardedService`, and `create_store` takes a shard ID."""
     launcher: str = ""
     """The command that starts the service, if it needs arguments that `quorate up` does not take."""
     restore_effect: str = ""
@@ -57,9 +59,10 @@ class ServiceSpec:
         service: Service = importlib.import_module(self.module).create_service(config, context)
         return service
 
-    def create_store(self) -> RestorableStore:
-        """Return an empty store, for use outside a node."""
-        store: RestorableStore = importlib.import_module(self.module).create_store()
+    def create_store(self, shard: int = 0) -> RestorableStore:
+        """Return an empty store, for use outside a node. `shard` matters only for a sharded service."""
+        module = importlib.import_module(self.module)
+        store: RestorableStore = module.create_store(shard) if self.is_sharded else module.create_store()
         return store
 
 
@@ -91,6 +94,7 @@ _SPECS: Final = (
         name="objects",
         title="objects",
         group_id=3,
+        is_sharded=True,
         port=8000,
         module="quorate.services.objects.service",
         config_type=ObjectsConfig,

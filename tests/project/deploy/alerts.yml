@@ -80,3 +80,25 @@ tests:
           - {labels: '{alertname="QuorateQuotaReached"}', value: 1}
           - {labels: '{alertname="QuorateSlowDisk"}', value: 1}
           - {labels: '{alertname="QuorateStalls"}', value: 1}
+
+  - name: Shard 1 has no leader, shard 2 has no running replica, and shard 0 has an overdue transaction
+    interval: 1m
+    input_series:
+      - {series: 'quorate_shard_known{cluster="shop", instance="db0", service="objects", shard="0"}', values: "1x9"}
+      - {series: 'quorate_shard_known{cluster="shop", instance="db0", service="objects", shard="1"}', values: "1x9"}
+      - {series: 'quorate_shard_known{cluster="shop", instance="db0", service="objects", shard="2"}', values: "1x9"}
+      - {series: 'quorate_has_leader{cluster="shop", instance="db0", service="objects", shard="0"}', values: "1x9"}
+      - {series: 'quorate_has_leader{cluster="shop", instance="db0", service="objects", shard="1"}', values: "0x9"}
+      - series: quorate_prepared_deadline_timestamp_seconds{cluster="shop", service="objects", shard="0"}
+        values: "10x9"
+      - series: quorate_prepared_deadline_timestamp_seconds{cluster="shop", service="objects", shard="1"}
+        values: "0x9"
+      - series: quorate_prepared_deadline_timestamp_seconds{cluster="shop", service="objects", shard="3"}
+        values: "10+60x9" # a busy shard always has a recent one
+    promql_expr_test:
+      - expr: count by (alertname, shard) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="QuorateShardNoLeader", shard="1"}', value: 1}
+          - {labels: '{alertname="QuorateShardNoLeader", shard="2"}', value: 1}
+          - {labels: '{alertname="QuorateTransactionStuck", shard="0"}', value: 1}

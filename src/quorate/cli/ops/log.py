@@ -30,6 +30,7 @@ Record kinds:
   entry      a batch of commands at one index of the group's log
   truncate   discards the entries from an index on, which another leader has replaced
   compacted  a snapshot covers all entries up to an index
+  metadata   the group's service, replica set and shard; for group 0, the last known slot map
   oldest     segments before a given number are no longer needed
   closed     the node shut down cleanly
 
@@ -37,7 +38,8 @@ The term column shows the Raft term, ZAB epoch or Paxos ballot (as round.node) i
 term of - means that the last entry before a snapshot was void. Paxos may write indexes out of order, and the last
 entry for an index is the one that counts.
 
-Group 0 is the cluster group, 1 is ZooKeeper and 2 is etcd.
+Group 0 is the cluster group, 1 is ZooKeeper, 2 is etcd and 3 is objects. Shards and services that were added later
+have groups from 100 on, which `quorate status --json` lists.
 
 A torn tail is an unacknowledged write that a crash cut short. The node removes it automatically at startup. Any
 other error is corruption, and makes this command exit with code 1.

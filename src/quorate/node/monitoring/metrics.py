@@ -164,6 +164,10 @@ _SUMMARY_GAUGES: Final = MappingProxyType(
     {
         "connections": ("connections", "Client connections to this node."),
         "in_flight": ("requests_in_flight", "Client requests on this node that are waiting for a response."),
+        "oldest_prepared_deadline_s": (
+            "prepared_deadline_timestamp_seconds",
+            "Earliest deadline of the shard's prepared transactions in Unix time, or 0 if there are none.",
+        ),
         "sessions": ("sessions", "Client sessions in the whole cluster."),
         "watches": ("watches", "Watches registered by this node's clients."),
     }
@@ -231,6 +235,7 @@ def _create_collector(
             yield from _group_metrics([*oldest.values()])
             routers = [router for router in document.get("routers", ()) if router["map_version"]]
             yield from _service_metrics([*oldest.values(), *routers])
+            yield _known_shards(routers)
             yield from _counter_metrics(metrics)
             yield from _flow_control_metrics(scheduler, memory)
 
@@ -376,6 +381,17 @@ def _service_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
                 else:
                     service_values.add_metric([part, key, *values], float(value))
     yield from (*families.values(), service_values)
+
+
+def _known_shards(routers: Sequence[Mapping[str, Any]]) -> Metric:
+    """List every shard, so that an alert can name one whose replicas are all down and export nothing."""
+    from prometheus_client.metrics_core import GaugeMetricFamily
+
+    known = GaugeMetricFamily("quorate_shard_known", "1 for each shard in this node's slot map.", labels=_GROUP_LABELS)
+    for router in routers:
+        for shard in router["shards"]:
+            known.add_metric([router["service"], shard], 1)
+    return known
 
 
 def _counter_metrics(metrics: NodeMetrics) -> Iterator[Metric]:

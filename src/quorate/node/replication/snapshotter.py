@@ -92,7 +92,8 @@ class Snapshotter:
         A snapshot is due if the group's current one is corrupt, or if its log has grown by `threshold_bytes` or by half
         the size of its last snapshot, whichever is more. This keeps the cost of snapshots proportional to the write
         volume, and the log that a restart must replay proportional to the snapshot. A snapshot is also due for a group
-        that keeps an oversized WAL from being truncated. A service's shards divide the threshold among them.
+        that keeps an oversized WAL from being truncated. If that group has nothing to snapshot, its uncommitted entries
+        are rewritten instead. A service's shards divide the threshold among them.
         """
         if self._snapshot_task is not None or now_ms < self._retry_at_ms or self._start_requested():
             return
@@ -106,9 +107,10 @@ class Snapshotter:
                 self.start(group)
                 return
         if self._wal.size_bytes() > 2 * self._threshold_bytes:
+            self._wal.release_segments()  # Entries may have been rewritten since the last tick.
             pinning_group = self._wal.pinning_group()
-            if pinning_group is not None and pinning_group in groups:
-                self.start(groups[pinning_group])
+            if pinning_group is not None and pinning_group in groups and not self.start(groups[pinning_group]):
+                self._wal.rewrite_entries(pinning_group, self._threshold_bytes // len(groups))
 
     def remove_group(self, group_id: int) -> list[asyncio.Task[None]]:
         """Forget a group that is no longer running. Cancel and return the tasks that still use its store or files."""

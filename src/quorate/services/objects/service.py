@@ -32,8 +32,8 @@ def create_service(config: ObjectsConfig, context: ServiceContext) -> ShardedSer
     return replace(service, find_problem=partial(find_code_problem, code))
 
 
-def create_store() -> Store:
-    return Store()
+def create_store(shard: int = 0) -> Store:
+    return Store(shard=shard)
 
 
 def make_service(

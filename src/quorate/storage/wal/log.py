@@ -26,6 +26,7 @@ import errno
 from collections.abc import Sequence
 from typing import Final, Self
 
+from quorate.consensus.api.records import TruncateFrom
 from quorate.storage.disk.api import Disk, DiskFullError, File
 from quorate.storage.wal.errors import WalSyncError
 from quorate.storage.wal.format import (
@@ -352,6 +353,24 @@ class WriteAheadLog:
         ]
         oldest, group = min(pins, default=(self._active.sequence, 0))
         return group if oldest < self._active.sequence else None
+
+    def rewrite_entries(self, group: int, max_bytes: int) -> bool:
+        """Buffer a copy of a group's entries that no snapshot can cover yet, so that their segments can be released.
+
+        A group without a quorum may hold uncommitted entries for hours, while the other groups keep writing. The copy
+        and the truncation of the originals are in one block, so recovery sees the same log with or without it.
+
+        Returns:
+            False if the entries are larger than `max_bytes`, or cannot be copied now.
+        """
+        retention = self._retention[group]
+        entries = retention.uncompacted_entries()
+        if entries is None or self.is_full or any(other == group for other, _ in self._buffered):
+            return False
+        if sum(len(saved.entry.payload) for saved in entries) > max_bytes:
+            return False
+        self.append(group, [TruncateFrom(retention.compacted.index + 1), *entries])
+        return True
 
     def release_segments(self) -> int:
         """Schedule the deletion of the segments that no group needs, and return their number.

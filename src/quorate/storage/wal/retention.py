@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import takewhile
+
 from quorate.consensus.api.records import CompactedThrough, Record, SaveEntry, SaveState, TruncateFrom
 from quorate.storage.wal.format import AppliedThrough, SaveMetadata, WalRecord
 
@@ -14,7 +16,7 @@ class GroupRetention:
     is compacted. Deleting late is safe, and avoids tracking individual entries.
     """
 
-    __slots__ = ("_max_index_by_segment", "applied_index", "compacted", "metadata", "state")
+    __slots__ = ("_max_index_by_segment", "_unapplied", "applied_index", "compacted", "metadata", "state")
 
     def __init__(self) -> None:
         self.state: bytes | None = None
@@ -22,26 +24,33 @@ class GroupRetention:
         self.compacted = CompactedThrough(0, 0)
         self.applied_index = 0
         self._max_index_by_segment: dict[int, int] = {}
+        self._unapplied: dict[int, SaveEntry] = {}
+        """The entries that are neither applied nor compacted, by index. The replica holds the same objects."""
 
     def observe(self, record: Record | SaveMetadata | AppliedThrough, sequence: int) -> None:
         """Account for a record that was written to segment `sequence`."""
         if isinstance(record, SaveEntry):
             index = record.entry.index
+            if index > self.applied_index and index > self.compacted.index:
+                self._unapplied[index] = record
             if index > self.compacted.index and index > self._max_index_by_segment.get(sequence, 0):
                 self._max_index_by_segment[sequence] = index
         elif isinstance(record, AppliedThrough):
             # The index starts again from the snapshot while a restarted node replays its log.
             self.applied_index = max(self.applied_index, record.index)
+            self._forget_through(record.index)
         elif isinstance(record, SaveState):
             self.state = record.data
         elif isinstance(record, SaveMetadata):
             self.metadata = record.data
         elif isinstance(record, TruncateFrom):
+            self._unapplied = {index: saved for index, saved in self._unapplied.items() if index < record.index}
             self._keep_uncompacted(
                 {segment: min(max_index, record.index - 1) for segment, max_index in self._max_index_by_segment.items()}
             )
         elif record.index >= self.compacted.index:
             self.compacted = record
+            self._forget_through(record.index)
             self._keep_uncompacted(self._max_index_by_segment)
 
     def oldest_needed(self) -> int | None:
@@ -60,6 +69,18 @@ class GroupRetention:
         if self.applied_index:
             records.append(AppliedThrough(self.applied_index))
         return records
+
+    def uncompacted_entries(self) -> list[SaveEntry] | None:
+        """Return all entries that are still needed, in order, or `None` if a snapshot could compact some of them."""
+        if self.applied_index > self.compacted.index:
+            return None
+        return [self._unapplied[index] for index in sorted(self._unapplied) if index > self.compacted.index]
+
+    def _forget_through(self, last_index: int) -> None:
+        # Entries are nearly always in order. One that Paxos wrote late is only forgotten late.
+        forgotten = [*takewhile(lambda index: index <= last_index, self._unapplied)]
+        for index in forgotten:
+            del self._unapplied[index]
 
     def _keep_uncompacted(self, max_index_by_segment: dict[int, int]) -> None:
         self._max_index_by_segment = {

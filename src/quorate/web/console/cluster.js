@@ -4,7 +4,7 @@ import { make } from "./base.js";
 import { runAction, choose, confirm } from "./dialogs.js";
 import { addressOf, openConsole, request } from "./node.js";
 import { plot, sparkline } from "./plot.js";
-import { scheduleRender, canModify, localReport, services, state } from "./state.js";
+import { scheduleRender, canModify, localReport, serversOf, services, shardedRouter, state } from "./state.js";
 import { bytes, duration, list, number, t, time } from "./words.js";
 import { mergedEvents, leaderPeriods, describeEvent } from "./history.js";
 
@@ -18,14 +18,18 @@ const plotStart = () => Math.max(state.at - PLOT_MS, Math.min(state.points[0]?.a
 
 export const nodeName = (node) => make("span", { className: `node n${node % 7}` }, make("i", {}), t("node", { node }));
 
-const groupOf = (report, service) => report.groups.find((group) => group.service === service);
+const nameOf = (group) => group.name ?? group.service;
+const groupOf = (report, name) => report.groups.find((group) => nameOf(group) === name);
+const isSharded = (service) => Boolean(shardedRouter(localReport(), service));
 
-/** Return the group report of a service's leader if a quorum follows it, otherwise null. */
-function leaderOf(service) {
-  const groups = Object.values(state.reports).map((report) => groupOf(report, service)).filter(Boolean);
-  const leader = groups.find((group) => group.role === "leader");
-  const followers = groups.filter((group) => leader && group.leader === leader.leader && group.term === leader.term);
-  return leader && followers.length * 2 > leader.voters.length ? leader : null;
+/** Return the names of a service's groups: the service's own name, or one such as "objects/3" for each shard. */
+const groupNames = (service) => (isSharded(service) ? Object.keys(shardedRouter(localReport(), service).shards).map((shard) => `${service}/${shard}`) : [service]);
+
+/** Return the report of a group's leader if a quorum follows it, otherwise null. */
+function leaderOf(name) {
+  const groups = Object.values(state.reports).map((report) => groupOf(report, name)).filter(Boolean);
+  const followersOf = (leader) => groups.filter((group) => group.leader === leader.leader && group.term === leader.term);
+  return groups.find((group) => group.role === "leader" && followersOf(group).length * 2 > group.voters.length) ?? null;
 }
 
 // --- health summary --------------------------------------------------------------------------------
@@ -37,12 +41,16 @@ function findProblems() {
     if (!state.reports[member.node]) problems.push(["bad", t("trouble.gone", { node: member.node })]);
     else if (member.resyncing) problems.push(["warn", t("trouble.refilling", { node: member.node })]);
   }
-  for (const service of services()) if (!leaderOf(service)) problems.push(["bad", t("trouble.leaderless", { service })]);
+  for (const service of services()) {
+    const leaderless = groupNames(service).filter((name) => !leaderOf(name));
+    if (leaderless.length > 1) problems.push(["bad", t("trouble.shards", { service, shards: list(leaderless.map((name) => name.split("/")[1])) })]);
+    else if (leaderless.length) problems.push(["bad", t("trouble.leaderless", { service: leaderless[0] })]);
+  }
   for (const [node, report] of Object.entries(state.reports)) {
     if (report.disk_full) problems.push(["bad", t("trouble.full", { node })]);
     for (const [service, why] of Object.entries(report.service_problems ?? {})) problems.push(["bad", t("trouble.unserved", { node, service, why })]);
     if (report.state !== "member") problems.push(["warn", t("trouble.waits", { node, why: report.waiting_for ?? report.state })]);
-    for (const group of report.groups) if (group.divergent_voters.length) problems.push(["bad", t("trouble.differs", { service: group.service })]);
+    for (const group of report.groups) if (group.divergent_voters.length) problems.push(["bad", t("trouble.differs", { service: nameOf(group) })]);
   }
   return problems;
 }
@@ -97,18 +105,20 @@ function menu(member) {
 const metric = (name, value, className = "") => make("div", {}, make("dt", {}, name), make("dd", { className }, value));
 
 function lagOf(report) {
-  const appliedIndexes = Object.values(state.reports).map((peer) => Object.fromEntries(peer.groups.map((group) => [group.service, group.applied_index])));
-  const behind = report.groups.map((group) => Math.max(...appliedIndexes.map((all) => all[group.service] ?? 0)) - group.applied_index);
+  const appliedIndexes = Object.values(state.reports).map((peer) => Object.fromEntries(peer.groups.map((group) => [group.group, group.applied_index])));
+  const behind = report.groups.map((group) => Math.max(...appliedIndexes.map((all) => all[group.group] ?? 0)) - group.applied_index);
   return Math.max(0, ...behind);
 }
 
 function card(member) {
   const report = state.reports[member.node];
   const ledServices = report ? services().filter((service) => groupOf(report, service)?.role === "leader") : [];
+  const ledShards = report?.groups.filter((group) => isSharded(group.service) && group.role === "leader").length;
+  if (ledShards) ledServices.push(t("figure.shards", { count: ledShards }));
   const roleLabel = report ? (ledServices.length ? t("leads", { services: list(ledServices) }) : t(member.voter ? "follows" : "learns")) : t("silent");
   const points = state.points.filter((point) => point.at >= plotStart()).map((point) => [point.at, point.nodes[member.node] ?? 0]);
   const lag = report ? lagOf(report) : 0;
-  const clients = report?.groups.reduce((sum, group) => sum + (group.frontend.connections ?? 0), 0);
+  const clients = report && serversOf(report).reduce((sum, server) => sum + (server.frontend.connections ?? 0), 0);
   return make(
     "article",
     { className: `card machine ${report ? "" : "down"}`, "data-key": member.node },
@@ -134,27 +144,47 @@ function card(member) {
 
 const STORE_METRICS = ["znodes", "keys", "objects", "sessions", "leases", "revision", "zxid"];
 
-function serviceRow(service) {
-  const leader = leaderOf(service);
-  const group = leader ?? groupOf(localReport(), service);
-  const [termName, term] = (group.term_label ?? "").split(" ");
-  const counts = STORE_METRICS.filter((name) => name in group.store).slice(0, 3).map((name) => t(`figure.${name}`, { count: group.store[name] }));
-  const rate = state.points.at(-1)?.services[service] ?? 0;
-  const appliedIndexes = Object.entries(state.reports).map(([node, report]) => [node, groupOf(report, service)?.applied_index ?? 0]);
-  const maxIndex = Math.max(...appliedIndexes.map(([, index]) => index));
-  return make(
+/** Return a service's row, followed by one row for each of its shards. */
+function serviceRows(service) {
+  if (!isSharded(service)) return [groupRow(service)];
+  const names = groupNames(service);
+  const leaders = names.map(leaderOf).filter(Boolean);
+  const objects = leaders.reduce((sum, leader) => sum + (leader.store.objects ?? 0), 0);
+  const total = make(
     "tr",
     { "data-key": service },
     make("th", { scope: "row" }, make("a", { href: `#/data/${service}` }, service)),
+    make("td", { colSpan: 3 }, t("figure.shards", { count: names.length })),
+    make("td", {}, number(Math.round(state.points.at(-1)?.services[service] ?? 0))),
+    make("td", { className: "quiet" }, leaders.length === names.length ? t("figure.objects", { count: objects }) : ""),
+  );
+  return [total, ...names.map(groupRow)];
+}
+
+function groupRow(name) {
+  const [service, shard] = name.split("/");
+  const leader = leaderOf(name);
+  const replicas = Object.entries(state.reports).map(([node, report]) => [node, groupOf(report, name)]).filter(([, replica]) => replica || !shard);
+  // No reachable node may hold the shard.
+  const group = leader ?? groupOf(localReport(), name) ?? replicas[0]?.[1] ?? { store: {} };
+  const [termName, term] = (group.term_label ?? "").split(" ");
+  const counts = STORE_METRICS.filter((key) => key in group.store).slice(0, 3).map((key) => t(`figure.${key}`, { count: group.store[key] }));
+  const rate = state.points.at(-1)?.services[service] ?? 0;
+  const appliedIndexes = replicas.map(([node, replica]) => [node, replica?.applied_index ?? 0]);
+  const maxIndex = Math.max(0, ...appliedIndexes.map(([, index]) => index));
+  return make(
+    "tr",
+    { "data-key": name },
+    make("th", { scope: "row" }, shard ? name : make("a", { href: `#/data/${service}` }, service)),
     make("td", {}, leader ? nodeName(leader.leader) : make("b", { className: "bad" }, t("nobody"))),
-    make("td", {}, `${t(`generation.${termName}`)} ${term ?? ""}`, make("span", { className: "quiet" }, ` ${group.protocol}`)),
+    make("td", {}, group.protocol && [`${t(`generation.${termName}`)} ${term ?? ""}`, make("span", { className: "quiet" }, ` ${group.protocol}`)]),
     make(
       "td",
       {},
       appliedIndexes.map(([node, index]) => make("span", { className: `pip n${node % 7}`, title: t("position", { node, behind: maxIndex - index, position: index }) }, make("i", { className: maxIndex - index > MAX_LAG_ENTRIES ? "late" : "" }))),
       make("span", { className: "quiet" }, ` ${number(maxIndex)}`),
     ),
-    make("td", {}, number(Math.round(rate))),
+    make("td", {}, shard ? "" : number(Math.round(rate))),
     make("td", { className: "quiet" }, counts.join(" · ")),
   );
 }
@@ -174,7 +204,7 @@ function timeline() {
     make(
       "div",
       { className: "strips" },
-      services().map((service) =>
+      services().flatMap(groupNames).map((service) =>
         make(
           "div",
           { className: "strip", "data-key": service },
@@ -224,7 +254,7 @@ export function showCluster() {
           "table",
           {},
           make("thead", {}, make("tr", {}, ["service", "leader", "generation", "replicas", "rate", "contents"].map((name) => make("th", { scope: "col" }, t(`column.${name}`))))),
-          make("tbody", {}, services().map(serviceRow)),
+          make("tbody", {}, services().flatMap(serviceRows)),
         ),
       ),
     ),

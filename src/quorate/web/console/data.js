@@ -3,7 +3,7 @@
 import { make } from "./base.js";
 import { runAction, confirm } from "./dialogs.js";
 import { request } from "./node.js";
-import { scheduleRender, canModify, localReport, services, state } from "./state.js";
+import { scheduleRender, canModify, localReport, serversOf, services, state } from "./state.js";
 import { bytes, number, t, time } from "./words.js";
 import { encode, formatsOf, readable } from "./values.js";
 
@@ -18,7 +18,7 @@ let searchTimer = 0;
 let service = "";
 let group = null; // the ID of the service's group, which changes if the service is disabled and enabled again
 
-const groupOf = (name) => localReport()?.groups.find((candidate) => candidate.service === name)?.group;
+const groupOf = (name) => localReport() && serversOf(localReport()).find((server) => server.service === name)?.group;
 const keyOf = (path) => `${group}\n${path}`;
 const query = (values) => `/-/data?${new URLSearchParams({ service, ...values })}`;
 

@@ -1,7 +1,7 @@
 // Caches the data of a view for each service, and fetches it again when the service's applied index changes.
 
 import { request } from "./node.js";
-import { scheduleRender, localReport, services } from "./state.js";
+import { scheduleRender, localReport, services, shardedRouter, state } from "./state.js";
 
 const cache = new Map(); // view and service -> { appliedIndex, data, isLoading }
 
@@ -9,7 +9,8 @@ const cache = new Map(); // view and service -> { appliedIndex, data, isLoading 
 export function fetchView(view) {
   const results = {};
   for (const service of services()) {
-    const appliedIndex = localReport().groups.find((group) => group.service === service).applied_index;
+    // This node does not see every write of a sharded service, so its views are refreshed with each report.
+    const appliedIndex = shardedRouter(localReport(), service) ? state.at : localReport().groups.find((group) => group.service === service).applied_index;
     const key = `${view} ${service}`;
     const entry = cache.get(key) ?? { appliedIndex: -1, data: null, isLoading: false };
     cache.set(key, entry);

@@ -19,7 +19,7 @@ export function mergedEvents() {
   const disconnected = new Set();
   for (const event of all) {
     if (event.at_ms < firstElectionMs) continue;
-    if (event.what === "handed" || (event.service && !services().includes(event.service))) continue;
+    if (event.what === "handed" || (event.service && !services().includes(event.service.split("/")[0]))) continue;
     if (event.what === "led") {
       const key = `${event.service} ${event.generation ?? 0}`;
       const existing = electionsByTerm.get(key);

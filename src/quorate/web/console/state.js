@@ -33,7 +33,13 @@ export function scheduleRender() {
 }
 
 const perSecond = (now, before, ms) => (ms > 0 ? Math.max(now - before, 0) / (ms / 1000) : 0);
-const requestsOf = (report) => Object.fromEntries(report.groups.map((group) => [group.service, group.frontend.requests ?? 0]));
+const requestsOf = (report) => Object.fromEntries(serversOf(report).map((server) => [server.service, server.frontend.requests ?? 0]));
+
+/** Return a report's router of a service if that service is sharded, otherwise undefined. */
+export const shardedRouter = (report, service) => report?.routers?.find((router) => router.service === service && router.map_version);
+
+/** Return the part of a report that serves each service's clients: its group, or its router if it is sharded. */
+export const serversOf = (report) => [...report.groups.filter((group) => !shardedRouter(report, group.service)), ...(report.routers ?? []).filter((router) => router.map_version)];
 
 export function onStreamEvent(event, data) {
   if (event === "hello") state.hello = data;
@@ -97,4 +103,4 @@ export const localReport = () => state.reports[state.hello?.node];
 export const canModify = () => Boolean(state.hello?.may_change);
 
 /** Return the names of the client-facing services, in configuration order. */
-export const services = () => (localReport()?.groups ?? []).filter((group) => group.service !== "cluster").map((group) => group.service);
+export const services = () => (localReport() ? serversOf(localReport()) : []).map((server) => server.service).filter((service) => service !== "cluster");

@@ -213,7 +213,11 @@ def exported_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
     exported = {}
     counts = {"connections": 2, "requests": 900, "watches": 5, "events": 11, "in_flight": 1}
     busy_group = group(frontend={**counts, "soft_quota_violations": 3, "hard_quota_violations": 4})
-    for family in MetricsPage(status(groups=[busy_group]), process=True).families:
+    shard = {**busy_group, "service": "objects", "name": "objects/0"}
+    shard["store"] = {**shard["store"], "oldest_prepared_deadline_s": 0}
+    router = {"service": "objects", "map_version": 1, "shards": {"0": 3}}
+    page = MetricsPage(status(groups=[busy_group, shard], routers=[router]), NodeMetrics(["objects/0"]), process=True)
+    for family in page.families:
         assert family.samples, f"{family.name} has no sample here, so its labels cannot be compared"
         name = f"{family.name}_total" if family.type == "counter" else family.name
         labels = {label for sample in family.samples for label in sample.labels} - {"le"}

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from typing import Any
 
+import msgspec
+
+from quorate.cli.common.admin_client import NodeStatus, StatusResponse
+from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult
+from quorate.cli.ops.status import format_status
 from quorate.node.admin.health import health, readyz
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.group_manager import HostedService
+from quorate.node.monitoring.metrics import PrometheusExporter
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.services.api import FrontendConfig, Group
 from quorate.services.common.shard_map import ShardMap
@@ -157,6 +164,64 @@ def test_full_disks_block_only_the_shards_that_lose_their_quorum() -> None:
         tracker.on_disk_status(peer, True)
     assert [tracker.rejects_writes(group) for group in cluster.shard_groups.values()] == [False, True, False]
     assert {group.local_shards for group in cluster.shards(1)} == {3}
+
+
+def test_shard_without_a_quorum_does_not_pin_the_wal() -> None:
+    cluster = ShardedCluster()
+    stuck, busy = cluster.shard_groups[1], cluster.shard_groups[0]
+    leader = cluster.wait_for(lambda: cluster.leader(stuck))
+    if leader != 1:
+        transfer = cluster.nodes[leader].leader_transfer.transfer(cluster.replica(leader, stuck), "request", "", 1)
+        assert cluster.simulation.run(cluster.machine(leader), transfer) is None
+        cluster.wait_for(lambda: cluster.leader(stuck))
+    cluster.kill(2)
+    cluster.kill(3)
+    cluster.call(1, cluster.replica(1, stuck).submit, [b"uncommitted"], [None])
+    for number in range(100):
+        cluster.append(busy, b"%4000d" % number)
+    wal_bytes = cluster.call(1, cluster.nodes[1].status)["wal_bytes"]
+    assert wal_bytes <= 3 * cluster.settings.storage.snapshot_threshold_bytes
+
+    cluster.kill(1)
+    for node in (1, 2):
+        cluster.start_and_wait(node)
+    cluster.wait_for_data(stuck, [1, 2], b"1uncommitted")
+
+
+def test_status_and_metrics_summarize_shards_and_name_those_without_a_leader() -> None:
+    cluster = ShardedCluster()
+
+    def view() -> ClusterView:
+        cluster.run(asyncio.sleep(2))
+        documents = {node: cluster.call(node, cluster.nodes[node].status) for node in cluster.nodes}
+        responses = {
+            node: StatusResponse(msgspec.json.decode(json.dumps(raw), type=NodeStatus), raw)
+            for node, raw in documents.items()
+        }
+        return ClusterView(tuple(NodeQueryResult(node, None, response) for node, response in responses.items()))
+
+    text = format_status(view())
+    assert "every shard of journal has a leader (3 of 3)" in text
+    rows = [line for line in text.splitlines() if line[:1].isdigit() and "journal" in line]
+    assert len(rows) == 5 and " of 3 shards" in rows[1] and "holds no shard" in rows[4]
+    assert readyz(cluster.call(4, cluster.nodes[4].status))[0]
+
+    cluster.kill(2)
+    cluster.kill(3)
+    degraded = view()
+    assert "NO QUORUM for shard 1 of journal (1 of 3)" in format_status(degraded)
+    assert not degraded.all_services_have_leader()
+    status = cluster.call(1, cluster.nodes[1].status)
+    assert readyz(status)[0] and health(status)[1]["leaderless"] == ["journal/1"]
+    node = cluster.nodes[1]
+    metrics = PrometheusExporter(lambda: status, node._monitor.metrics, node._scheduler, node.memory, False).render()
+    assert {
+        'quorate_has_leader{service="journal",shard="1"} 0.0',
+        'quorate_has_leader{service="journal",shard="2"} 1.0',
+        'quorate_has_leader{service="zookeeper"} 1.0',
+        'quorate_requests_total{service="journal"} 7.0',
+        'quorate_shard_known{service="journal",shard="1"} 1.0',
+    } <= {*metrics.decode().splitlines()}
 
 
 def test_graceful_stop_transfers_every_shard_without_waiting_for_other_nodes() -> None:

@@ -1,10 +1,12 @@
-"""Tests for the WAL records with which a node describes and discards a replica."""
+"""Tests for the WAL records with which a node describes, rewrites and discards a replica."""
 
 from __future__ import annotations
 
+from random import Random
+
 import pytest
 
-from quorate.consensus.api.records import CompactedThrough, Entry, RecoveredState, SaveEntry, SaveState
+from quorate.consensus.api.records import CompactedThrough, Entry, RecoveredState, SaveEntry, SaveState, TruncateFrom
 from quorate.storage.disk.memory import MemoryDisk
 from quorate.storage.wal.format import AppliedThrough, DiscardGroup, SaveMetadata
 from quorate.storage.wal.log import WriteAheadLog
@@ -51,3 +53,39 @@ def test_highest_applied_index_outlives_the_segment_that_recorded_it() -> None:
     assert wal.release_segments()
     wal.close()
     assert WriteAheadLog.read(disk)[1].groups[1].applied_index == 5
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_rewriting_entries_releases_segments_and_keeps_the_log(seed: int) -> None:
+    random, disk = Random(seed), MemoryDisk()
+    wal, _ = WriteAheadLog.open(disk, segment_bytes=1024)
+    wal.append(1, [SaveState(b"vote")])
+    entries: dict[int, Entry] = {}
+    applied = compacted = rewrites = 0
+    for term in range(1, 200):
+        index = applied + random.randint(1, 4)
+        match random.randrange(7):
+            case 0 | 1:  # Paxos writes indexes in any order, and overwrites them.
+                entries[index] = Entry(index, term, bytes(20))
+                wal.append(1, [SaveEntry(entries[index])])
+            case 2:
+                entries = {kept: entry for kept, entry in entries.items() if kept < index}
+                wal.append(1, [TruncateFrom(index)])
+            case 3 if applied + 1 in entries:
+                applied += 1
+                wal.append(1, [AppliedThrough(applied)])
+            case 4 if applied:
+                compacted = applied
+                wal.append(1, [CompactedThrough(compacted, 1)])
+            case 5:
+                wal.close()
+                wal, recovery = WriteAheadLog.open(disk, segment_bytes=1024)
+                assert [*recovery.groups[1].entries] == [entries[kept] for kept in sorted(entries) if kept > compacted]
+        if wal.pinning_group() == 1 and wal.rewrite_entries(1, 1024):
+            wal.commit()
+            assert wal.pinning_group() is None
+            rewrites += 1
+        wal.release_segments()
+        wal.append(2, [SaveState(bytes(300))])
+        wal.commit()
+    assert rewrites

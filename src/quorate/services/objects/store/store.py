@@ -672,6 +672,7 @@ class Store:
             "outbound_requests": self._task_index.count_outbound(),
             "outbound_paused": int(self.outbound_paused),
             "prepared": len(self.prepared),
+            "oldest_prepared_deadline_s": min([attempt.deadline_ms for attempt in self.prepared], default=0) // 1000,
             "decisions": len(self.decisions),
             "slots": self.ownership.slot_count,
         }
