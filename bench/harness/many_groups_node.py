@@ -28,18 +28,21 @@ def main() -> None:
     from quorate.node.group_manager import HostedService
     from quorate.node.host.environment import NodeEnvironment
     from quorate.node.node import Node
+    from quorate.services.api import Service
 
     def create_node(
         config: NodeConfig, environment: NodeEnvironment, services: list[HostedService], **options: Any
     ) -> Node:
         (hosted,) = services
+        original = hosted.service
+        assert isinstance(original, Service)
 
         def create_frontend(*arguments: Any) -> Any:
-            frontend: Any = hosted.service.create_frontend(*arguments)
+            frontend: Any = original.create_frontend(*arguments)
             frontend.start = frontend.open = do_nothing
             return frontend
 
-        service = replace(hosted.service, create_frontend=create_frontend)
+        service = replace(original, create_frontend=create_frontend)
         copies = [
             replace(hosted, group_id=group_id, service=replace(service, name=f"copy-{group_id}"))
             for group_id in range(FIRST_COPY_ID, FIRST_COPY_ID + groups - 1)

@@ -279,6 +279,10 @@ def _partition_symptom(view: NodeQueryResult, leader: NodeStatus, group_id: int)
         return None
     if not (_is_connected(leader, status.node) and _is_connected(status, leader.node)):
         return "is partitioned: it has no connection to"
+    # A replica that is being added to a shard or removed from it may not know the leader.
+    led = next(group for group in leader.groups if group.group == group_id)
+    if shard_of(led.name) is not None and status.node not in led.voters:
+        return None
     # A connection through a network that silently drops packets stays open for a while.
     if any(group.group == group_id and group.leader != leader.node for group in status.groups):
         return "is partitioned: it does not follow"

@@ -139,6 +139,8 @@ class ServiceOperations:
         if len(directory.groups) == len(records) + 1:
             raise _RejectedError(f"{name} is the cluster's last service: enable another one first")
         for record in records:
+            if self._node.members.directory.is_dropped(record.group):
+                continue  # Dropping the first shard drops all of them.
             problem = await self._submit(DropGroup(record.group))
             if problem is not None and not self._node.members.directory.is_dropped(record.group):
                 raise _RejectedError(f"{name} cannot be disabled: {problem}")

@@ -251,7 +251,7 @@ class _ServiceReplicas:
         self._simulation = simulation
 
     def create_service(self, node: NodeId) -> AnyService:
-        service = self._service.create(node, self.checker)
+        service: Any = self._service.create(node, self.checker)
 
         def create_store(*shard: int) -> CheckedStore:
             max_version = max((store.applied_count for store in self.stores.values()), default=0)
@@ -259,7 +259,8 @@ class _ServiceReplicas:
             self.stores[node] = service.create_store(*shard)
             return self.stores[node]
 
-        return replace(service, create_store=create_store)
+        observed: AnyService = replace(service, create_store=create_store)
+        return observed
 
 
 class _Run:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Callable
+from random import Random
 from typing import Any
 
 import msgspec
+import pytest
 
 from quorate.cli.common.admin_client import NodeStatus, StatusResponse
 from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult
@@ -19,7 +22,8 @@ from quorate.node.replication.group import ReplicatedGroup
 from quorate.services.api import FrontendConfig, Group
 from quorate.services.common.shard_map import ShardMap
 from quorate.services.frontends import NoFrontend
-from quorate.services.membership.commands import CreateGroup, DropGroup, StartReshard
+from quorate.services.membership.commands import AnyCommand, CreateGroup, DropGroup, FinishSlotMove, StartReshard
+from quorate.services.membership.store import ClusterStore
 from quorate.services.sharded import RouterHost, ShardedService
 from tests.unit.node.test_group_manager import Cluster, Journal
 
@@ -61,13 +65,15 @@ class RecordingRouter(NoFrontend):
         return {"requests": 7}
 
 
+JOURNAL = ShardedService("journal", ShardJournal, RecordingRouter)
+
+
 class ShardedCluster(Cluster):
     """Five nodes with a sharded service, whose three shards are placed as in `PLACEMENTS`."""
 
-    def __init__(self) -> None:
-        super().__init__(5)
-        service = ShardedService("journal", ShardJournal, RecordingRouter)
-        self.find_service = lambda node, name: HostedService(0, service)
+    def __init__(self, seed: int = 0) -> None:
+        super().__init__(5, seed)
+        self.find_service = lambda node, name: HostedService(0, JOURNAL)
         self.first_group = self.execute(CreateGroup("journal", "raft")).group or 0
         self.wait_until_open()
         store = self.nodes[self.wait_for(lambda: self.leader(CLUSTER_GROUP))].members
@@ -147,6 +153,57 @@ def test_restarted_nodes_route_and_serve_without_the_cluster_group() -> None:
     cluster.append(cluster.shard_groups[1], b"x")
     cluster.wait_for_data(cluster.shard_groups[1], [2, 3], b"1x")
     assert cluster.leader(CLUSTER_GROUP) is None
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(1, 10))])
+def test_crashes_while_shards_are_created_and_dropped_leave_no_replica_in_the_wrong_shard(seed: int) -> None:
+    cluster, random = ShardedCluster(seed), Random(seed)
+
+    def execute_and_crash(command: Callable[[ClusterStore], AnyCommand]) -> None:
+        leader = cluster.wait_for(lambda: cluster.leader(CLUSTER_GROUP))
+        cluster.execute(command(cluster.nodes[leader].members))
+        cluster.run(asyncio.sleep(random.choice((0, 0.002, 0.01, 0.05))))
+        victim = random.choice([*cluster.nodes])
+        cluster.kill(victim)
+        cluster.start_and_wait(victim)
+        cluster.run(asyncio.sleep(2))
+
+    def finish_moves() -> None:
+        while (move := cluster.router(0).host.shard_map().next_move()) is not None:
+            execute_and_crash(lambda store: FinishSlotMove(move))
+
+    def reshard(count: int, placements: dict[int, tuple[int, ...]]) -> None:
+        version = cluster.router(0).host.shard_map().version
+        execute_and_crash(lambda store: StartReshard(version, store.directory.version, "journal", count, 3, placements))
+
+    finish_moves()
+    reshard(2, {})
+    finish_moves()
+    for node in cluster.nodes:
+        host = cluster.router(node).host
+        assert [host.is_dropped(shard) for shard in range(4)] == [False, False, True, False]
+    execute_and_crash(lambda store: DropGroup(cluster.first_group))
+    assert not any(node.routers() for node in cluster.nodes.values())
+    execute_and_crash(lambda store: CreateGroup("journal", "raft"))
+    reshard(3, PLACEMENTS)
+    cluster.wait_until_open()
+    for node in cluster.nodes:
+        shard_groups = cluster.router(node).host.shard_map().groups
+        assert all(shard_groups[group.shard or 0] == group.group_id for group in cluster.shards(node))
+        assert all(group.opened.is_set() for group in cluster.shards(node))
+
+
+def test_node_that_cannot_serve_still_replicates_its_shards() -> None:
+    cluster = ShardedCluster()
+    cluster.find_service = lambda node, name: HostedService(0, JOURNAL, problem="no certificate")
+    for node in (3, 4):
+        cluster.kill(node)
+        cluster.start_and_wait(node)
+        assert cluster.call(node, cluster.nodes[node].status)["service_problems"] == {"journal": "no certificate"}
+        assert not cluster.nodes[node].routers()
+    cluster.append(cluster.shard_groups[1], b"x")
+    cluster.wait_for_data(cluster.shard_groups[1], [3], b"1x")
+    assert [group.store.shard for group in cluster.shards(3) if isinstance(group.store, ShardJournal)] == [1, 2]
 
 
 def test_losing_a_peer_wakes_only_its_shards() -> None:
