@@ -89,7 +89,7 @@ class ObjectsRouter:
         self._forwarder: Final = LeaderForwarder(host, self.locator, self._messenger)
         self.client: Final = ShardClient(host, self.locator, self._messenger)
         self._context: Final = ShardContext(
-            host, config, settings, self._worker, self.locator, self._forwarder, self.client, self._detach, self.stats
+            host, config, settings, self._worker, self.locator, self._forwarder, self.client, self._detach
         )
         self._tasks: Final = BackgroundTasks()
         self._register_handlers()

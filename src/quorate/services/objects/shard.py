@@ -63,7 +63,6 @@ class ShardContext:
     client: ShardClient
     detach: Callable[[ShardFrontend], None]
     """Removes a stopping replica from the router."""
-    router_stats: Callable[[], dict[str, int]]
 
 
 class ShardFrontend:
@@ -308,8 +307,7 @@ class ShardFrontend:
         return not (len(self.store.tasks) or self.call_queues.pending_count() or self._forwarded)
 
     def stats(self) -> dict[str, int]:
-        """Return this replica's counters. They include the router's, which are the same for all local shards."""
-        return self.context.router_stats() | {
+        return {
             "waiting": self.call_queues.pending_count(),
             "reexecutions": self.transactions.retry_count,
             "alarm": int(self.quota.is_exhausted()),
