@@ -44,7 +44,8 @@ export function mergedEvents() {
 
 /** Return a service's leadership periods as [{ node, from, until }]. `node` is -1 for a period without a leader. */
 export function leaderPeriods(service, all) {
-  const elections = all.filter((event) => event.what === "led" && event.service === service);
+  // Until the first reshard, shard 0 has the name of its service.
+  const elections = all.filter((event) => event.what === "led" && [event.service, `${event.service}/0`].includes(service));
   const periods = [];
   for (const [index, event] of elections.entries()) {
     const previous = periods.at(-1);
