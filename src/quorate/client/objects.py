@@ -25,6 +25,7 @@ import msgspec
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator
 from quorate.client.shared.config import ClientOptions, tls_context, validate_timeout
+from quorate.client.shared.slot_cache import SlotCache
 from quorate.errors import (
     CallFailed,
     ClientClosed,
@@ -44,6 +45,8 @@ from quorate.objects.model.object import Object
 from quorate.objects.model.reflection import decode_custom_type, function_type_hints, object_type_of
 from quorate.objects.model.transaction import Transaction
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, make_request_id
+from quorate.objects.protocol.session_token import NO_TOKEN, parse_token
+from quorate.objects.protocol.slots import key_slot, primary_slot
 
 O = TypeVar("O", bound=Object)  # noqa: E741
 A = TypeVar("A")
@@ -116,7 +119,8 @@ class AsyncObjects:
     """An asyncio client that calls methods and transactions of replicated objects.
 
     If a response is lost, the client retries on another node with the same idempotency key, so the call still takes
-    effect at most once. For blocking code, use `Objects`.
+    effect at most once. In a sharded cluster, it sends each request directly to the leader of its shard. For blocking
+    code, use `Objects`.
 
     Example:
         ```python
@@ -167,7 +171,8 @@ class AsyncObjects:
         self._read_count = 0
         self._timeout_s = validate_timeout(options.get("timeout", 10.0))
         self._margin_s = min(self._timeout_s / 2, max(MIN_DEADLINE_MARGIN_S, DEADLINE_MARGIN_RATIO * self._timeout_s))
-        self._session_token = 0
+        self._session_token = NO_TOKEN
+        self._slots = SlotCache(self._node_for_url, self._auth_headers)
         self._clock_offset_ms = 0
         self._random = SystemRandom()
         self._in_flight: set[asyncio.Timeout] = set()
@@ -184,6 +189,7 @@ class AsyncObjects:
     async def close(self) -> None:
         """Close all connections. Closing a closed client does nothing."""
         self._closed = True
+        self._slots.close()
         if self._discovery_task is not None:
             self._discovery_task.cancel()
         for probe in self._probes.values():
@@ -215,7 +221,7 @@ class AsyncObjects:
             OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
         """
         path, body = encode_call(method, key, args, kwargs)
-        return cast(R, self._decode(method, await self._request("POST", path, {}, body)))
+        return cast(R, self._decode(method, await self._request("POST", path, key, {}, body)))
 
     async def run(
         self, function: Callable[Concatenate[Transaction, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
@@ -238,7 +244,7 @@ class AsyncObjects:
             OutcomeUnknown: No response arrived within the timeout, so the transaction may have been committed.
         """
         path, body = encode_transaction(function, args, kwargs)
-        return cast(R, self._decode(function, await self._request("POST", path, {}, body)))
+        return cast(R, self._decode(function, await self._request("POST", path, "", {}, body)))
 
     async def get(
         self, cls: type[O], key: str, *, consistency: Consistency = "strong", max_age: float | None = None
@@ -262,7 +268,7 @@ class AsyncObjects:
             Unavailable: No node could serve the read within the timeout.
         """
         path = build_path(object_type_of(cls).name, validate_key(cls, key))
-        response = await self._read(path, consistency, max_age)
+        response = await self._read(path, key, consistency, max_age)
         with _report_schema_mismatch(f"{cls.__name__} {key}"):
             return object_type_of(cls).from_json(key, response.body, int(response.headers.get("etag", "0").strip('"')))
 
@@ -285,7 +291,7 @@ class AsyncObjects:
         object_type = object_type_of(cls)
         path: str | None = build_path(object_type.name)
         while path is not None:
-            response = await self._read(path, consistency, max_age)
+            response = await self._read(path, "", consistency, max_age)
             page = msgspec.json.decode(response.body, type=_Page)
             with _report_schema_mismatch(f"an object of {cls.__name__}"):
                 instances = [object_type.from_json(item.key, item.state, item.revision) for item in page.objects]
@@ -323,16 +329,16 @@ class AsyncObjects:
             Refused: The object was not deleted.
             OutcomeUnknown: No response arrived within the timeout, so the object may have been deleted.
         """
-        await self._request("DELETE", build_path(object_type_of(cls).name, validate_key(cls, key)), {}, b"")
+        await self._request("DELETE", build_path(object_type_of(cls).name, validate_key(cls, key)), key, {}, b"")
 
-    async def _read(self, path: str, consistency: Consistency, max_age: float | None) -> ClientResponse:
+    async def _read(self, path: str, key: str, consistency: Consistency, max_age: float | None) -> ClientResponse:
         """Send a read. Reads that do not need the leader are spread over all nodes in round-robin order."""
         headers = {"quorate-consistency": consistency if max_age is None else f"bounded; max-age={max_age:g}"}
         if headers["quorate-consistency"] == "strong":
-            return await self._request("GET", path, headers, b"")
+            return await self._request("GET", path, key, headers, b"")
         self._read_count += 1
         return await self._request(
-            "GET", path, {**headers, "quorate-token": str(self._session_token)}, b"", self._read_count
+            "GET", path, key, {**headers, "quorate-token": str(self._session_token)}, b"", self._read_count
         )
 
     def _decode(self, function: Callable[..., Any], response: ClientResponse) -> Any:
@@ -346,12 +352,13 @@ class AsyncObjects:
     # --- requests ----------------------------------------------------------------------------
 
     async def _request(
-        self, method: str, path: str, headers: Mapping[str, str], body: bytes, start_index: int | None = None
+        self, method: str, path: str, key: str, headers: Mapping[str, str], body: bytes, start_index: int | None = None
     ) -> ClientResponse:
         """Send a request, retrying on other nodes until one gives a definite response or the timeout expires.
 
-        `start_index` selects the first node to try for a read that needs no leader. With `None`, the request goes to
-        the node that responded last.
+        `key` is the object's key, and is empty for a transaction or a listing. `start_index` selects the first node to
+        try for a read that needs no leader. With `None`, the request goes to the node that responded last. The leader
+        of the request's shard, if it is known, takes precedence over both.
         """
         if self._closed:
             raise ClientClosed("the client is closed")
@@ -363,9 +370,9 @@ class AsyncObjects:
         # Do not retry just before the deadline. That attempt would time out and make a known outcome unknown.
         while (remaining_s := deadline_s - loop.time()) > (self._margin_s if attempts else 0):
             attempts += 1
-            node = self._nodes[
-                (self._node_index if start_index is None or attempts > 1 else start_index) % len(self._nodes)
-            ]
+            slot = _slot_of(method, key, body, request_id) if self._slots and attempts == 1 else None
+            index = self._node_index if start_index is None or attempts > 1 else start_index
+            node = (None if slot is None else self._slots.leader_of(slot)) or self._nodes[index % len(self._nodes)]
             node_timeout_s = min(remaining_s - self._margin_s, MAX_TIMEOUT_S)
             if start_index is not None and attempts < len(self._nodes):
                 # This read needs no leader, but a partitioned node may never catch up far enough to serve it.
@@ -380,21 +387,13 @@ class AsyncObjects:
                 "quorate-timeout": f"{node_timeout_s:.3f}",
             }
             try:
-                async with asyncio.timeout_at(deadline_s) as timeout:
-                    probe_timer = loop.call_later(PROBE_INTERVAL_S, self._start_probe, node, timeout)
-                    self._in_flight.add(timeout)
-                    try:
-                        response = await node.request(method, path, {**base_headers, **headers}, body)
-                    finally:
-                        self._in_flight.remove(timeout)
-                        probe_timer.cancel()
+                response = await self._send(node, method, path, {**base_headers, **headers}, body, deadline_s)
             except OSError as error:  # includes TimeoutError
+                self._slots.on_connection_error(node)
                 last_error = Unavailable(f"{node.host}: {str(error) or 'no response'}")
                 was_sent = error.__context__ is None or NOT_SENT not in error.__context__.args
                 may_have_executed |= was_sent and not isinstance(error, ConnectionRefusedError)
             else:
-                # An error such as "out of stock" also reveals a state that later session reads must not precede.
-                self._session_token = max(self._session_token, int(response.headers.get("quorate-token", 0)))
                 if response.status == 200:
                     self._discover_if_due(node, loop.time())
                     return response
@@ -410,6 +409,8 @@ class AsyncObjects:
                 if problem.code not in ("unavailable", "unknown"):
                     raise last_error
                 may_have_executed |= problem.code == "unknown"
+                if slot is not None:
+                    self._slots.on_unavailable(slot)
                 self._discover_if_due(node, loop.time())  # a node without a leader still knows the other nodes
             if start_index is None or attempts > 1:
                 self._node_index += 1
@@ -421,6 +422,25 @@ class AsyncObjects:
                 f"{method} {path}: no response within {self._timeout_s:g} s ({last_error})"
             ) from last_error
         raise last_error
+
+    async def _send(
+        self, node: HttpClient, method: str, path: str, headers: Mapping[str, str], body: bytes, deadline_s: float
+    ) -> ClientResponse:
+        """Make one attempt, and learn from the response's headers. Raises `OSError` if there is no response."""
+        async with asyncio.timeout_at(deadline_s) as timeout:
+            probe_timer = asyncio.get_running_loop().call_later(PROBE_INTERVAL_S, self._start_probe, node, timeout)
+            self._in_flight.add(timeout)
+            try:
+                response = await node.request(method, path, headers, body)
+            finally:
+                self._in_flight.remove(timeout)
+                probe_timer.cancel()
+        # An error such as "out of stock" also reveals a state that later session reads must not precede.
+        if token := response.headers.get("quorate-token"):
+            self._session_token = self._session_token.merge(parse_token(token))
+        if (shard := response.headers.get("quorate-shard")) and not self._closed:
+            self._slots.on_response(node, shard)
+        return response
 
     def _start_probe(self, node: HttpClient, timeout: asyncio.Timeout) -> None:
         """Probe a node whose response is overdue.
@@ -462,10 +482,16 @@ class AsyncObjects:
         """Fetch the URLs of the other nodes, so that the client can fail over if this one dies."""
         with contextlib.suppress(OSError, msgspec.DecodeError):
             response = await node.request("GET", "/-/nodes", self._auth_headers)
-            known_urls = {node.url for node in self._nodes}
             for url in msgspec.json.decode(response.body, type=_NodeList).nodes:
-                if url not in known_urls:
-                    self._nodes.append(_make_http_client(url, self._tls))
+                self._node_for_url(url)
+
+    def _node_for_url(self, url: str) -> HttpClient:
+        """Return the client for a URL that a node has advertised, and add it to the known nodes if it is new."""
+        node = next((node for node in self._nodes if node.url == url), None)
+        if node is None:
+            node = _make_http_client(url, self._tls)
+            self._nodes.append(node)
+        return node
 
     def _new_request_id(self) -> str:
         return make_request_id(_now_ms() + self._clock_offset_ms, self._random.getrandbits(64))
@@ -591,6 +617,13 @@ class _Page(msgspec.Struct):
 
     objects: list[_PageItem]
     next: str | None
+
+
+def _slot_of(method: str, key: str, body: bytes, request_id: str) -> int | None:
+    """Return the slot whose shard executes a request, or None for a listing, which involves all shards."""
+    if key:
+        return key_slot(key)
+    return primary_slot(body, request_id) if method == "POST" else None
 
 
 def _make_http_client(url: str, tls: ssl.SSLContext | None) -> HttpClient:

@@ -28,7 +28,7 @@ from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from quorate.cli.common.discovery import OBSERVERS_FILE, OPERATORS_FILE
+from quorate.cli.common.discovery import LOCK_FILE, OBSERVERS_FILE, OPERATORS_FILE
 from quorate.cli.common.errors import CommandError
 from quorate.node.config.config import (
     MAX_MEMBERS,
@@ -44,7 +44,6 @@ FORMAT_VERSION = 3
 FORMAT_WITHOUT_SERVICES = 2
 """The format used when ZooKeeper was the only service."""
 METADATA_FILE = "cluster.toml"
-LOCK_FILE = "up.lock"
 CLASSES_FILE = "classes.json"
 SECRET_FILE = "secret"
 CREDENTIAL_FILES = (SECRET_FILE, OPERATORS_FILE, OBSERVERS_FILE)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 from click.core import ParameterSource
 
-from quorate.cli.common.discovery import DEFAULT_DATA_DIR, read_tokens
+from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_cluster_dir, read_tokens
 from quorate.cli.common.errors import CommandError
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ token_option = click.option(
     envvar="QUORATE_ADMIN_TOKEN_FILE",
     show_envvar=True,
     help="File with an operator or observer token, used instead of a certificate.  [default: the token in "
-    f"./{DEFAULT_DATA_DIR}]",
+    f"./{DEFAULT_DATA_DIR} or ./NAME-data]",
 )
 
 
@@ -83,7 +83,7 @@ class Credentials:
         """
         token = _load_token(Path(token_file)) if token_file else os.environ.get(TOKEN_ENV_VAR, "")
         if not (ca or cert or token):
-            return cls.from_directory(DEFAULT_DATA_DIR)
+            return cls.from_directory(local_cluster_dir())
         source = click.get_current_context().get_parameter_source
         flags = [
             f" {option} {shlex.quote(value)}"

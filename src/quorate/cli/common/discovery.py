@@ -1,7 +1,8 @@
-"""Finds the addresses and admin tokens of the local cluster in `./quorate-data`, so commands need no options."""
+"""Finds the addresses and admin tokens of the local cluster in the current directory, so commands need no options."""
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Final
 
@@ -10,15 +11,35 @@ DEFAULT_DATA_DIR: Final = Path("quorate-data")
 OPERATORS_FILE: Final = "operators"
 OBSERVERS_FILE: Final = "observers"
 """The names of the token files in the cluster directory. Each holds one token."""
+LOCK_FILE: Final = "up.lock"
+"""The file that a running `quorate up` or `quorate serve` locks. It holds that process's ID."""
 
 
-def local_endpoints(listener: str) -> tuple[str, ...]:
-    """Return the "host:port" address of `listener` for each node in `./quorate-data`.
+def local_cluster_dir() -> Path:
+    """Return the directory of the cluster that admin commands use by default.
+
+    This is `./quorate-data`, unless no cluster is running there and `quorate serve` is running one in `./NAME-data`.
+    """
+    running = [file.parent for file in sorted(Path().glob(f"*-data/{LOCK_FILE}")) if _is_holder_running(file)]
+    return running[0] if len(running) == 1 else DEFAULT_DATA_DIR
+
+
+def _is_holder_running(lock_file: Path) -> bool:
+    # Testing the lock itself would take it for a moment, and could make a cluster fail to start.
+    try:
+        os.kill(int(lock_file.read_text()), 0)
+    except (OSError, ValueError, OverflowError):
+        return False
+    return True
+
+
+def local_endpoints(listener: str, directory: Path = DEFAULT_DATA_DIR) -> tuple[str, ...]:
+    """Return the "host:port" address of `listener` for each node of the local cluster in `directory`.
 
     `listener` is a key in the `[listen]` section. The result is empty if there is no local cluster, or if it neither
     runs that service nor was given a port for it.
     """
-    files = sorted(DEFAULT_DATA_DIR.glob("node-*/node.toml"))
+    files = sorted(directory.glob("node-*/node.toml"))
     if not files:
         return ()
     import tomllib  # slow to import, and usually not needed

@@ -12,7 +12,7 @@ import click
 from quorate.cli.common.admin_client import AccessDeniedError, AdminRequestError, Endpoints, NodeStatus
 from quorate.cli.common.cluster_status import ClusterView, query_cluster, query_first_endpoint
 from quorate.cli.common.credentials import Credentials, certificate_options, token_option
-from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_endpoints
+from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_cluster_dir, local_endpoints
 from quorate.cli.common.errors import CommandError
 from quorate.node.config.address import Address, parse_address
 
@@ -21,8 +21,8 @@ DEFAULT_ENDPOINTS = tuple(f"127.0.0.1:{port}" for port in (4181, 4182, 4183))
 
 
 def default_endpoints() -> tuple[str, ...]:
-    """Return the admin addresses of the cluster in `./quorate-data`, which may use custom ports, or the defaults."""
-    return local_endpoints("admin") or DEFAULT_ENDPOINTS
+    """Return the admin addresses of the local cluster, which may use custom ports, or the defaults."""
+    return local_endpoints("admin", local_cluster_dir()) or DEFAULT_ENDPOINTS
 
 
 Command = Callable[..., None]
@@ -44,7 +44,7 @@ def endpoint_option(command: Command) -> Command:
         metavar="HOST:PORT",
         multiple=True,
         default=default_endpoints,
-        show_default=f"the nodes in ./{DEFAULT_DATA_DIR}, or {', '.join(DEFAULT_ENDPOINTS)}",
+        show_default=f"the nodes in ./{DEFAULT_DATA_DIR} or ./NAME-data, or {', '.join(DEFAULT_ENDPOINTS)}",
         callback=_parse_endpoints,
         help="Admin address of any node. The other nodes are discovered from it. Can be repeated: the first node that "
         "responds runs the command, and the member list comes from the most up-to-date node.",

@@ -1,0 +1,116 @@
+"""The objects client's copy of the slot map, with which it sends each request directly to its shard's leader.
+
+Any node forwards a request to the right shard, so the cache only saves that hop. A stale entry costs one forwarded
+request, whose `quorate-shard` response header corrects it. A node is used only after a background request has reached
+it, because the addresses that nodes advertise may be unreachable from behind a load balancer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from bisect import bisect_right
+from collections.abc import Callable, Mapping
+from operator import itemgetter
+from typing import Final
+
+import msgspec
+
+from quorate.net.http1.client import HttpClient
+
+REFRESH_INTERVAL_S: Final = 1.0
+"""The minimum time between two refreshes, and the timeout of each of their requests."""
+MAX_REFRESH_INTERVAL_S: Final = 60.0
+"""While refreshes teach the cache nothing, for example behind a load balancer, their interval doubles up to this."""
+
+_SHARD_HEADER: Final = re.compile(r"([0-9]{1,9}); leader=([0-9]{1,9}); map=([0-9]{1,18})")
+_START: Final = itemgetter(0)
+
+
+class _SlotMap(msgspec.Struct):
+    """The response to `GET /-/shards`."""
+
+    cluster: str = ""
+    version: int = 0
+    slots: list[tuple[int, int, int]] = []
+    """The first slot, the end and the shard of each range, sorted."""
+    leaders: dict[int, int] = {}
+    nodes: dict[int, str] = {}
+
+
+class SlotCache:
+    """Maps slots to the nodes that lead their shards. It stays empty if the cluster is not sharded."""
+
+    def __init__(self, client_for_url: Callable[[str], HttpClient], auth_headers: Mapping[str, str]) -> None:
+        self._client_for_url = client_for_url
+        self._auth_headers = auth_headers
+        self._map = _SlotMap()
+        self._leaders: dict[int, int] = {}
+        self._reachable: dict[int, HttpClient] = {}
+        self._refresh_task: asyncio.Task[None] | None = None
+        self._refresh_interval_s = REFRESH_INTERVAL_S
+        self._next_refresh_s = 0.0
+
+    def __bool__(self) -> bool:
+        return bool(self._map.slots)
+
+    def leader_of(self, slot: int) -> HttpClient | None:
+        """Return the node that leads the slot's shard, or None if it is unknown or unreachable."""
+        leader = self._leaders.get(self._shard_of(slot))
+        return None if leader is None else self._reachable.get(leader)
+
+    def _shard_of(self, slot: int) -> int:
+        return self._map.slots[bisect_right(self._map.slots, slot, key=_START) - 1][2]
+
+    def on_response(self, node: HttpClient, header: str) -> None:
+        """Learn from the `quorate-shard` header of a node's response, and refresh the cache if it is out of date."""
+        if (match := _SHARD_HEADER.match(header)) is None:
+            return
+        shard, leader, version = map(int, match.groups())
+        self._leaders[shard] = leader
+        if version != self._map.version or leader not in self._reachable:
+            now_s = asyncio.get_running_loop().time()
+            if now_s >= self._next_refresh_s:
+                self._next_refresh_s = float("inf")
+                self._refresh_task = asyncio.create_task(self._refresh(node))
+
+    def on_unavailable(self, slot: int) -> None:
+        """Forget the leader of a shard that could not serve a request."""
+        self._leaders.pop(self._shard_of(slot), None)
+
+    def on_connection_error(self, node: HttpClient) -> None:
+        """Avoid a node until a refresh reaches it again."""
+        self._reachable = {number: other for number, other in self._reachable.items() if other is not node}
+
+    def close(self) -> None:
+        self._next_refresh_s = float("inf")
+        if self._refresh_task is not None:
+            self._refresh_task.cancel()
+
+    async def _refresh(self, node: HttpClient) -> None:
+        before = self._map.version, [*self._reachable]
+        if (slot_map := await self._fetch(node)) is not None:
+            self._map = slot_map
+            self._leaders = {**slot_map.leaders, **self._leaders}
+            await asyncio.gather(*(self._check_node(number, url) for number, url in slot_map.nodes.items()))
+        has_learned = before != (self._map.version, [*self._reachable])
+        self._refresh_interval_s = (
+            REFRESH_INTERVAL_S if has_learned else min(2 * self._refresh_interval_s, MAX_REFRESH_INTERVAL_S)
+        )
+        self._next_refresh_s = asyncio.get_running_loop().time() + self._refresh_interval_s
+
+    async def _check_node(self, number: int, url: str) -> None:
+        """Mark a node as reachable if its address leads to this cluster, which may not be so through a tunnel."""
+        if number not in self._reachable:
+            node = self._client_for_url(url)
+            if (slot_map := await self._fetch(node)) is not None and slot_map.cluster == self._map.cluster:
+                self._reachable[number] = node
+
+    async def _fetch(self, node: HttpClient) -> _SlotMap | None:
+        response = await node.probe("/-/shards", self._auth_headers, REFRESH_INTERVAL_S)
+        try:
+            if response is not None and response.status == 200:
+                return msgspec.json.decode(response.body, type=_SlotMap)
+        except msgspec.DecodeError:
+            pass
+        return None
