@@ -17,3 +17,12 @@ class Account(quorate.Object):
 async def transfer(t: quorate.Transaction, source: str, target: str, amount: int) -> int:
     (await t.get(Account, target)).add(amount)
     return (await t.get(Account, source)).add(-amount)
+
+
+class Statement(quorate.Object):
+    """An object with a state of a given size, for measuring memory."""
+
+    text: str = ""
+
+    def fill(self, size_bytes: int) -> None:
+        self.text = "x" * size_bytes

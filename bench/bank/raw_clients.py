@@ -110,13 +110,15 @@ class HttpClient(RawClient):
         return end > 0 and len(received) >= end + 4 + int(received[length_start : received.find(b"\r", length_start)])
 
 
+def post(path: str, arguments: str) -> bytes:
+    """Return an HTTP request that calls a method or a transaction with JSON arguments."""
+    head = f"POST {path} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: "
+    return f"{head}{len(arguments)}\r\n\r\n{arguments}".encode()
+
+
 def load_quorate(
     case: str, ports: Sequence[int], connections: int, seconds: float
 ) -> Coroutine[Any, Any, LatencyStats]:
-    def post(path: str, arguments: str) -> bytes:
-        head = f"POST {path} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: "
-        return f"{head}{len(arguments)}\r\n\r\n{arguments}".encode()
-
     def build_request() -> bytes:
         source, target = pick_accounts(case)
         if case.startswith("transfer"):
