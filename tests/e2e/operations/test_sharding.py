@@ -1,0 +1,231 @@
+"""Tests a sharded cluster of real processes under bank transfers, while nodes fail and the topology changes.
+
+The upgrade test needs a release from before sharding. Set QUORATE_PREVIOUS_SOURCE to the `src` directory of one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+import quorate
+from quorate.objects.protocol.slots import key_slot
+from quorate.runtime.format_version import SHARDING_FORMAT
+from tests.support.e2e import bank
+from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, Node, eventually, fail, running, succeed
+from tests.support.e2e.cluster import quorate as run_quorate
+from tests.support.fixtures.process_cluster import MakeCluster
+
+pytestmark = [pytest.mark.processes, pytest.mark.thorough]
+
+ACCOUNTS = 1_000
+CLIENTS = 8
+SETTINGS = {"objects": {"code": str(Path(bank.__file__))}}
+CHANGE_TIMEOUT_S = 180.0
+
+
+def urls_of(cluster: Cluster) -> list[str]:
+    return [f"http://{node.config.listen['objects']}" for node in cluster.nodes if node.is_running()]
+
+
+def shard_list(cluster: Cluster) -> Mapping[str, Any]:
+    listing: Mapping[str, Any] = json.loads(succeed(cluster.command("shard", "list", "--json")))
+    return listing
+
+
+def change(cluster: Cluster, *arguments: str) -> str:
+    return succeed(cluster.command(*arguments, within_s=CHANGE_TIMEOUT_S))
+
+
+def wait_until_healthy(cluster: Cluster) -> None:
+    """Wait until every replica follows a leader, so that one more node may fail."""
+
+    def is_healthy() -> bool:
+        statuses = [node.status() for node in cluster.nodes]
+        return all(
+            status is not None and status.ready and all(group["leader"] is not None for group in status.raw["groups"])
+            for status in statuses
+        )
+
+    eventually(is_healthy, "every replica follows a leader")
+
+
+def start_cluster(make_cluster: MakeCluster, nodes: int, source: Path | None = None) -> Cluster:
+    cluster = make_cluster(nodes, SETTINGS, services=["objects"])
+    for node in cluster.nodes:
+        node.source = source
+    return cluster.start()
+
+
+def read_balances(cluster: Cluster) -> dict[str, int]:
+    with quorate.Objects(urls_of(cluster), timeout=READY_TIMEOUT_S) as objects:
+        return {account.key: account.money for account in objects.list(bank.Account) if account.money}
+
+
+class Transfers:
+    """Runs transfers whose outcome must always be known, and records the balances that they lead to."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._urls = urls_of(cluster)
+        self._money = Counter[str]()
+        self.count = 0
+        self.phase = "start"
+        self.longest_s: dict[str, float] = {}
+        """The duration of the slowest transfer that ended in each phase."""
+
+    def run(self, stopping: threading.Event) -> None:
+        async def run_client(random: Random) -> None:
+            async with quorate.AsyncObjects(random.sample(self._urls, 3), timeout=READY_TIMEOUT_S) as objects:
+                while not stopping.is_set():
+                    source, target = (f"a{number}" for number in random.sample(range(ACCOUNTS), 2))
+                    amount, started_s = random.randrange(1, 100), time.monotonic()
+                    await objects.run(bank.transfer, source, target, amount)
+                    duration_s = time.monotonic() - started_s
+                    self.longest_s[self.phase] = round(max(self.longest_s.get(self.phase, 0), duration_s), 2)
+                    self._money.update({source: -amount, target: amount})
+                    self.count += 1
+
+        async def run_all() -> None:
+            await asyncio.gather(*(run_client(Random(number)) for number in range(CLIENTS)))
+
+        asyncio.run(run_all())
+
+    def during(self, phase: str, action: Callable[[], object]) -> None:
+        """Run an action, and wait until transfers have succeeded after it."""
+        self.phase = phase
+        action()
+        count = self.count
+        eventually(lambda: self.count > count + 100, f"transfers continue after the phase {phase!r}")
+
+    def check(self, cluster: Cluster) -> None:
+        print(f"{self.count} transfers; longest pauses in seconds: {self.longest_s}")
+        assert read_balances(cluster) == {key: money for key, money in self._money.items() if money}
+        for node in [*cluster.nodes, *cluster.removed_nodes]:
+            assert "Traceback" not in node.log_text(), node.log_text()[-4000:]
+
+
+def crash(cluster: Cluster, node: Node) -> None:
+    node.kill()
+    cluster.start_node(node)
+    wait_until_healthy(cluster)
+
+
+def restore(make_cluster: MakeCluster, name: str, backup: Path) -> Cluster:
+    restored = make_cluster(1, SETTINGS, services=["objects"], name=name)
+    [node] = restored.nodes
+    options = ("--data", str(node.data), "--node", "0", "--peer", node.peer)
+    succeed(run_quorate("snapshot", "restore", str(backup), *options))
+    restored.start_node(node)
+    wait_until_healthy(restored)
+    return restored
+
+
+def test_total_never_changes_through_crashes_membership_changes_and_resharding(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    cluster = start_cluster(make_cluster, 6)
+    change(cluster, "shard", "reshard", "--shards", "16")
+    transfers, backups = Transfers(cluster), [tmp_path / "steady", tmp_path / "resharding"]
+
+    def add_node() -> None:
+        node = cluster.new_node(6)
+        cluster.start_node(node)
+        change(cluster, "member", "add", "6", node.peer)
+        cluster.wait_until_joined(6)
+        change(cluster, "member", "promote", "6", "--force")
+        eventually(lambda: shard_list(cluster)["nodes"][-1]["replicas"] >= 6, "node 6 has its share", CHANGE_TIMEOUT_S)
+
+    def remove_node() -> None:
+        change(cluster, "member", "remove", "1", "--force")
+        cluster.mark_removed(cluster.node(1))
+
+    def double_shards() -> None:
+        change(cluster, "shard", "reshard", "--shards", "32", "--no-wait")
+        change(cluster, "snapshot", "save", str(backups[1]))
+        crash(cluster, cluster.node(0))
+        change(cluster, "shard", "reshard", "--shards", "32")
+
+    with running(transfers.run):
+        transfers.during("steady", lambda: None)
+        for number in (0, 3, 5):
+            transfers.during("kill", lambda: crash(cluster, cluster.node(number)))  # noqa: B023
+        transfers.during("backup", lambda: change(cluster, "snapshot", "save", str(backups[0])))
+        transfers.during("add", add_node)
+        transfers.during("remove", remove_node)
+        transfers.during("reshard, backup and kill", double_shards)
+    transfers.check(cluster)
+    shards = shard_list(cluster)["shards"]
+    assert [shard["slots"] for shard in shards] == [512] * 32
+    assert all(len(shard["replicas"]) == 3 and 1 not in shard["replicas"] for shard in shards)
+    cluster.close()
+    for backup in backups:
+        balances = read_balances(restore(make_cluster, cluster.name, backup))
+        assert len(balances) > 100 and sum(balances.values()) == 0
+
+
+def test_other_shards_keep_serving_when_one_loses_its_quorum(make_cluster: MakeCluster) -> None:
+    cluster = start_cluster(make_cluster, 6)
+    change(cluster, "shard", "reshard", "--shards", "2")
+    healthy, broken = shard_list(cluster)["shards"]
+    healthy_key, broken_key = (
+        next(key for key in map(str, range(99)) if any(start <= key_slot(key) < end for start, end in shard["ranges"]))
+        for shard in (healthy, broken)
+    )
+    with quorate.Objects(urls_of(cluster), timeout=READY_TIMEOUT_S) as objects:
+        objects.run(bank.transfer, healthy_key, broken_key, 5)
+    victims = [cluster.node(number) for number in broken["replicas"][:2]]
+    for node in victims:
+        node.kill()
+
+    with quorate.Objects(urls_of(cluster), timeout=3) as objects:
+        assert objects.call(bank.Account.add, healthy_key, 0) == -5
+        with pytest.raises(quorate.Unavailable, match=f"shard {broken['shard']}"):
+            objects.get(bank.Account, broken_key)
+        with pytest.raises(quorate.Unavailable, match=f"shard {broken['shard']}"):
+            [*objects.list(bank.Account)]
+    assert shard_list(cluster)["shards"][1]["leader"] is None
+
+    # The reshard cannot finish yet. It excludes a second one, and resumes when the nodes return.
+    change(cluster, "shard", "reshard", "--shards", "4", "--no-wait")
+    assert "in progress" in fail(cluster.command("shard", "reshard", "--shards", "8"))
+    for node in victims:
+        cluster.start_node(node)
+    change(cluster, "shard", "reshard", "--shards", "4")
+    assert read_balances(cluster) == {healthy_key: -5, broken_key: 5}
+
+
+def test_cluster_can_be_resharded_after_a_rolling_upgrade_under_load(make_cluster: MakeCluster) -> None:
+    if not (previous := os.environ.get("QUORATE_PREVIOUS_SOURCE")):
+        pytest.skip("set QUORATE_PREVIOUS_SOURCE to the src directory of a release from before sharding")
+    cluster = start_cluster(make_cluster, 3, Path(previous))
+    transfers = Transfers(cluster)
+
+    def restart(node: Node, source: Path | None) -> None:
+        assert node.stop(signal.SIGTERM) == 0
+        node.source = source
+        cluster.start_node(node)
+        wait_until_healthy(cluster)
+
+    first, second, third = cluster.nodes
+    with running(transfers.run):
+        transfers.during("upgrade", lambda: restart(first, None))
+        transfers.during("upgrade", lambda: restart(second, None))
+        assert "upgrade" in fail(cluster.command("shard", "reshard", "--shards", "4"))
+        transfers.during("rollback", lambda: restart(second, Path(previous)))
+        transfers.during("upgrade", lambda: restart(second, None))
+        transfers.during("upgrade", lambda: restart(third, None))
+        eventually(lambda: third.require_status().raw["format"] >= SHARDING_FORMAT, "the cluster adopts the format")
+        transfers.during("reshard", lambda: change(cluster, "shard", "reshard", "--shards", "4"))
+    transfers.check(cluster)
+    assert len(shard_list(cluster)["shards"]) == 4
