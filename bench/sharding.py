@@ -80,8 +80,8 @@ class ShardedCluster:
             time.sleep(SETTLE_S)
         shard_of_slot = [0] * SLOT_COUNT
         for shard in shards:
-            for start, end in shard["ranges"]:
-                shard_of_slot[start:end] = [shard["shard"]] * (end - start)
+            for first, last in shard["slots"]:
+                shard_of_slot[first : last + 1] = [shard["shard"]] * (last + 1 - first)
         return shard_of_slot, leaders
 
     def shard_of(self, key: str) -> int:

@@ -220,8 +220,8 @@ def _no_router(*arguments: object) -> NoReturn:
     raise AssertionError("a node creates no router for a service that it cannot serve")
 
 
-def read_stored_objects(disk: Disk) -> tuple[int, Iterator[tuple[ObjectName, bytes]]]:
-    """Return the revision and all objects in the data directory of a stopped node.
+def read_stored_objects(disk: Disk) -> dict[int, tuple[int, Iterator[tuple[ObjectName, bytes]]]]:
+    """Return the revision and the objects of each shard in the data directory of a stopped node, by group ID.
 
     Raises the errors of `disaster_recovery.inspect_data_dir`.
     """
@@ -229,13 +229,15 @@ def read_stored_objects(disk: Disk) -> tuple[int, Iterator[tuple[ObjectName, byt
     from quorate.services.objects.store.commands import parse_object_key
     from quorate.services.objects.store.store import Store
 
-    loaded = next((loaded for loaded in inspect_data_dir(disk).stores.values() if loaded.service == "objects"), None)
-    store = Store() if loaded is None else loaded.store
-    assert isinstance(store, Store)
-    table = store.objects
-    return store.revision, (
-        (parse_object_key(key), row[1]) for key in table.keys(b"", None, len(table)) if (row := table.get(key))
-    )
+    def objects_in(store: Store) -> Iterator[tuple[ObjectName, bytes]]:
+        table = store.objects
+        return ((parse_object_key(key), row[1]) for key in table.keys(b"", None, len(table)) if (row := table.get(key)))
+
+    return {
+        group: (loaded.store.revision, objects_in(loaded.store))
+        for group, loaded in inspect_data_dir(disk).stores.items()
+        if isinstance(loaded.store, Store)
+    }
 
 
 async def _stop_node(node: Node) -> int:

@@ -42,6 +42,7 @@ from quorate.node.admin.console import Console
 from quorate.node.admin.operations import AdminOperations
 from quorate.node.admin.server import AdminListener, AdminRouter, CachedResponse, read_only_routes
 from quorate.node.admin.services import ServiceOperations
+from quorate.node.admin.shards import ShardRoutes
 from quorate.node.admin.status_stream import StatusStream
 from quorate.node.config.address import NO_ADDRESS, Address
 from quorate.node.config.config import NodeConfig, listener_protections, redacted_settings
@@ -226,6 +227,7 @@ class Node:
             **read_only_routes(self.status, CachedResponse(metrics.render, self._now_ms)),
             **self.operations.routes(),
             **self._service_operations.routes(),
+            **ShardRoutes(self, self.shard_operations, self._service_operations.collect_reports).routes(),
             ("POST", "/delete"): console.delete,
             ("POST", "/unlock"): console.unlock,
         }

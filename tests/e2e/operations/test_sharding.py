@@ -144,7 +144,9 @@ def test_total_never_changes_through_crashes_membership_changes_and_resharding(
         change(cluster, "member", "add", "6", node.peer)
         cluster.wait_until_joined(6)
         change(cluster, "member", "promote", "6", "--force")
-        eventually(lambda: shard_list(cluster)["nodes"][-1]["replicas"] >= 6, "node 6 has its share", CHANGE_TIMEOUT_S)
+        eventually(
+            lambda: shard_list(cluster)["nodes"][-1]["replica_count"] >= 6, "node 6 has its share", CHANGE_TIMEOUT_S
+        )
 
     def remove_node() -> None:
         change(cluster, "member", "remove", "1", "--force")
@@ -166,7 +168,7 @@ def test_total_never_changes_through_crashes_membership_changes_and_resharding(
         transfers.during("reshard, backup and kill", double_shards)
     transfers.check(cluster)
     shards = shard_list(cluster)["shards"]
-    assert [shard["slots"] for shard in shards] == [512] * 32
+    assert [shard["slot_count"] for shard in shards] == [512] * 32
     assert all(len(shard["replicas"]) == 3 and 1 not in shard["replicas"] for shard in shards)
     cluster.close()
     for backup in backups:
@@ -179,7 +181,9 @@ def test_other_shards_keep_serving_when_one_loses_its_quorum(make_cluster: MakeC
     change(cluster, "shard", "reshard", "--shards", "2")
     healthy, broken = shard_list(cluster)["shards"]
     healthy_key, broken_key = (
-        next(key for key in map(str, range(99)) if any(start <= key_slot(key) < end for start, end in shard["ranges"]))
+        next(
+            key for key in map(str, range(99)) if any(first <= key_slot(key) <= last for first, last in shard["slots"])
+        )
         for shard in (healthy, broken)
     )
     with quorate.Objects(urls_of(cluster), timeout=READY_TIMEOUT_S) as objects:
@@ -221,7 +225,7 @@ def test_cluster_can_be_resharded_after_a_rolling_upgrade_under_load(make_cluste
     with running(transfers.run):
         transfers.during("upgrade", lambda: restart(first, None))
         transfers.during("upgrade", lambda: restart(second, None))
-        assert "upgrade" in fail(cluster.command("shard", "reshard", "--shards", "4"))
+        assert "release" in fail(cluster.command("shard", "reshard", "--shards", "4"))
         transfers.during("rollback", lambda: restart(second, Path(previous)))
         transfers.during("upgrade", lambda: restart(second, None))
         transfers.during("upgrade", lambda: restart(third, None))

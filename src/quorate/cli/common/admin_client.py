@@ -127,6 +127,57 @@ class _ServiceList(msgspec.Struct, frozen=True):
     services: tuple[ServiceStatus, ...]
 
 
+class ShardStatus(msgspec.Struct, frozen=True):
+    """One shard in the admin API's `GET /shards`. See `quorate.node.sharding.description.ShardDescription`."""
+
+    shard: int
+    group: int
+    slot_count: int
+    slots: tuple[tuple[int, int], ...]
+    replicas: tuple[int, ...]
+    adding: tuple[int, ...]
+    removing: tuple[int, ...]
+    is_pinned: bool
+    leader: int | None
+    stats: Mapping[str, int]
+    """The leader's counters, such as `objects`, `size_bytes` and `calls`. Empty if no leader responded."""
+
+
+class ShardNodeStatus(msgspec.Struct, frozen=True):
+    """One member in the admin API's `GET /shards`. See `quorate.node.sharding.description.NodeDescription`."""
+
+    node: int
+    host: str
+    zone: str
+    replica_count: int
+    is_draining: bool
+    is_balanced: bool
+    is_reachable: bool
+
+
+class ReshardStatus(msgspec.Struct, frozen=True):
+    """The number of shards that a running reshard leads to, and how many slots it has moved."""
+
+    shard_count: int
+    moved_slots: int
+    total_slots: int
+
+
+class ShardList(msgspec.Struct, frozen=True):
+    """The shards and their placement, as the CLI receives them from the admin API's `GET /shards`."""
+
+    map_version: int
+    shards: tuple[ShardStatus, ...]
+    nodes: tuple[ShardNodeStatus, ...]
+    reshard: ReshardStatus | None
+    replica_count: int
+    leader_zone: str
+
+    def final_shard_count(self) -> int:
+        """Return the number of shards once the reshard in progress, if any, has finished."""
+        return len(self.shards) if self.reshard is None else self.reshard.shard_count
+
+
 class GroupStatus(msgspec.Struct, frozen=True):
     """One node's role, term and log progress in one consensus group, as its admin API reports them to the CLI."""
 
@@ -297,6 +348,11 @@ async def fetch_services(address: Address, credentials: Credentials, timeout_s: 
     return {service.name: service for service in listing.services}
 
 
+async def fetch_shards(address: Address, credentials: Credentials, timeout_s: float) -> ShardList:
+    """Fetch `GET /shards` from an admin listener, or raise `AdminRequestError`."""
+    return _decode(await _get(address, credentials, "/shards", timeout_s), ShardList)
+
+
 async def request_change(
     address: Address, credentials: Credentials, path: str, body: Mapping[str, object], timeout_s: float
 ) -> ChangeResponse:
@@ -377,12 +433,17 @@ def _check_authorized(status: int, response: bytes) -> None:
             "in the directory where it was started"
         )
     if status in (403, 415, 421):
-        try:
-            reason = msgspec.json.decode(response, type=ChangeResponse).problem
-        except (msgspec.DecodeError, UnicodeDecodeError):
-            reason = None
+        reason = _problem_in(response)
         hint = " (pass other credentials with --token-file, or with --cert and --key)" if status == 403 else ""
         raise AccessDeniedError(f"{reason or f'HTTP status {status}'}{hint}")
+
+
+def _problem_in(response: bytes) -> str | None:
+    """Return the reason that an error response gives, if any."""
+    try:
+        return msgspec.json.decode(response, type=ChangeResponse).problem
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
 
 
 async def discover_admin_address(client_address: Address, credentials: Credentials, timeout_s: float) -> Address:
@@ -444,7 +505,8 @@ async def _get(address: Address, credentials: Credentials, path: str, timeout_s:
     status, response = await _with_timeout(_http_request(address, credentials, "GET", path), timeout_s, credentials)
     _check_authorized(status, response)
     if status != 200:
-        raise (UnknownRouteError if status == 404 else AdminRequestError)(f"unexpected HTTP status {status}")
+        reason = _problem_in(response) or f"unexpected HTTP status {status}"
+        raise (UnknownRouteError if status == 404 else AdminRequestError)(reason)
     return response
 
 

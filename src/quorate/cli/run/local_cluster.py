@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import shlex
 import shutil
@@ -16,7 +17,7 @@ from types import MappingProxyType
 
 import click
 
-from quorate.cli.common.admin_client import AdminRequestError, NodeStatus
+from quorate.cli.common.admin_client import AdminRequestError, Endpoints, NodeStatus
 from quorate.cli.common.cluster_dir import (
     SECRET_FILE,
     ClusterMetadata,
@@ -40,6 +41,7 @@ from quorate.cli.common.errors import CommandError
 from quorate.cli.common.ports import BasePorts
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.console import link_for_output
+from quorate.cli.ops.shard import ShardAdmin, reshard_progress
 from quorate.cli.run.supervisor import NodeLaunchSpec, Supervisor
 from quorate.node.config.address import Address
 from quorate.node.config.config import ConfigError, NodeConfig, SettingValue, make_config
@@ -124,8 +126,12 @@ async def run_cluster(
     *,
     settings: Mapping[str, SettingValue] = NO_OVERRIDES,
     restart: bool = True,
+    shards: int | None = None,
 ) -> bool:
-    """Start and supervise the nodes until they stop. Return whether all of them stopped cleanly on request."""
+    """Start and supervise the nodes until they stop. Return whether all of them stopped cleanly on request.
+
+    If `shards` is given, the cluster is resharded to that number before the startup summary is printed.
+    """
     write_secrets(cluster_dir)
     configs = [build_node_config(cluster_dir, metadata, ports, node, settings) for node in range(metadata.nodes)]
     formation = FormationTracker(cluster_dir, metadata, ports, settings)
@@ -145,7 +151,9 @@ async def run_cluster(
         loop.add_signal_handler(signal.SIGHUP, stop, signal.SIGHUP)
     nodes = "1 node" if metadata.nodes == 1 else f"{metadata.nodes} nodes"
     print_line(f"Starting {nodes} of cluster {metadata.cluster} ({metadata.protocol}), data in {cluster_dir} ...")
-    monitor_task = asyncio.create_task(_monitor_cluster(cluster_dir, formation, configs, supervisor, format_next_steps))
+    monitor_task = asyncio.create_task(
+        _monitor_cluster(cluster_dir, formation, configs, supervisor, format_next_steps, shards)
+    )
     supervisor_task = asyncio.create_task(supervisor.run())
     await asyncio.wait({monitor_task, supervisor_task}, return_when=asyncio.FIRST_COMPLETED)
     if monitor_task.done():
@@ -219,6 +227,7 @@ async def _monitor_cluster(
     configs: Sequence[NodeConfig],
     supervisor: Supervisor,
     format_next_steps: NextStepsFormatter,
+    shards: int | None,
 ) -> None:
     """Wait for the first leaders, print the startup summary, and then report every leader change."""
     loop = asyncio.get_running_loop()
@@ -226,22 +235,23 @@ async def _monitor_cluster(
     admins: dict[int, Address | None] = {config.node: config.listen.admin for config in configs}
     credentials = Credentials.from_directory(cluster_dir)
     started_s = loop.time()
-    warned = False
-    view = await query_members(admins, credentials, metadata.cluster)
-    formation.update(view)
-    while not _is_startup_complete(view, configs[0].node, loop.time() - started_s):
-        if not warned and loop.time() - started_s > LEADER_WARNING_DELAY_S:
-            print_line(
-                f"No leader after {LEADER_WARNING_DELAY_S:g} s, still waiting. See {cluster_dir}/node-*/node.log"
-            )
-            if metadata.formed and any(status.state == "joining" for status in view.statuses()):
-                print_line(
-                    "Nodes that lost their data are waiting for the others to admit them. Use --fresh to start over."
-                )
-            warned = True
-        await asyncio.sleep(STARTUP_POLL_INTERVAL_S)
-        view = await query_members(admins, credentials, metadata.cluster)
-        formation.update(view)
+
+    async def wait_until_started() -> ClusterView:
+        warned = False
+        while True:
+            view = await query_members(admins, credentials, metadata.cluster)
+            formation.update(view)
+            if _is_startup_complete(view, configs[0].node, loop.time() - started_s):
+                return view
+            if not warned and loop.time() - started_s > LEADER_WARNING_DELAY_S:
+                _warn_of_slow_start(cluster_dir, metadata, view)
+                warned = True
+            await asyncio.sleep(STARTUP_POLL_INTERVAL_S)
+
+    view = await wait_until_started()
+    if shards is not None:
+        await _reshard(Endpoints(tuple(config.listen.admin for config in configs), credentials), shards)
+        view = await wait_until_started()
     previous_leaders = view.leaders()
     print_line(f"{_describe_leaders(previous_leaders)} after {loop.time() - started_s:.1f} s.\n")
     print_line(_format_startup_summary(cluster_dir, configs, view, supervisor, format_next_steps))
@@ -260,6 +270,31 @@ async def _monitor_cluster(
         ):
             print_line(line)
         previous_leaders = leaders
+
+
+def _warn_of_slow_start(cluster_dir: Path, metadata: ClusterMetadata, view: ClusterView) -> None:
+    print_line(f"No leader after {LEADER_WARNING_DELAY_S:g} s, still waiting. See {cluster_dir}/node-*/node.log")
+    if metadata.formed and any(status.state == "joining" for status in view.statuses()):
+        print_line("Nodes that lost their data are waiting for the others to admit them. Use --fresh to start over.")
+
+
+async def _reshard(endpoints: Endpoints, shard_count: int) -> None:
+    """Reshard a cluster that has just started. It rejects the request until all nodes have connected, so retry."""
+    admin, loop = ShardAdmin(endpoints), asyncio.get_running_loop()
+    warn_at_s = loop.time() + STRAGGLER_TIMEOUT_S
+    while True:
+        try:
+            listing = await admin.connect()
+            await admin.start_reshard(listing, shard_count)
+            if listing.final_shard_count() != shard_count:
+                print_line(f"Resharding from {len(listing.shards)} to {shard_count} shards ...")
+            await admin.wait(reshard_progress, math.inf)
+            return
+        except CommandError as error:
+            if loop.time() >= warn_at_s:
+                print_line(f"Cannot reshard yet, still trying: {error.message}")
+                warn_at_s = loop.time() + LEADER_WARNING_DELAY_S
+            await asyncio.sleep(STARTUP_POLL_INTERVAL_S)
 
 
 def track_membership(view: ClusterView, admins: dict[int, Address | None], supervisor: Supervisor) -> None:

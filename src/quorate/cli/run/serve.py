@@ -11,6 +11,7 @@ import tempfile
 import tomllib
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing
+from itertools import chain
 from pathlib import Path
 
 import click
@@ -26,6 +27,7 @@ from quorate.objects.model.schema import Schema, has_type_changes, incompatible_
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.worker.compatibility import write_objects
 from quorate.services import registry
+from quorate.services.common.shard_map import MAX_SHARDS
 
 DEFAULT_NODES = 3
 PEER_PORT_OFFSET = 1000
@@ -38,6 +40,8 @@ EPILOG = """\b
 Examples:
   quorate serve shop.py                      three local nodes on ports 8000-8002, with data in ./shop-data
   quorate serve shop.py --port 8100          use other ports
+  quorate serve shop.py --nodes 6 --shards 16
+                                             divide the objects over six nodes
   quorate serve shop.py --fresh              delete the data of earlier runs
   quorate serve shop.py --config node.toml   run one node of a multi-machine cluster
 
@@ -58,6 +62,13 @@ See docs/guides/objects.md for how to write FILE.
     type=click.IntRange(1, MAX_MEMBERS),
     metavar="N",
     help=f"Number of nodes.  [default: {DEFAULT_NODES}, or that of the existing cluster]",
+)
+@click.option(
+    "--shards",
+    type=click.IntRange(1, MAX_SHARDS),
+    metavar="N",
+    help="Number of shards, each with three replicas. Existing data is resharded online.  [default: 1, or that of the "
+    "existing cluster]",
 )
 @click.option(
     "--port",
@@ -91,6 +102,7 @@ def serve(
     file: Path,
     config: Path | None,
     nodes: int | None,
+    shards: int | None,
     port: int,
     peer_port: int | None,
     admin_port: int | None,
@@ -129,15 +141,18 @@ def serve(
         def next_steps(configs: Sequence[NodeConfig], leader_pid: int | None, directory: Path) -> str:
             return format_next_steps(schema, configs, leader_pid, directory)
 
-        stopped_cleanly = asyncio.run(
-            run_cluster(data, metadata, ports, next_steps, settings={"objects.code": str(file.absolute())})
-        )
+        settings = {"objects.code": str(file.absolute())}
+        stopped_cleanly = asyncio.run(run_cluster(data, metadata, ports, next_steps, settings=settings, shards=shards))
     if not stopped_cleanly:
         sys.exit(EXIT_FAILURE)
 
 
 def _reject_local_cluster_options(context: click.Context, config: Path) -> None:
     """Reject the options that --config would ignore, so that the user does not assume that they took effect."""
+    if context.params["shards"] is not None:
+        raise click.UsageError(
+            "--shards only applies to a local cluster. Start the nodes, then run `quorate shard reshard`."
+        )
     for name in ("nodes", "port", "peer_port", "admin_port", "data", "fresh"):
         if context.get_parameter_source(name) is not ParameterSource.DEFAULT:
             option = f"--{name.replace('_', '-')}"
@@ -251,22 +266,24 @@ def _find_unreadable_classes(file: Path, data: Path, type_names: Collection[str]
 
 
 def _newest_objects(data: Path) -> Iterator[tuple[ObjectName, bytes]] | None:
-    """Return the objects of the most up-to-date node in a node's or a cluster's directory, or None if none loads."""
+    """Return the objects in a node's or a cluster's directory, from each shard's newest replica, or None if none loads."""
     from quorate.node.main import read_stored_objects
     from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME
     from quorate.storage.disk.posix import PosixDisk
 
-    newest_revision, newest = -1, None
+    newest: dict[int, tuple[int, Iterator[tuple[ObjectName, bytes]]]] | None = None
     for identity_file in [*data.glob(IDENTITY_FILE_NAME), *sorted(data.glob(f"node-*/data/{IDENTITY_FILE_NAME}"))]:
         try:
             with closing(PosixDisk(identity_file.parent)) as disk:
-                revision, objects = read_stored_objects(disk)
+                replicas = read_stored_objects(disk)
         except Exception as error:  # the node itself reports and repairs whatever is wrong with its directory
             click.echo(f"The objects in {identity_file.parent} could not be checked: {error}", err=True)
             continue
-        if revision > newest_revision:
-            newest_revision, newest = revision, objects
-    return newest
+        newest = newest or {}
+        for group, (revision, objects) in replicas.items():
+            if group not in newest or revision > newest[group][0]:
+                newest[group] = revision, objects
+    return None if newest is None else chain.from_iterable(objects for _, objects in newest.values())
 
 
 def format_next_steps(schema: Schema, configs: Sequence[NodeConfig], leader_pid: int | None, data: Path) -> str:

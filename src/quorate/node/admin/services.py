@@ -29,7 +29,7 @@ from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.config.security import is_loopback
 from quorate.node.group_manager import GroupManager
 from quorate.node.replication.group import ReplicatedGroup
-from quorate.node.replication.messages import ServiceQuery, ServiceReport
+from quorate.node.replication.messages import LedShard, ServiceQuery, ServiceReport
 from quorate.runtime.format_version import DIRECTORY_FORMAT
 from quorate.services.membership.commands import CreateGroup, DropGroup
 from quorate.services.membership.directory import GroupRecord
@@ -92,7 +92,7 @@ class ServiceOperations:
     # --- requests ----------------------------------------------------------------------------
 
     async def _list(self, body: Body) -> Response:
-        reports = await self._query_members("", REPORT_TIMEOUT_S)
+        reports = await self.collect_reports()
         directory = self._node.members.directory
         # Until the directory exists, the services are those with which the cluster was formed.
         founding = [GroupRecord(g.group_id, g.service_name, g.protocol.name) for g in self._node.groups()]
@@ -209,7 +209,7 @@ class ServiceOperations:
     async def find_missing_replicas(self) -> dict[str, list[NodeId]]:
         """See `AdministeredNode`."""
         missing: dict[str, list[NodeId]] = {}
-        for node, report in (await self._query_members("", REPORT_TIMEOUT_S)).items():
+        for node, report in (await self.collect_reports()).items():
             for name in sorted(report.problems.keys() - report.groups.keys()) if report is not None else ():
                 if self._node.members.directory.groups_of(name):  # Otherwise the node is deleting its replica.
                     missing.setdefault(name, []).append(node)
@@ -227,7 +227,7 @@ class ServiceOperations:
 
     async def _transfer_to_serving_voters(self, groups: list[ReplicatedGroup]) -> None:
         """Transfer each group to a voter that serves it. If there is none, a new leader would not help."""
-        reports = await self._query_members("", REPORT_TIMEOUT_S)
+        reports = await self.collect_reports()
         for group in groups:
             for voter in group.replica.configuration().voters:
                 if (report := reports.get(voter)) is not None and group.group_id in report.serving:
@@ -236,6 +236,10 @@ class ServiceOperations:
                         break
 
     # --- queries between members -------------------------------------------------------------
+
+    async def collect_reports(self) -> dict[NodeId, ServiceReport | None]:
+        """Ask all members what they run. A member that does not respond soon has the report None."""
+        return await self._query_members("", REPORT_TIMEOUT_S)
 
     async def _query_members(self, check: str, timeout_s: float) -> dict[NodeId, ServiceReport | None]:
         """Return the report of each member, or None for a member that cannot be asked or does not respond in time."""
@@ -281,6 +285,11 @@ class ServiceOperations:
             | {router.service_name: router.group_id for router in routers},
             [*dict.fromkeys([*serving, *(router.group_id for router in routers if router.is_open)])],
             self._group_manager.problems() | ({query.check: problem} if problem else {}),
+            tuple(
+                LedShard(group.group_id, group.leadership.term, group.store.stats() | group.frontend.stats())
+                for group in node.groups()
+                if group.shard is not None and group.is_ready_leader()
+            ),
         )
 
     def _send(self, peer: NodeId, message: ServiceQuery | ServiceReport) -> None:

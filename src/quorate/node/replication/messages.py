@@ -213,6 +213,14 @@ class ServiceQuery(Message, frozen=True, array_like=True, tag="ServiceQuery", gc
     """The name of a service that the operator is about to enable, or empty."""
 
 
+class LedShard(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A shard that the sender of a `ServiceReport` leads, with the counters of its store and frontend."""
+
+    group: int
+    term: int
+    stats: dict[str, int]
+
+
 class ServiceReport(Message, frozen=True, array_like=True, tag="ServiceReport", gc=False):
     """A member's response to a `ServiceQuery`."""
 
@@ -225,6 +233,8 @@ class ServiceReport(Message, frozen=True, array_like=True, tag="ServiceReport", 
     """The groups that have a leader and accept clients on the member."""
     problems: dict[str, str]
     """The reason for each enabled service that the member cannot serve, and for the one in `check` if it could not."""
+    led_shards: tuple[LedShard, ...] = ()
+    """Empty if the sender's release has no sharding."""
 
 
 NodeMessage: TypeAlias = (

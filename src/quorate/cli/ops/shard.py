@@ -1,0 +1,411 @@
+"""`quorate shard`: lists the shards of the objects service, changes their number, and moves their replicas."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import NamedTuple, TypeAlias
+
+import click
+import msgspec
+
+from quorate.cli.common.admin_client import (
+    AdminRequestError,
+    Endpoints,
+    ShardList,
+    ShardStatus,
+    UnknownRouteError,
+    fetch_shards,
+)
+from quorate.cli.common.cluster_status import admin_addresses
+from quorate.cli.common.endpoints import endpoint_option, find_node, format_command, timeout_option
+from quorate.cli.common.errors import CommandError, CommandInterruptedError
+from quorate.cli.common.progress import ProgressDisplay
+from quorate.cli.common.tables import format_bytes, render_table
+from quorate.cli.ops.member_change import check_change_response, submit_change
+from quorate.services.common.shard_map import MAX_SHARDS
+
+DEFAULT_TIMEOUT_S = 3600.0
+LIST_TIMEOUT_S = 5.0
+POLL_INTERVAL_S = 0.2
+LOAD_SAMPLE_S = 0.5
+"""The load of a shard is measured over this time."""
+
+EPILOG = """\b
+Examples:
+  quorate shard list
+  quorate shard reshard --shards 32       change the number of shards while clients keep running
+  quorate shard move 3 --from 1 --to 5    move one replica of shard 3
+  quorate shard rebalance --dry-run       show the moves that would even out the nodes
+
+\b
+Exit codes:
+  0   the change has finished, or has started with --no-wait
+  1   the change was rejected, or it has started but did not finish in time
+  2   invalid arguments
+  3   outcome unknown: check `quorate shard list`
+  130 interrupted by Ctrl-C; a change that has started continues
+
+See docs/operations/sharding.md.
+"""
+
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+
+
+def wait_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options of a command that waits for data to move, which receives them as `no_wait` and `timeout_s`."""
+    no_wait = click.option("--no-wait", is_flag=True, help="Return once the change has started.")
+    return no_wait(timeout_option(DEFAULT_TIMEOUT_S, "Time to wait for the change to finish.")(command))
+
+
+class Remaining(NamedTuple):
+    """The part of a change that has not finished, for the progress display."""
+
+    text: str
+    done: int = 0
+    total: int | None = None
+
+
+ProgressCheck: TypeAlias = Callable[[ShardList], Remaining | None]
+"""Returns what a change is waiting for, or None once it has finished."""
+
+
+class ShardAdmin:
+    """Requests changes to the shards and follows them, through whichever member responds."""
+
+    def __init__(self, endpoints: Endpoints) -> None:
+        self._endpoints = endpoints
+        self._addresses = [*endpoints.addresses]
+        self._list_command = format_command("shard list", endpoints)
+
+    async def connect(self) -> ShardList:
+        """Find the members and return the current listing. Raises `CommandError`."""
+        address, status = await find_node(self._endpoints)
+        others = [other for other in admin_addresses(status).values() if other is not None]
+        self._addresses = [*dict.fromkeys([address, *self._addresses, *others])]
+        return await self.fetch()
+
+    async def fetch(self) -> ShardList:
+        """Return the listing of the first member that has one, and prefer that member next time.
+
+        Raises:
+            CommandError: No member responded with a listing.
+        """
+        problems = []
+        for address in [*self._addresses]:
+            try:
+                listing = await fetch_shards(address, self._endpoints.credentials, LIST_TIMEOUT_S)
+            except UnknownRouteError:
+                problems.append(f"{address} runs a release without sharding. Upgrade every member first")
+            except AdminRequestError as error:
+                problems.append(f"{address}: {error}")
+            else:
+                self._addresses.sort(key=lambda other: other != address)
+                return listing
+        raise CommandError(f"cannot list the shards: {problems[0]}.")
+
+    async def request(self, change: str, body: Mapping[str, object]) -> None:
+        """Start a change. Raises `CommandError` if it is rejected, or if its outcome is unknown."""
+        address, credentials = self._addresses[0], self._endpoints.credentials
+        response = await submit_change(address, credentials, f"/shards/{change}", body, self._list_command)
+        check_change_response(
+            response, dry_run=bool(body.get("dry_run")), force=False, status_command=self._list_command
+        )
+
+    async def wait(self, check: ProgressCheck, timeout_s: float) -> ShardList:
+        """Show the progress of a change until it has finished. Raises `CommandError` on timeout."""
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + timeout_s
+        with ProgressDisplay(sys.stderr) as progress:
+            while True:
+                try:
+                    listing = await self.fetch()
+                except CommandError as error:
+                    remaining = Remaining(error.message.rstrip("."))
+                else:
+                    if (unfinished := check(listing)) is None:
+                        return listing
+                    remaining = unfinished._replace(text="; ".join([unfinished.text, *_obstacles(listing)]))
+                if loop.time() >= deadline_s:
+                    raise CommandError(
+                        f"the change has not finished after {timeout_s:g} s: {remaining.text}. It continues in the "
+                        f"background. Follow it with `{self._list_command}`."
+                    )
+                progress.update(remaining.text.__str__, remaining.done, remaining.total)
+                await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def start_reshard(self, listing: ShardList, shard_count: int, replica_count: int | None = None) -> None:
+        """Start a reshard, unless `listing` shows that the same one is running or has finished."""
+        is_same = shard_count == listing.final_shard_count() and replica_count in (None, listing.replica_count)
+        if not is_same:
+            await self.request("reshard", {"shards": shard_count, "replicas": replica_count})
+        elif listing.reshard is not None:
+            click.echo(f"a reshard to {_count(shard_count, 'shard')} is already in progress")
+
+
+def reshard_progress(listing: ShardList) -> Remaining | None:
+    """Return what a reshard is waiting for, or None once all slots and replicas are in place and have leaders."""
+    if (reshard := listing.reshard) is not None:
+        text = f"moving slots: {reshard.moved_slots} of {reshard.total_slots}"
+        return Remaining(text, reshard.moved_slots, reshard.total_slots)
+    if any(shard.leader is None for shard in listing.shards):
+        return Remaining("waiting for leaders")
+    return _replica_progress(listing)
+
+
+def _replica_progress(listing: ShardList) -> Remaining | None:
+    replica_count = min(
+        listing.replica_count, sum(node.is_reachable and not node.is_draining for node in listing.nodes)
+    )
+    changing = [
+        shard
+        for shard in listing.shards
+        if shard.adding or shard.removing or not replica_count <= len(shard.replicas) <= listing.replica_count
+    ]
+    if not changing:
+        return None
+    text = f"moving replicas of {_name_shards(changing)}"
+    return Remaining(text, len(listing.shards) - len(changing), len(listing.shards))
+
+
+def _obstacles(listing: ShardList) -> list[str]:
+    """Describe the failures that can keep a change from finishing."""
+    obstacles = [f"node {node.node} does not respond" for node in listing.nodes if not node.is_reachable]
+    if leaderless := [shard for shard in listing.shards if shard.leader is None]:
+        obstacles.append(f"no leader for {_name_shards(leaderless)}")
+    return obstacles
+
+
+def _name_shards(shards: Sequence[ShardStatus]) -> str:
+    return f"shard{'s' * (len(shards) > 1)} {', '.join(str(shard.shard) for shard in shards)}"
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'s' * (number != 1)}"
+
+
+def _run_change(
+    endpoints: Endpoints,
+    start: Callable[[ShardAdmin, ShardList], Awaitable[None]],
+    check: ProgressCheck,
+    describe: Callable[[ShardList], str],
+    timeout_s: float | None,
+) -> None:
+    """Await `start`, wait for the change unless `timeout_s` is None, and print the result."""
+    list_command = format_command("shard list", endpoints)
+
+    async def run() -> str:
+        admin = ShardAdmin(endpoints)
+        listing = await admin.connect()
+        try:
+            await start(admin, listing)
+            if timeout_s is None:
+                return f"started; follow it with `{list_command}`"
+            return describe(await admin.wait(check, timeout_s))
+        except asyncio.CancelledError:
+            # `asyncio.run` cancels this task on Ctrl-C.
+            raise CommandInterruptedError(
+                f"interrupted: a change that has started continues in the background. Check `{list_command}`."
+            ) from None
+
+    click.echo(asyncio.run(run()))
+
+
+@click.group(epilog=EPILOG)
+def shard() -> None:
+    """List the shards of replicated objects, reshard, and move replicas."""
+
+
+@shard.command("list", epilog="\b\nExamples:\n  quorate shard list\n  quorate shard list --json")
+@endpoint_option
+@json_option
+def list_shards(endpoints: Endpoints, as_json: bool) -> None:
+    """Show the slots, replicas, leader, size and load of each shard.
+
+    In the replicas column, +N is a node that is receiving a replica, and -N is one that is giving it up.
+    """
+
+    async def sample() -> tuple[ShardList, dict[int, int]]:
+        loop, admin = asyncio.get_running_loop(), ShardAdmin(endpoints)
+        first, started_s = await admin.connect(), loop.time()
+        await asyncio.sleep(LOAD_SAMPLE_S)
+        second = await admin.fetch()
+        return second, _calls_per_second(first, second, loop.time() - started_s)
+
+    listing, load = asyncio.run(sample())
+    if as_json:
+        document = msgspec.to_builtins(listing)
+        for entry in document["shards"]:
+            entry["calls_per_s"] = load.get(entry["shard"])
+        click.echo(json.dumps(document, indent=2))
+        return
+    click.echo(f"{_shard_table(listing, load)}\n\n{_node_table(listing)}")
+    notes = [f"leaders are kept in the zone {listing.leader_zone}"] if listing.leader_zone else []
+    if (reshard := listing.reshard) is not None:
+        target = _count(reshard.shard_count, "shard")
+        notes.append(f"resharding to {target}: {reshard.moved_slots} of {reshard.total_slots} slots have moved")
+    if notes := notes + _obstacles(listing):
+        click.echo("\n" + "\n".join(notes))
+
+
+def _calls_per_second(first: ShardList, second: ShardList, interval_s: float) -> dict[int, int]:
+    """Return the load of each shard that had the same leader in both listings."""
+    before = {(shard.shard, shard.leader): shard.stats.get("calls", 0) for shard in first.shards}
+    return {
+        shard.shard: round(max(shard.stats.get("calls", 0) - before[shard.shard, shard.leader], 0) / interval_s)
+        for shard in second.shards
+        if shard.leader is not None and (shard.shard, shard.leader) in before
+    }
+
+
+def _shard_table(listing: ShardList, load: Mapping[int, int]) -> str:
+    def row(shard: ShardStatus) -> list[str]:
+        replicas = [f"+{node}" if node in shard.adding else str(node) for node in shard.replicas]
+        replicas += [f"-{node}" for node in shard.removing]
+        size = ["-", "-"]
+        if shard.leader is not None:
+            size = [f"{shard.stats.get('objects', 0):,}", format_bytes(shard.stats.get("size_bytes", 0))]
+        leader = "none" if shard.leader is None else str(shard.leader)
+        calls = f"{load[shard.shard]:,}/s" if shard.shard in load else "-"
+        return [str(shard.shard), str(shard.slot_count), ",".join(replicas), leader, *size, calls]
+
+    headers = ["shard", "slots", "replicas", "leader", "objects", "size", "load"]
+    right_aligned = frozenset({"slots", "objects", "size", "load"})
+    return render_table(headers, [*map(row, listing.shards)], right_aligned=right_aligned)
+
+
+def _node_table(listing: ShardList) -> str:
+    rows = [
+        [
+            str(node.node),
+            node.host or "-",
+            node.zone or "-",
+            str(node.replica_count),
+            str(sum(shard.leader == node.node for shard in listing.shards)),
+            ("up" if node.is_reachable else "unreachable") + ", drained" * node.is_draining,
+        ]
+        for node in listing.nodes
+    ]
+    headers = ["node", "host", "zone", "replicas", "leaders", "state"]
+    return render_table(headers, rows, right_aligned=frozenset({"replicas", "leaders"}))
+
+
+@shard.command(
+    epilog="\b\nExamples:\n  quorate shard reshard --shards 32\n  quorate shard reshard --shards 32 --replicas 5"
+)
+@click.option("--shards", type=click.IntRange(1, MAX_SHARDS), required=True, metavar="N", help="New number of shards.")
+@click.option(
+    "--replicas",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="Number of replicas of each shard.  [default: the current number, which is 3 at first]",
+)
+@wait_options
+@endpoint_option
+def reshard(shards: int, replicas: int | None, no_wait: bool, timeout_s: float, endpoints: Endpoints) -> None:
+    """Change the number of shards while clients keep running.
+
+    The cluster does the work, and continues after a restart. Run the same command again to follow it.
+    """
+    _run_change(
+        endpoints,
+        lambda admin, listing: admin.start_reshard(listing, shards, replicas),
+        reshard_progress,
+        lambda listing: f"the cluster has {_count(len(listing.shards), 'shard')}",
+        None if no_wait else timeout_s,
+    )
+
+
+@shard.command(epilog="\b\nExample:\n  quorate shard move 3 --from 1 --to 5")
+@click.argument("number", metavar="SHARD", type=click.IntRange(min=0))
+@click.option("--from", "source", type=int, required=True, metavar="NODE", help="Node that gives up its replica.")
+@click.option("--to", "target", type=int, required=True, metavar="NODE", help="Node that receives the replica.")
+@wait_options
+@endpoint_option
+def move(number: int, source: int, target: int, no_wait: bool, timeout_s: float, endpoints: Endpoints) -> None:
+    """Move one replica of a shard to another node.
+
+    The new replica catches up before the old one is deleted. It stays there until `quorate shard rebalance`.
+    """
+
+    def check(listing: ShardList) -> Remaining | None:
+        moved = next((shard for shard in listing.shards if shard.shard == number), None)
+        if moved is None or target not in moved.replicas:
+            raise CommandError(f"the move was abandoned, because node {target} failed or another change replaced it.")
+        return Remaining(f"copying shard {number} to node {target}") if moved.adding or moved.removing else None
+
+    _run_change(
+        endpoints,
+        lambda admin, _: admin.request("move", {"shard": number, "source": source, "target": target}),
+        check,
+        lambda _: f"shard {number} has moved from node {source} to node {target}",
+        None if no_wait else timeout_s,
+    )
+
+
+@shard.command(epilog="\b\nExamples:\n  quorate shard rebalance --dry-run\n  quorate shard rebalance")
+@click.option("--dry-run", is_flag=True, help="Show the moves without making them.")
+@wait_options
+@endpoint_option
+def rebalance(dry_run: bool, no_wait: bool, timeout_s: float, endpoints: Endpoints) -> None:
+    """Move replicas until the nodes hold equal numbers of them."""
+
+    async def show_plan() -> None:
+        admin = ShardAdmin(endpoints)
+        await admin.connect()
+        await admin.request("rebalance", {"dry_run": True})
+
+    def check(listing: ShardList) -> Remaining | None:
+        waiting = any(node.is_reachable and not node.is_draining and not node.is_balanced for node in listing.nodes)
+        return _replica_progress(listing) or (Remaining("planning the next moves") if waiting else None)
+
+    if dry_run:
+        asyncio.run(show_plan())
+        return
+    timeout = None if no_wait else timeout_s
+    _run_change(endpoints, lambda admin, _: admin.request("rebalance", {}), check, _node_table, timeout)
+
+
+@shard.command(epilog="\b\nExamples:\n  quorate shard drain 4\n  quorate shard drain 4 --cancel")
+@click.argument("node", metavar="NODE", type=click.IntRange(min=0))
+@click.option("--cancel", is_flag=True, help="Give a drained node its share of the replicas again.")
+@wait_options
+@endpoint_option
+def drain(node: int, cancel: bool, no_wait: bool, timeout_s: float, endpoints: Endpoints) -> None:
+    """Move all replicas off a node, which stays a member.
+
+    `quorate member remove` does this by itself.
+    """
+
+    def check(listing: ShardList) -> Remaining | None:
+        left = sum(member.replica_count for member in listing.nodes if member.node == node)
+        return Remaining(f"node {node} still holds {_count(left, 'replica')}") if left and not cancel else None
+
+    _run_change(
+        endpoints,
+        lambda admin, _: admin.request("drain", {"node": node, "cancel": cancel}),
+        check,
+        lambda _: f"node {node} {'receives replicas again' if cancel else 'holds no replicas'}",
+        None if no_wait else timeout_s,
+    )
+
+
+@shard.command(
+    "leader-zone", epilog="\b\nExamples:\n  quorate shard leader-zone eu-1\n  quorate shard leader-zone --none"
+)
+@click.argument("zone", metavar="[ZONE]", default="")
+@click.option("--none", "is_cleared", is_flag=True, help="Spread the leaders over all zones again.")
+@endpoint_option
+def leader_zone(zone: str, is_cleared: bool, endpoints: Endpoints) -> None:
+    """Keep the leaders of all shards in one zone, while it is available."""
+    if bool(zone) == is_cleared:
+        raise click.UsageError("pass either a zone or --none")
+    _run_change(
+        endpoints,
+        lambda admin, _: admin.request("leader-zone", {"zone": zone}),
+        lambda _: None,
+        lambda _: f"leaders are moving to the zone {zone}" if zone else "leaders are spreading over all nodes",
+        LIST_TIMEOUT_S,
+    )

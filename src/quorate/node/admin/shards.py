@@ -1,0 +1,138 @@
+"""Handlers for the admin API's routes that list shards, reshard the objects service and move replicas.
+
+    GET  /shards
+    POST /shards/reshard       {"shards": 32, "replicas": 3 | null}
+    POST /shards/move          {"shard": 3, "source": 1, "target": 5}
+    POST /shards/rebalance     {"dry_run": false}
+    POST /shards/drain         {"node": 4, "cancel": false}
+    POST /shards/leader-zone   {"zone": "eu-1" | ""}
+
+A change is acknowledged once the cluster group has committed it. The data moves afterwards, as `GET /shards` shows. No
+node holds all shards, so that listing asks each member about the shards that it leads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from http import HTTPStatus
+from typing import Any
+
+import msgspec
+
+from quorate.consensus.api.replica import NodeId
+from quorate.net.http1.messages import Response, json_response
+from quorate.node.admin.api import AdministeredNode
+from quorate.node.admin.operations import parse_body
+from quorate.node.admin.server import Body, Handler, Route
+from quorate.node.replication.messages import ServiceReport
+from quorate.node.sharding.description import describe_placement
+from quorate.node.sharding.operations import SHARDED_SERVICE, ShardOperations
+from quorate.services.api import ClusterChangeError, ClusterErrorCode
+from quorate.services.membership.placement import ReplicaMove
+
+
+class _ReshardRequest(msgspec.Struct, forbid_unknown_fields=True):
+    shards: int
+    replicas: int | None = None
+
+
+class _MoveRequest(msgspec.Struct, forbid_unknown_fields=True):
+    shard: int
+    source: int
+    target: int
+
+
+class _RebalanceRequest(msgspec.Struct, forbid_unknown_fields=True):
+    dry_run: bool = False
+
+
+class _DrainRequest(msgspec.Struct, forbid_unknown_fields=True):
+    node: int
+    cancel: bool = False
+
+
+class _LeaderZoneRequest(msgspec.Struct, forbid_unknown_fields=True):
+    zone: str
+
+
+class ShardRoutes:
+    """Serves the admin API's `/shards` routes."""
+
+    def __init__(
+        self,
+        node: AdministeredNode,
+        operations: ShardOperations,
+        collect_reports: Callable[[], Awaitable[Mapping[NodeId, ServiceReport | None]]],
+    ) -> None:
+        """`collect_reports` returns the report of each member, or None for a member that does not respond."""
+        self._node = node
+        self._operations = operations
+        self._collect_reports = collect_reports
+
+    def routes(self) -> dict[Route, Handler]:
+        return {
+            ("GET", "/shards"): self._list,
+            ("POST", "/shards/reshard"): self._reshard,
+            ("POST", "/shards/move"): self._move,
+            ("POST", "/shards/rebalance"): self._rebalance,
+            ("POST", "/shards/drain"): self._drain,
+            ("POST", "/shards/leader-zone"): self._set_leader_zone,
+        }
+
+    async def _list(self, body: Body) -> Response:
+        reports = await self._collect_reports()
+        store = self._node.members
+        router = next((router for router in self._node.routers() if router.service_name == SHARDED_SERVICE), None)
+        if router is None:
+            problem = f"this node does not serve {SHARDED_SERVICE}, the only service that has shards"
+            return json_response({"problem": problem}, HTTPStatus.CONFLICT)
+        if not store.version or (store.shard_map.version if store.shard_map else 0) < router.shard_map().version:
+            problem = "this node has just started, and the cluster group has not confirmed the placement yet"
+            return json_response({"problem": problem}, HTTPStatus.SERVICE_UNAVAILABLE)
+        listing: dict[str, Any] = msgspec.to_builtins(describe_placement(store, router.group_id))
+        # A deposed leader may not know it yet, so the highest term wins.
+        claims = [(node, led) for node, report in reports.items() if report is not None for led in report.led_shards]
+        leaders = {led.group: (node, led.stats) for node, led in sorted(claims, key=lambda claim: claim[1].term)}
+        for shard in listing["shards"]:
+            shard["leader"], shard["stats"] = leaders.get(shard["group"], (None, {}))
+        for member in listing["nodes"]:
+            member["is_reachable"] = reports.get(member["node"]) is not None
+        return json_response(listing)
+
+    def _reshard(self, body: Body) -> Awaitable[Response]:
+        request = parse_body(body, _ReshardRequest)
+        return _respond(self._operations.reshard(request.shards, request.replicas))
+
+    def _move(self, body: Body) -> Awaitable[Response]:
+        request = parse_body(body, _MoveRequest)
+        return _respond(self._operations.move(request.shard, request.source, request.target))
+
+    def _rebalance(self, body: Body) -> Awaitable[Response]:
+        dry_run = parse_body(body, _RebalanceRequest).dry_run
+        return _respond(self._operations.rebalance(dry_run), dry_run=dry_run)
+
+    def _drain(self, body: Body) -> Awaitable[Response]:
+        request = parse_body(body, _DrainRequest)
+        return _respond(self._operations.drain(request.node, cancel=request.cancel))
+
+    def _set_leader_zone(self, body: Body) -> Awaitable[Response]:
+        return _respond(self._operations.set_leader_zone(parse_body(body, _LeaderZoneRequest).zone))
+
+
+async def _respond(change: Awaitable[list[ReplicaMove] | None], *, dry_run: bool = False) -> Response:
+    """Run a change, which may return the moves that it causes, and describe its outcome."""
+    try:
+        moves = await change
+    except ClusterChangeError as error:
+        status = HTTPStatus.SERVICE_UNAVAILABLE if error.code is ClusterErrorCode.UNKNOWN else HTTPStatus.OK
+        return json_response({"done": False, "changed": False, "lines": [], "problem": str(error)}, status)
+    lines = ["the replicas are balanced"] if moves == [] else [*map(_describe_move, moves or ())]
+    return json_response({"done": not dry_run, "changed": moves != [] and not dry_run, "lines": lines, "problem": None})
+
+
+def _describe_move(move: ReplicaMove) -> str:
+    if move.source is None:
+        return f"shard {move.shard}: add a replica on node {move.target}"
+    if move.target is None:
+        return f"shard {move.shard}: remove the replica on node {move.source}"
+    return f"shard {move.shard}: move the replica on node {move.source} to node {move.target}"
