@@ -266,7 +266,7 @@ def _find_unreadable_classes(file: Path, data: Path, type_names: Collection[str]
 
 
 def _newest_objects(data: Path) -> Iterator[tuple[ObjectName, bytes]] | None:
-    """Return the objects in a node's or a cluster's directory, from each shard's newest replica, or None if none loads."""
+    """Return the objects of each shard's newest replica in a node's or cluster's directory, or None if none loads."""
     from quorate.node.main import read_stored_objects
     from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME
     from quorate.storage.disk.posix import PosixDisk
