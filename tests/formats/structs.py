@@ -245,8 +245,14 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     replication_messages.Sleep(term=1, index=2),
     replication_messages.WakeUp(),
     replication_messages.ServiceQuery(query_id=1, check="s2"),
+    replication_messages.LedShard(group=1, term=2, stats={"s3": 4}),
     replication_messages.ServiceReport(
-        query_id=1, addresses={"s2": "s3"}, groups={"s4": 5}, serving=[6], problems={"s7": "s8"}, led_shards=(replication_messages.LedShard(group=9, term=10, stats={"s11": 12}),)
+        query_id=1,
+        addresses={"s2": "s3"},
+        groups={"s4": 5},
+        serving=[6],
+        problems={"s7": "s8"},
+        led_shards=(replication_messages.LedShard(group=9, term=10, stats={"s11": 12}),),
     ),
     replication_messages.ReplicaEnvelope(sender_replica=1, recipient_replica=2, content=b"b3"),
     event_log.LoadSample(at_ms=1, requests={"s2": 3}, syncs=4, sync_s=5.5),
