@@ -232,7 +232,7 @@ def measure_nodes(options: argparse.Namespace, results: dict[str, Any]) -> bool:
                 flush=True,
             )
     print(f"targets for 9 nodes: CPU {TARGET_CPU_RATIO:g}x, memory at most {MAX_MEMORY_RATIO:g}x")
-    return cpu_ratio <= TARGET_CPU_RATIO and memory_ratio <= MAX_MEMORY_RATIO
+    return bool(cpu_ratio <= TARGET_CPU_RATIO and memory_ratio <= MAX_MEMORY_RATIO)
 
 
 PARTS = {"throughput": measure_throughput, "latency": measure_latency, "nodes": measure_nodes}

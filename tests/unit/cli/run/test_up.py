@@ -414,5 +414,5 @@ def test_lost_leader_is_not_reported_during_shutdown(
     if stopping:
         supervisor.stop()
     with pytest.raises(EOFError):
-        asyncio.run(local_cluster._monitor_cluster(tmp_path, Mock(), [Mock()], supervisor, Mock()))
+        asyncio.run(local_cluster._monitor_cluster(tmp_path, Mock(), [Mock()], supervisor, Mock(), None))
     assert ("no leader" in capsys.readouterr().out) == (not stopping)
