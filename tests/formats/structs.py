@@ -31,7 +31,7 @@ from quorate.services.etcd.store import snapshot as etcd_snapshot
 from quorate.services.membership import commands as cluster_commands
 from quorate.services.membership import directory, sharding
 from quorate.services.membership import store as cluster_store
-from quorate.services.objects.execution.result import ObjectReadOptions
+from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
 from quorate.services.objects.routing import messages as routing_messages
 from quorate.services.objects.store import commands as objects_commands
 from quorate.services.objects.store import snapshot as objects_snapshot
@@ -619,6 +619,16 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     routing_messages.CommandOutcome(result=1, rejection=RejectReason.DISK_FULL, index=2, version=3),
     routing_messages.ShardRequest(call_id=1, shard=2, body=routing_messages.SubmitCommand(b"b3")),
     routing_messages.ShardResponse(call_id=1, body=None, was_refused=True),
+    routing_messages.ReadCall(
+        target=objects_messages.ObjectName(type_name="s1", key="s2"),
+        call=objects_messages.Call(method="s3", arguments=b"b4"),
+        options=ObjectReadOptions(),
+        timeout_ms=5,
+    ),
+    routing_messages.ReadOutcome(result=None),
+    routing_messages.ScanKeys(start=b"b1", end=b"b2", limit=3, options=ObjectReadOptions()),
+    routing_messages.ScannedKeys(sizes={b"b1": 2}, resume_key=b"b3", slots=((4, 5),), result=RequestResult()),
+    RequestResult(value=b"b1", level=ConsistencyLevel.BOUNDED, age_ms=2, revision=3),
     ObjectReadOptions(level=ConsistencyLevel.BOUNDED, max_age_ms=1),
     objects_snapshot.SnapshotHeader(
         format_version=1,

@@ -48,7 +48,7 @@ from quorate.node.security.authorizer import (
 from quorate.node.security.browser_sessions import SESSION_TTL_S
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.security.principal import ANONYMOUS
-from quorate.services.common.browse import DataBrowser, as_bytes
+from quorate.services.common.browse import DataBrowser, DataUnavailable, as_bytes
 from quorate.web import load_page
 
 Body = dict[str, Any] | None
@@ -203,7 +203,10 @@ class Console:
                 result = browser.sessions()
             case _:
                 raise BadRequestError(f"unknown view {view!r}: expected entries, item, locks or sessions")
-        response = Response(HTTPStatus.OK, "application/json", msgspec.json.encode(await result))
+        try:
+            response = Response(HTTPStatus.OK, "application/json", msgspec.json.encode(await result))
+        except DataUnavailable as error:
+            return json_response({"problem": str(error)}, HTTPStatus.SERVICE_UNAVAILABLE)
         if view != "item":  # items are large and rarely requested twice
             if len(self._cache) >= MAX_CACHED_VIEWS:
                 self._cache.clear()

@@ -4,11 +4,23 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
-from typing import Any
+from typing import Annotated, Any, Final
 
 import msgspec
 
 from quorate.objects.model.reflection import DICT_SUBCLASSES, ObjectType, RemoteFunction
+
+_RESPONSE_HEADERS: Final = {
+    "quorate-token": {
+        "description": "The session token, which includes that of the request. Send it unchanged with the next request",
+        "schema": {"type": "string"},
+    },
+    "quorate-shard": {
+        "description": "In a sharded cluster, where to send requests for this key: `SHARD; leader=NODE; map=VERSION`",
+        "schema": {"type": "string"},
+    },
+}
+_HEADER_REFERENCES: Final = {name: {"$ref": f"#/components/headers/{name}"} for name in _RESPONSE_HEADERS}
 
 
 class Problem(msgspec.Struct):
@@ -20,6 +32,9 @@ class Problem(msgspec.Struct):
     detail: str
     code: str
     error: str
+    shard: Annotated[int, msgspec.Meta(description="The shard that did not serve the request")] | msgspec.UnsetType = (
+        msgspec.UNSET
+    )
 
 
 class Listed(msgspec.Struct):
@@ -90,7 +105,7 @@ def build_openapi(
         "openapi": "3.1.0",
         "info": {"title": title, "version": "1"},
         "paths": paths,
-        "components": {"schemas": schemas.components},
+        "components": {"schemas": schemas.components, "headers": _RESPONSE_HEADERS},
     }
     return msgspec.json.encode(document)
 
@@ -159,7 +174,11 @@ def _operation(tag: str, summary: str, response_schema: dict[str, Any]) -> dict[
         "tags": [tag],
         "summary": summary,
         "responses": {
-            "200": {"description": "Done", "content": {"application/json": {"schema": response_schema}}},
+            "200": {
+                "description": "Done",
+                "headers": _HEADER_REFERENCES,
+                "content": {"application/json": {"schema": response_schema}},
+            },
             "default": {"description": "Nothing was changed, unless `code` is `unknown`", "content": problem},
         },
     }

@@ -127,6 +127,10 @@ class SessionOverview(msgspec.Struct):
     watches: list[WatchView]
 
 
+class DataUnavailable(Exception):
+    """Raised by a `DataBrowser` if part of the data is on other nodes and cannot be reached."""
+
+
 class DataBrowser(Protocol):
     """The interface through which the web console inspects a service's data, deletes keys and releases locks."""
 

@@ -1,17 +1,19 @@
-"""Lets the web console's data browser list, search, show and delete objects."""
+"""Lets the web console's data browser list, search, show and delete the objects of all shards."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
 from typing import Final, Protocol
 
 from quorate.objects.protocol.messages import Catalogue, ObjectName
+from quorate.objects.protocol.slots import key_slot
 from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.runtime.steps import STEP_ITEMS
 from quorate.services.api import ConsistencyLevel
 from quorate.services.common.browse import (
     MAX_VALUE_BYTES,
     PAGE_SIZE,
+    DataUnavailable,
     KeyDetails,
     ListingEntry,
     ListingPage,
@@ -20,11 +22,15 @@ from quorate.services.common.browse import (
     as_text,
 )
 from quorate.services.objects.execution.result import KeyPage, ObjectReadOptions, RequestResult
+from quorate.services.objects.routing.listing import ALL_SLOTS, KeyLister, ScanFailed
+from quorate.services.objects.routing.messages import ScanKeys, ScannedKeys
 from quorate.services.objects.store.commands import object_key
-from quorate.services.objects.store.table import Row
 
 LOCAL_READ: Final = ObjectReadOptions(ConsistencyLevel.EVENTUAL)
 SEARCH_BATCH_SIZE: Final = STEP_ITEMS // 2
+SCAN_TIMEOUT_S: Final = 5.0
+END_OF_KEYS: Final = b"\xff"
+"""Sorts after every row key, because those are UTF-8."""
 
 
 class ObjectAccess(Protocol):
@@ -34,10 +40,6 @@ class ObjectAccess(Protocol):
     def catalogue(self) -> Catalogue | None:
         """The classes and transactions of the user's code, or None until the code is loaded."""
         ...
-
-    def row(self, key: bytes) -> Row | None: ...
-
-    def keys(self, start: bytes, limit: int) -> Sequence[bytes]: ...
 
     async def list(self, type_name: str, after_key: str, limit: int, read_options: ObjectReadOptions) -> KeyPage: ...
 
@@ -51,7 +53,8 @@ class ObjectAccess(Protocol):
 class ObjectsBrowser:
     """The `DataBrowser` of the objects service, which presents each class as a directory of objects."""
 
-    def __init__(self, frontend: ObjectAccess, scheduler: Scheduler) -> None:
+    def __init__(self, frontend: ObjectAccess, lister: KeyLister, scheduler: Scheduler) -> None:
+        self._lister = lister
         self._scheduler = scheduler
         self._frontend = frontend
 
@@ -65,28 +68,39 @@ class ObjectsBrowser:
             )
         type_name = directory.decode("utf-8", "replace").rstrip("/")
         page = await self._frontend.list(type_name, start.decode("utf-8", "replace"), PAGE_SIZE, LOCAL_READ)
+        if page.result.problem is not None:
+            raise DataUnavailable(page.result.problem.message)
         entries = [ListingEntry(as_text(key.encode()), as_text(f"{type_name}/{key}".encode())) for key in page.keys]
-        return ListingPage(entries, entries[-1].name if page.has_more else "")
+        return ListingPage(entries, entries[-1].name if page.has_more and entries else "")
 
     async def _search(self, search: bytes) -> ListingPage:
         """Return the first page of objects, across all classes, whose paths contain `search`."""
         matches: list[ListingEntry] = []
-        start = b""
-        while len(matches) < PAGE_SIZE and (keys := self._frontend.keys(start, SEARCH_BATCH_SIZE)):
-            paths = [as_text(path) for key in keys if search in (path := key.replace(b"\0", b"/", 1))]
+        start: bytes | None = b""
+        while len(matches) < PAGE_SIZE and start is not None:
+            scanned = await self._scan(start, END_OF_KEYS, ALL_SLOTS)
+            paths = [as_text(path) for key in scanned.sizes if search in (path := key.replace(b"\0", b"/", 1))]
             matches += [ListingEntry(path, path) for path in paths]
-            start = keys[-1] + b"\0"
+            start = scanned.resume_key
             await self._scheduler.turn(Priority.BACKGROUND, self)
         return ListingPage(matches[:PAGE_SIZE])
 
+    async def _scan(self, start: bytes, end: bytes, slots: range) -> ScannedKeys:
+        deadline_s = asyncio.get_running_loop().time() + SCAN_TIMEOUT_S
+        try:
+            return await self._lister.scan(ScanKeys(start, end, SEARCH_BATCH_SIZE, LOCAL_READ), deadline_s, slots)
+        except ScanFailed as failure:
+            raise DataUnavailable(str(failure)) from failure
+
     async def item(self, path: bytes, with_value: bool) -> KeyDetails | None:
         target = _parse_path(path)
-        row = self._frontend.row(object_key(target))
-        if row is None:
+        key, slot = object_key(target), key_slot(target.key)
+        size_bytes = (await self._scan(key, key + b"\0", range(slot, slot + 1))).sizes.get(key)
+        if size_bytes is None:
             return None
         result = await self._frontend.call(target, "", b"{}", read_options=LOCAL_READ)
         value = as_text(result.value[:MAX_VALUE_BYTES]) if with_value and result.problem is None else None
-        return KeyDetails(as_text(path), len(row[1]), value, {"revision": row[0]})
+        return KeyDetails(as_text(path), size_bytes, value, {"revision": result.revision})
 
     async def wait_queues(self) -> list[WaitQueueView]:
         return []

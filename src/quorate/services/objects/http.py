@@ -7,6 +7,7 @@
     DELETE /stock/apples          delete an object
     GET    /openapi.json          the OpenAPI description
     GET    /-/nodes               the URLs of all nodes
+    GET    /-/shards              the slot map and the known leaders, for clients that route directly
     GET    /                      an interactive page for trying the API
 
 A POST must have `content-type: application/json`. The other request headers are optional:
@@ -15,36 +16,55 @@ A POST must have `content-type: application/json`. The other request headers are
     quorate-consistency: bounded; max-age=0.5     for a GET: strong, bounded, session or eventual
     quorate-token: 17                             the session token from the client's last response
     quorate-timeout: 2.5                          the timeout in seconds
-    quorate-require-leader: true                  fail immediately, instead of waiting, if this node has no leader
+    quorate-require-leader: true                  fail immediately, instead of waiting, if the shard has no leader
     authorization: Bearer TOKEN                   required if `objects.token_file` is set
 
 A successful response includes `quorate-token`, and `quorate-consistency` with the level that was achieved and the
-maximum staleness in seconds. The `etag` of an object is its revision.
+maximum staleness in seconds. The `etag` of an object is its revision. The token includes that of the request, so a
+client can simply send the last one that it has received.
+
+In a sharded service, a response for one object or transaction also says where to send the next such request:
+
+    quorate-shard: 5; leader=2; map=17            the shard, its leader if that is known, and the slot map's version
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import lru_cache, partial
 from http import HTTPStatus
 from types import MappingProxyType
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 from urllib.parse import parse_qsl, quote, unquote
 
 import msgspec
+from msgspec.structs import replace
 
+from quorate.consensus.api.replica import NodeId
 from quorate.net.http1.messages import DeferredResponse, HandlerResult, Request, Response, json_response
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
 from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken, parse_token
+from quorate.objects.protocol.slots import key_slot, primary_slot
 from quorate.security.principal import OBSERVER_DENIED_MESSAGE, AuthMethod, Principal
 from quorate.services.api import ConsistencyLevel, FrontendConfig
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.objects.audit import with_audit_log
-from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult, await_result, unavailable
+from quorate.services.objects.execution.result import (
+    KeyPage,
+    ObjectReadOptions,
+    RequestResult,
+    await_result,
+    no_quorum_reason,
+    shard_failure,
+    unavailable,
+)
+from quorate.services.objects.routing.listing import MAX_PAGE_SIZE
+from quorate.services.objects.routing.locator import ShardLocator
 from quorate.web import load_page
 
 _log = logging.getLogger(__name__)
@@ -53,11 +73,12 @@ DEFAULT_TIMEOUT_S: Final = 10.0
 KEEP_ALIVE_S: Final = 75.0
 DRAIN_TIMEOUT_S: Final = 1.0
 """How long in-flight requests may take to finish when the node stops."""
-MAX_PAGE_SIZE: Final = 1_000
 MAX_CONCURRENT_LISTS: Final = 2
 """This limit applies per consistency level, so that strong lists that wait for a leader do not block the others."""
 LIST_READ_BATCH_SIZE: Final = 50
 """The number of objects that a list reads in one event loop iteration, which takes about a millisecond."""
+LIST_TIME_FRACTION: Final = 0.95
+"""The fraction of a list's remaining time that each step may use, so that its error can name the shard."""
 
 STATUS_BY_CODE: Final[Mapping[str, HTTPStatus]] = MappingProxyType(
     {
@@ -96,9 +117,8 @@ class RequestExecutor(Protocol):
         """The classes and transactions of the user's code, or None until the code is loaded."""
         ...
 
-    def has_leader(self) -> bool:
-        """Return whether this node knows a leader."""
-        ...
+    @property
+    def locator(self) -> ShardLocator: ...
 
     def submit_call(
         self,
@@ -122,8 +142,8 @@ class RequestExecutor(Protocol):
     ) -> RequestResult: ...
 
     async def list(
-        self, type_name: str, after_key: str = "", limit: int = 100, read_options: ObjectReadOptions = ...
-    ) -> Any: ...
+        self, type_name: str, after_key: str, limit: int, read_options: ObjectReadOptions, timeout_s: float
+    ) -> KeyPage: ...
 
     async def delete(
         self, target: ObjectName, *, request_id: str = "", is_retry: bool = False, timeout_s: float = DEFAULT_TIMEOUT_S
@@ -139,9 +159,9 @@ class _RequestError(Exception):
 
 
 class _CallOptions:
-    """The request id, retry flag and timeout of a call, parsed from its HTTP headers."""
+    """The request id, retry flag, timeout and session token of a call, parsed from its HTTP headers."""
 
-    __slots__ = ("headers", "is_retry", "request_id", "timeout_s")
+    __slots__ = ("headers", "is_retry", "request_id", "timeout_s", "token")
 
     def __init__(self, request: Request) -> None:
         """Parse the headers. Raises `_RequestError` if one is invalid."""
@@ -149,6 +169,7 @@ class _CallOptions:
         self.request_id = _parse_request_id(request)
         self.is_retry = _is_retry(request)
         self.timeout_s = _parse_timeout_s(request)
+        self.token = _parse_token(request)
 
 
 class HttpListener:
@@ -162,6 +183,7 @@ class HttpListener:
         Without it, no token is needed.
         """
         self._executor = executor
+        self._locator = executor.locator
         self._authenticate = authenticate
         self._config = config
         self._is_loopback_only = config.host in LOOPBACK_HOSTS
@@ -202,15 +224,33 @@ class HttpListener:
     def port(self) -> int:
         return self._server.listener.port
 
-    def _node_urls(self) -> list[str]:
+    def _node_urls(self) -> dict[NodeId, str]:
         """Return the client URLs of the members that have published an address, or this node's URL if none has."""
         config = self._config
-        addresses = [member.client_address for member in config.cluster.members()] if config.cluster is not None else []
+        members = () if config.cluster is None else config.cluster.members()
         # Skip addresses with port 0. A node that was configured with it learns its port only when it binds.
-        bound_addresses = [address for address in addresses if address and not address.endswith(":0")]
+        addresses = {
+            member.node: member.client_address
+            for member in members
+            if member.client_address and not member.client_address.endswith(":0")
+        }
+        if not addresses:
+            host = f"[{config.host}]" if ":" in config.host else config.host
+            addresses = {self._locator.node_id: f"{host}:{self.port}"}
         scheme = "http" if config.credentials is None else "https"
-        host = f"[{config.host}]" if ":" in config.host else config.host
-        return [f"{scheme}://{address}" for address in bound_addresses or [f"{host}:{self.port}"]]
+        return {node: f"{scheme}://{address}" for node, address in addresses.items()}
+
+    def _describe_shards(self) -> Response:
+        shard_map = self._locator.map
+        leaders = {shard: self._locator.find_leader(shard) for shard in shard_map.groups}
+        return json_response(
+            {
+                "version": shard_map.version,
+                "slots": [[slots.start, slots.end, slots.shard] for slots in shard_map.ranges],
+                "leaders": {str(shard): node for shard, node in leaders.items() if node is not None},
+                "nodes": {str(node): url for node, url in self._node_urls().items()},
+            }
+        )
 
     def _handle_request(self, request: Request) -> HandlerResult:
         try:
@@ -266,9 +306,76 @@ class HttpListener:
 
     def _reject_if_leaderless(self, request: Request) -> Response | None:
         """Return a 503 response if the caller would rather try another node than wait here for a leader."""
-        if request.headers.get("quorate-require-leader") != "true" or self._executor.has_leader():
+        if request.headers.get("quorate-require-leader") != "true":
             return None
-        return _to_response(unavailable("this node has no leader"))
+        if not self._locator.is_sharded:
+            is_leaderless = self._locator.known_leader(FIRST_SHARD) is None
+            return _to_response(unavailable("this node has no leader")) if is_leaderless else None
+        for shard in self._shards_of(request):
+            if self._locator.is_leaderless(shard):
+                return _to_response(shard_failure(shard, no_quorum_reason(shard)))
+        return None
+
+    def _shards_of(self, request: Request) -> Iterable[ShardId]:
+        """Return the shards that a request is known to need."""
+        if request.path in self._pages or request.path == "/openapi.json" or request.path.startswith("/-"):
+            return ()
+        parts = _split_path(request.path)
+        if len(parts) == 1 and request.method != "POST":
+            return {slots.shard: None for slots in self._locator.map.ranges}
+        slot = self._slot_of(request, parts)
+        return () if slot is None else (self._locator.owner(slot),)
+
+    def _slot_of(self, request: Request, parts: list[str]) -> int | None:
+        """Return the slot of a request for an object or transaction.
+
+        Return None if the service is not sharded, or if the slot depends on an id that has not been generated yet.
+        """
+        if not self._locator.is_sharded:
+            return None
+        if len(parts) > 1:
+            return key_slot(parts[1])
+        request_id = _parse_request_id(request)
+        slot = primary_slot(request.body, request_id)
+        return slot if request_id or slot != key_slot("") else None
+
+    def _respond(self, result: RequestResult, token: SessionToken, slot: int | None) -> Response:
+        """Return the response for a result, given the request's session token and its `_slot_of`."""
+        if token is not NO_TOKEN:
+            result = replace(result, token=result.token.merge(token))
+        response = _to_response(result)
+        if slot is None:
+            return response
+        shard = self._locator.owner(slot)
+        node = self._locator.find_leader(shard)
+        leader = "" if node is None else f"; leader={node}"
+        header = "quorate-shard", f"{shard}{leader}; map={self._locator.map.version}"
+        return replace(response, headers=(*response.headers, header))
+
+    def _complete_response(
+        self, pending: DeferredResponse, token: SessionToken, slot: int | None, result: RequestResult
+    ) -> None:
+        """Complete a pending response.
+
+        An encoding error becomes a 500 response, because the caller has other work to finish.
+        """
+        try:
+            response = self._respond(result, token, slot)
+        except Exception as error:
+            _log.error("cannot build a response for %r", result, exc_info=error)
+            response = problem_response(
+                Problem("failed", type(error).__name__, "cannot build the response; see the node's log")
+            )
+        pending.resolve(response)
+
+    async def _await_response(
+        self, pending: Awaitable[RequestResult], token: SessionToken, slot: int | None
+    ) -> Response:
+        try:
+            result = await pending
+        except ValueError as error:
+            return _invalid_id_response(error)
+        return self._respond(result, token, slot)
 
     # --- requests ----------------------------------------------------------------------------
 
@@ -278,13 +385,17 @@ class HttpListener:
         if request.path == "/openapi.json":
             return Response(HTTPStatus.OK, "application/json", self._require_catalogue().openapi)
         if request.path == "/-/nodes":
-            return json_response({"nodes": self._node_urls()})
+            return json_response({"nodes": [*self._node_urls().values()]})
+        if request.path == "/-/shards":
+            return self._describe_shards()
         parts = _split_path(request.path)
         read_options = _parse_read_options(request)
         if len(parts) == 2:
             target = self._parse_target(parts)
             self._check_allowed(target.type_name, "read")
-            return self._submit_call(target, _READ_FIELDS, False, read_options, _parse_timeout_s(request))
+            return self._submit_call(
+                target, _READ_FIELDS, False, read_options, _parse_timeout_s(request), read_options.token
+            )
         if len(parts) == 1:
             self._parse_target([*parts, "-"])
             self._check_allowed(parts[0], "list")
@@ -300,7 +411,7 @@ class HttpListener:
                     "not_found", f"{parts[0]} has no public method {parts[2]}: only tasks can call private ones"
                 )
             call = Call(parts[2], request.body or b"{}", options.request_id)
-            return self._submit_call(target, call, options.is_retry, None, options.timeout_s)
+            return self._submit_call(target, call, options.is_retry, None, options.timeout_s, options.token)
         if len(parts) == 1:
             if parts[0] not in (available := self._require_catalogue().transactions):
                 raise _RequestError(
@@ -313,14 +424,22 @@ class HttpListener:
                 is_retry=options.is_retry,
                 timeout_s=options.timeout_s,
             )
-            return _await_response(pending)
+            return self._await_response(pending, options.token, self._slot_of(request, parts))
         raise _RequestError("not_found", f"POST {request.path}: expected /CLASS/KEY/METHOD or /TRANSACTION")
 
     def _submit_call(
-        self, target: ObjectName, call: Call, is_retry: bool, read_options: ObjectReadOptions | None, timeout_s: float
+        self,
+        target: ObjectName,
+        call: Call,
+        is_retry: bool,
+        read_options: ObjectReadOptions | None,
+        timeout_s: float,
+        token: SessionToken,
     ) -> DeferredResponse:
         pending = DeferredResponse()
-        on_result = partial(_complete_response, pending)
+        on_result = partial(
+            self._complete_response, pending, token, key_slot(target.key) if self._locator.is_sharded else None
+        )
         try:
             self._executor.submit_call(
                 target, call, on_result, is_retry=is_retry, read_options=read_options, timeout_s=timeout_s
@@ -335,11 +454,10 @@ class HttpListener:
             raise _RequestError("not_found", f"DELETE {request.path}: expected /CLASS/KEY")
         target, options = self._parse_target(parts), _CallOptions(request)
         self._check_allowed(target.type_name, "delete")
-        return _await_response(
-            self._executor.delete(
-                target, request_id=options.request_id, is_retry=options.is_retry, timeout_s=options.timeout_s
-            )
+        pending = self._executor.delete(
+            target, request_id=options.request_id, is_retry=options.is_retry, timeout_s=options.timeout_s
         )
+        return self._await_response(pending, options.token, self._slot_of(request, parts))
 
     async def _list(
         self, type_name: str, query: dict[str, str], read_options: ObjectReadOptions, timeout_s: float
@@ -349,37 +467,45 @@ class HttpListener:
             return problem_response(
                 Problem("invalid", "BadRequest", f"limit={limit}: must be from 1 to {MAX_PAGE_SIZE}")
             )
+        deadline_s = asyncio.get_running_loop().time() + timeout_s
         try:
-            async with asyncio.timeout(timeout_s), self._list_semaphores[read_options.level]:
-                return await self._build_page(type_name, query.get("after", ""), int(limit), read_options)
+            async with asyncio.timeout_at(deadline_s), self._list_semaphores[read_options.level]:
+                return await self._build_page(type_name, query.get("after", ""), int(limit), read_options, deadline_s)
         except TimeoutError:
             return _to_response(unavailable("the request timed out"))
 
-    async def _build_page(self, type_name: str, after: str, limit: int, read_options: ObjectReadOptions) -> Response:
-        page = await self._executor.list(type_name, after, limit, read_options)
-        # Read states that are at least as recent as the list of keys.
-        session = ObjectReadOptions(ConsistencyLevel.SESSION, token=page.result.token)
+    async def _build_page(
+        self, type_name: str, after: str, limit: int, read_options: ObjectReadOptions, deadline_s: float
+    ) -> Response:
+        page = await self._executor.list(type_name, after, limit, read_options, _step_timeout_s(deadline_s))
+        if page.result.problem is not None:
+            return _to_response(page.result)
+        token = page.result.token.merge(read_options.token)
+        if read_options.level is not ConsistencyLevel.EVENTUAL:
+            # Read states that are at least as recent as the list of keys.
+            read_options = ObjectReadOptions(ConsistencyLevel.SESSION, token=page.result.token)
         states: list[RequestResult] = []
         while len(states) < len(page.keys):
             batch = page.keys[len(states) : len(states) + LIST_READ_BATCH_SIZE]
-            states += await asyncio.gather(
-                *(await_result(partial(self._read_fields, ObjectName(type_name, key), session)) for key in batch)
+            read = partial(self._executor.submit_call, read_options=read_options, timeout_s=_step_timeout_s(deadline_s))
+            results = await asyncio.gather(
+                *(await_result(partial(read, ObjectName(type_name, key), _READ_FIELDS)) for key in batch)
             )
-        for state in states:
-            if state.problem is not None and state.problem.code != "not_found":
-                return _to_response(state)  # fail instead of returning an incomplete list
+            for state in results:
+                if state.problem is not None and state.problem.code != "not_found":
+                    return _to_response(state)  # fail instead of returning an incomplete list
+            for state_token in dict.fromkeys([state.token for state in results]):
+                token = token.merge(state_token)
+            states += results
         objects = [
             {"key": key, "revision": state.revision, "state": msgspec.Raw(state.value)}
             for key, state in zip(page.keys, states, strict=True)
             if state.revision  # skip objects that were deleted in the meantime
         ]
         next_path = f"/{type_name}?after={quote(page.keys[-1], safe='')}&limit={limit}" if page.has_more else None
-        return _ok_response(msgspec.json.encode({"objects": objects, "next": next_path}), page.result)
-
-    def _read_fields(
-        self, target: ObjectName, read_options: ObjectReadOptions, on_result: Callable[[RequestResult], None]
-    ) -> None:
-        self._executor.submit_call(target, _READ_FIELDS, on_result, read_options=read_options)
+        return _ok_response(
+            msgspec.json.encode({"objects": objects, "next": next_path}), replace(page.result, token=token)
+        )
 
     # --- catalogue lookups -----------------------------------------------------------------------------
 
@@ -412,6 +538,10 @@ class HttpListener:
                 "invalid", f"an object's key can be at most {MAX_KEY_BYTES} bytes long, not {size_bytes}"
             )
         return ObjectName(parts[0], parts[1])
+
+
+def _step_timeout_s(deadline_s: float) -> float:
+    return (deadline_s - asyncio.get_running_loop().time()) * LIST_TIME_FRACTION
 
 
 def _format_names(available: tuple[str, ...]) -> str:
@@ -486,28 +616,6 @@ def _parse_seconds(name: str, text: str, max_s: float) -> float:
     if not 0 <= value <= max_s:
         raise _RequestError("invalid", f"{name}: {text}: must be a number of seconds from 0 to {max_s:g}")
     return value
-
-
-def _complete_response(pending: DeferredResponse, result: RequestResult) -> None:
-    """Complete a pending response.
-
-    An encoding error becomes a 500 response, because the caller has other work to finish.
-    """
-    try:
-        response = _to_response(result)
-    except Exception as error:
-        _log.error("cannot build a response for %r", result, exc_info=error)
-        response = problem_response(
-            Problem("failed", type(error).__name__, "cannot build the response; see the node's log")
-        )
-    pending.resolve(response)
-
-
-async def _await_response(pending: Awaitable[RequestResult]) -> Response:
-    try:
-        return _to_response(await pending)
-    except ValueError as error:
-        return _invalid_id_response(error)
 
 
 def _invalid_id_response(error: ValueError) -> Response:

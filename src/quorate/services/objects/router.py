@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, Protocol
 
@@ -24,15 +24,21 @@ import msgspec
 from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.messages import Call, Catalogue, ObjectName
 from quorate.objects.protocol.worker_api import Worker
-from quorate.services.api import FrontendConfig, Group, ReadInfo, ReadOptions
+from quorate.services.api import FrontendConfig, Group
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.objects.browse import ObjectsBrowser
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.deletion import delete_object, deletion_call
-from quorate.services.objects.execution.read_only_calls import READ_RETRY_DELAY_S
-from quorate.services.objects.execution.result import KeyPage, ObjectReadOptions, RequestResult, await_result
+from quorate.services.objects.execution.result import (
+    STRONG_READ,
+    KeyPage,
+    ObjectReadOptions,
+    RequestResult,
+    await_result,
+)
 from quorate.services.objects.routing.leader_forwarder import MAX_ID_ATTEMPTS, LeaderForwarder
+from quorate.services.objects.routing.listing import KeyLister
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import (
     FindLeader,
@@ -43,19 +49,15 @@ from quorate.services.objects.routing.messages import (
     ShardRequest,
     SubmitCommand,
 )
+from quorate.services.objects.routing.reads import ReadRouter
 from quorate.services.objects.routing.shard_client import ShardClient, ShardGone
 from quorate.services.objects.shard import ShardContext, ShardFrontend
-from quorate.services.objects.store.commands import EnableOutbound, make_result_key, object_key, parse_object_key
+from quorate.services.objects.store.commands import EnableOutbound, make_result_key
 from quorate.services.objects.store.store import Store
-from quorate.services.objects.store.table import Row
 from quorate.services.objects.workers.client import WorkerClient
 from quorate.services.sharded import RouterHost
 
 DEFAULT_TIMEOUT_S: Final = 10.0
-STRONG_READ: Final = ObjectReadOptions()
-MAX_PAGE_SIZE: Final = 1_000
-MAX_PAGE_BYTES: Final = 4 << 20
-"""A page ends with the object that brings its states to this size."""
 
 
 class Listener(Protocol):
@@ -92,21 +94,19 @@ class ObjectsRouter:
             host, config, settings, self._worker, self.locator, self._forwarder, self.client, self._detach
         )
         self._tasks: Final = BackgroundTasks()
+        self._reads: Final = ReadRouter(host, self.locator, self.client, self._tasks)
+        self.lister: Final = KeyLister(self.locator, self.client)
         self._register_handlers()
         self.listener: Final = create_listener(self, config)
 
     def _register_handlers(self) -> None:
-        """Register the handler for each `routing.messages.RequestBody`."""
+        """Register the handlers for the requests that shards make of each other."""
         self.client.register(SubmitCommand, ShardFrontend.on_submit_command)
 
     @property
     def catalogue(self) -> Catalogue | None:
         """The classes and transactions of the user's code, or None until the code is loaded."""
         return self._worker.catalogue
-
-    def has_leader(self) -> bool:
-        """Return whether this node knows a leader."""
-        return self.locator.known_leader(FIRST_SHARD) is not None
 
     def _only_shard(self) -> ShardFrontend | None:
         """Return the local replica if the service is not sharded. Requests then start on it instead of on a leader."""
@@ -131,7 +131,7 @@ class ObjectsRouter:
             call: The method and arguments. If its request id is empty, one is generated.
             on_result: Receives the result exactly once. It must not raise.
             is_retry: Whether the client has sent this request before without learning the outcome.
-            read_options: If given, the call runs on this node at this consistency level. It is still forwarded to the
+            read_options: If given, the call runs on any replica at this consistency level. It is still forwarded to the
                 leader if it turns out to have effects.
             timeout_s: Seconds until the call fails.
 
@@ -149,9 +149,7 @@ class ObjectsRouter:
         start = partial(self._forwarder.submit, target, call, timeout_s, on_result, is_retry=is_retry)
         if read_options is not None and not is_checked:
             on_read = partial(_respond_or_forward, on_result, start)
-            start = partial(
-                self.shards[0].read_only_calls.submit, target, call, _local(read_options), timeout_s, on_read
-            )
+            start = partial(self._reads.submit, target, call, read_options, timeout_s, on_read)
         if shard is not None and is_blocked:
             self._tasks.spawn(_start_if_admitted(shard, call.request_id, timeout_s, start, on_result))
         else:
@@ -207,23 +205,15 @@ class ObjectsRouter:
         )
 
     async def list(
-        self, type_name: str, after_key: str = "", limit: int = 100, read_options: ObjectReadOptions = STRONG_READ
+        self,
+        type_name: str,
+        after_key: str = "",
+        limit: int = 100,
+        read_options: ObjectReadOptions = STRONG_READ,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
     ) -> KeyPage:
-        """Return a page of a class's keys after `after_key`. This waits until the consistency level can be met."""
-        read_info = await self._read_until_confirmed(_local(read_options))
-        start = object_key(ObjectName(type_name, after_key)) + (b"\0" if after_key else b"")
-        limit = min(max(limit, 1), MAX_PAGE_SIZE)
-        keys = self.shards[0].store.objects.keys(start, f"{type_name}\1".encode(), limit + 1)
-        object_keys: list[str] = []
-        budget_bytes = MAX_PAGE_BYTES
-        for key in keys[:limit]:
-            object_keys.append(parse_object_key(key).key)
-            budget_bytes -= len((self.shards[0].store.objects.get(key) or (0, b""))[1])
-            if budget_bytes <= 0:
-                break
-        # Use the current token, because the store may have advanced since the read was confirmed.
-        result = RequestResult(token=self.shards[0].session_token(), level=read_info.level, age_ms=read_info.age_ms)
-        return KeyPage(tuple(object_keys), result, len(keys) > len(object_keys))
+        """Return a page of a class's keys after `after_key`. If a shard cannot be read, its result has a problem."""
+        return await self.lister.list(type_name, after_key, limit, read_options, timeout_s)
 
     async def delete(
         self, target: ObjectName, *, request_id: str = "", is_retry: bool = False, timeout_s: float = DEFAULT_TIMEOUT_S
@@ -264,28 +254,6 @@ class ObjectsRouter:
             if not request_ids.correct_clock(shard.shard_id, result):
                 break
         return result
-
-    async def _read_until_confirmed(self, read_options: ReadOptions) -> ReadInfo:
-        read_info = await self._read(read_options)
-        while read_info is None:
-            await asyncio.sleep(READ_RETRY_DELAY_S)
-            read_info = await self._read(read_options)
-        return read_info
-
-    async def _read(self, read_options: ReadOptions) -> ReadInfo | None:
-        future: asyncio.Future[ReadInfo | None] = asyncio.get_running_loop().create_future()
-        self.shards[0].group.read(
-            read_options, lambda read_info: None if future.done() else future.set_result(read_info)
-        )
-        return await future
-
-    def row(self, key: bytes) -> Row | None:
-        """Return the revision and state of an object in this node's replica, or None."""
-        return self.shards[0].store.objects.get(key)
-
-    def keys(self, start: bytes, limit: int) -> Sequence[bytes]:
-        """Return up to `limit` row keys of the objects in this node's replica, beginning at `start`."""
-        return self.shards[0].store.objects.keys(start, None, limit)
 
     # --- services.sharded.Router -----------------------------------------------------------------------
 
@@ -357,7 +325,7 @@ class ObjectsRouter:
         return True
 
     def data_browser(self) -> ObjectsBrowser:
-        return ObjectsBrowser(self, self._context.config.scheduler)
+        return ObjectsBrowser(self, self.lister, self._context.config.scheduler)
 
     def is_idle(self) -> bool:
         return not (self._forwarder.pending_count() or self.client.pending_count() or self._worker.in_flight_count())
@@ -369,10 +337,6 @@ class ObjectsRouter:
             "running_requests": self._worker.in_flight_count(),
             "code_hash": 0 if catalogue is None else int(catalogue.digest[:8], 16),
         }
-
-
-def _local(options: ObjectReadOptions) -> ReadOptions:
-    return ReadOptions(options.level, options.max_age_ms, options.token.index_of(FIRST_SHARD))
 
 
 async def _start_if_admitted(

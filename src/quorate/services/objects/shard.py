@@ -21,6 +21,7 @@ from quorate.services.objects.execution.call_queues import CallQueues, QueuedCal
 from quorate.services.objects.execution.commits import COMMIT_FLOW, FutureWaiter, Waiter, submit_commit
 from quorate.services.objects.execution.deletion import delete_object, is_deletion
 from quorate.services.objects.execution.quota import Quota, opaque_key_bytes
+from quorate.services.objects.execution.read_gate import ReadGate
 from quorate.services.objects.execution.read_only_calls import READ_RETRY_DELAY_S, ReadOnlyCalls
 from quorate.services.objects.execution.result import (
     RequestResult,
@@ -34,7 +35,7 @@ from quorate.services.objects.execution.speculative_state import SpeculativeStat
 from quorate.services.objects.execution.sweeper import Sweeper
 from quorate.services.objects.execution.task_scheduler import TASK_TIMEOUT_MS, TaskScheduler
 from quorate.services.objects.execution.transactions import TransactionExecutor
-from quorate.services.objects.routing.leader_forwarder import LeaderForwarder
+from quorate.services.objects.routing.leader_forwarder import LeaderForwarder, request_slot
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import CommandOutcome, SubmitCommand
 from quorate.services.objects.routing.shard_client import ShardClient
@@ -77,7 +78,8 @@ class ShardFrontend:
         self.speculative: Final = SpeculativeState(store)
         self.quota: Final = Quota(store, context.config.limits.quota_bytes)
         self.call_queues: Final = CallQueues(store, group, worker, self.speculative, self.quota)
-        self.read_only_calls: Final = ReadOnlyCalls(store, group, worker)
+        self.read_gate: Final = ReadGate(shard_id, group, lambda: context.locator.map.version)
+        self.read_only_calls: Final = ReadOnlyCalls(store, group, worker, self.read_gate)
         self.transactions: Final = TransactionExecutor(
             store, group, worker, self.speculative, self.call_queues, context.forwarder, self.quota
         )
@@ -183,7 +185,8 @@ class ShardFrontend:
 
     async def _execute_if_admitted(self, queued: QueuedCall) -> None:
         rejection = await self.check_admission(queued.call.request_id, self._remaining_s(queued))
-        if rejection is None:
+        # The execution refuses a slot that is not owned. Its new owner may have room, or know the id.
+        if rejection is None or not self.store.ownership.owns(request_slot(queued.target, queued.call)):
             self._execute_admitted(queued)
         else:
             queued.respond(rejection)
@@ -250,7 +253,7 @@ class ShardFrontend:
     async def stop(self) -> None:
         self.has_capacity.set()
         self.context.detach(self)
-        self.read_only_calls.deadlines.close()
+        self.read_only_calls.stop()
         self._tasks.cancel()
 
     def on_applied(self, results: Sequence[ApplyResult], waiters: Sequence[Waiter] | None) -> None:

@@ -2,7 +2,7 @@
 
 import { $, make } from "./base.js";
 
-let sessionToken = 0; // the highest session token of all responses
+let sessionToken = "0"; // each response's token includes that of its request
 const authHeaders = () => (sessionStorage.token ? { authorization: `Bearer ${sessionStorage.token}` } : {});
 
 async function fetchSchema() {
@@ -31,7 +31,7 @@ async function request(method, path, body) {
   }
   try {
     const response = await fetch(path, { method, headers, body });
-    sessionToken = Math.max(sessionToken, response.headers.get("quorate-token"));
+    sessionToken = response.headers.get("quorate-token") ?? sessionToken;
     return { curlCommand, ok: response.ok, level: response.headers.get("quorate-consistency"), text: (await response.text()).trim() };
   } catch (error) {
     return { curlCommand, ok: false, text: `Request failed: ${error.message}. Is the node running?` };

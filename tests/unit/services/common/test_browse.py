@@ -31,7 +31,8 @@ class Browsers:
     def for_service(self, service: str) -> DataBrowser:
         assert self._server._node is not None
         frontends = {group.service_name: group.frontend for group in self._server._node.groups()}
-        browser = frontends[service].data_browser()
+        routers = {hosted.service_name: hosted.router for hosted in self._server._node.routers()}
+        browser = (routers.get(service) or frontends[service]).data_browser()
         assert browser is not None
         return browser
 

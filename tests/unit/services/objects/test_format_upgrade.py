@@ -60,7 +60,7 @@ def stored_items(cluster: Cluster, n: int) -> list[int]:
     assert error_of(cluster.run(0, frontend.call(ObjectName("pair", "a"), "share", arguments))) is None
     assert error_of(cluster.run(0, frontend.run("share", arguments))) is None
     sleep(cluster, 0.2)
-    rows = [frontend.row(object_key(ObjectName("pair", key))) for key in "ab"]
+    rows = [cluster.shard(0).store.objects.get(object_key(ObjectName("pair", key))) for key in "ab"]
     return [len(msgspec.msgpack.decode(row[1])) for row in rows if row]
 
 

@@ -17,7 +17,7 @@ import pytest
 import quorate
 from quorate.objects.model.reflection import MAX_STATE_BYTES
 from quorate.objects.protocol.request_id import make_request_id
-from quorate.services.objects.router import ObjectsRouter
+from quorate.services.objects.execution.read_gate import ReadGate
 
 
 class Empty(quorate.ObjectError):
@@ -270,7 +270,7 @@ def test_object_listing_is_paginated(raw_client: RawHttpClient, client: quorate.
 def test_listing_respects_the_request_timeout(
     server: quorate.Server, raw_client: RawHttpClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ObjectsRouter, "_read", lambda frontend, read_options: asyncio.sleep(0))
+    monkeypatch.setattr(ReadGate, "wait", lambda gate, read_options: asyncio.sleep(0))
     start_s = time.monotonic()
     status, problem, _ = raw_client.request("GET", "/jar", quorate_timeout="0.1")
     assert (status, problem["code"]) == (503, "unavailable") and time.monotonic() - start_s < 5

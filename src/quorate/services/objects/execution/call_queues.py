@@ -12,6 +12,10 @@ the state may be stale. The results are returned only if a read index succeeds a
 
 A transaction that has had a conflict also waits in the queues of its objects (`TransactionLock`).
 
+In a sharded service, a prepared transaction may hold a lock on an object (`store.locks`). The queue then waits until
+the lock is released: before running a batch if it is a write lock, and after a refused commit otherwise. If the shard
+no longer owns the object's slot, the calls are refused, and their senders find the new owner.
+
 Commits are submitted for the current term only (`Group.submit`). Once another leader is ready, none of them can take
 effect any more, so callers can safely retry with the new leader.
 """
@@ -29,20 +33,25 @@ import msgspec
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
 from quorate.objects.protocol.messages import BatchResult, Call, CallResult, ObjectName
+from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import Group, RejectReason
 from quorate.services.objects.execution.commits import submit_commit
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.execution.result import (
     RequestResult,
     is_retryable,
+    locked_reason,
     outcome_unknown,
     over_quota,
     replay_cached_result,
     request_id_reused,
+    result_slot,
     session_token,
+    shard_failure,
     too_large,
     too_old,
     unavailable,
+    wrong_shard,
 )
 from quorate.services.objects.execution.speculative_state import SpeculativeState
 from quorate.services.objects.store.commands import (
@@ -73,6 +82,8 @@ MAX_ARGUMENT_BYTES: Final = 1 << 18
 """A batch ends with the call that brings its arguments to this size."""
 MAX_EARLY_CALLS: Final = 10_000
 MAX_LOCK_HOLD_MS: Final = 2_000
+RESPONSE_MARGIN_MS: Final = 100
+"""A call that waits for a prepared transaction fails this long before its deadline, so that the client learns why."""
 
 
 class QueuedCall:
@@ -219,6 +230,8 @@ class _Batch:
 
     def on_outcome_unknown(self) -> None:
         # If the commit was applied, the retry finds the cached results in the store and returns them.
+        for queued in self.calls:
+            queued.is_retry = True
         self.call_queues.retry_batch(self)
 
 
@@ -251,6 +264,8 @@ class CallQueues:
         """Queues to advance in the next event loop iteration, so that calls that arrive together form one batch."""
         self._delayed: list[_ObjectQueue] = []
         """Queues to retry on the next tick."""
+        self._blocked: dict[_ObjectQueue, tuple[bytes, Callable[[], None]]] = {}
+        """The queues that wait for a prepared transaction, with the locked key and the callback that watches it."""
         self._locks: dict[TransactionLock, None] = {}
         self._encode = msgspec.msgpack.Encoder().encode
 
@@ -264,6 +279,8 @@ class CallQueues:
                 queue.active = None
             self._queues, self._by_request_id = {}, {}
             self._ready, self._delayed = [], []
+            for queue in [*self._blocked]:
+                self._stop_waiting(queue)
             for lock in [*self._locks]:
                 lock.release()
         early_calls, self._early_calls = self._early_calls, []
@@ -278,11 +295,13 @@ class CallQueues:
         return len(self._by_request_id)
 
     def tick(self) -> None:
-        """Retry the delayed queues, and release expired transaction locks."""
+        """Retry the delayed queues, fail the expired calls of blocked ones, and release expired transaction locks."""
         delayed, self._delayed = self._delayed, []
         for queue in delayed:
             self._schedule(queue)
         now_ms = self._group.now_ms()
+        for queue in [*self._blocked]:
+            self._expire_blocked_calls(queue, now_ms)
         for lock in [lock for lock in self._locks if lock.deadline_ms is not None and lock.deadline_ms < now_ms]:
             lock.release()
 
@@ -342,6 +361,41 @@ class CallQueues:
             if queue is not None:
                 self._schedule(queue)
 
+    # --- locks of prepared transactions ----------------------------------------------------------------
+
+    def _wait_for_release(self, queue: _ObjectQueue, key: bytes) -> None:
+        """Hold up a queue until no prepared transaction holds the lock with this key."""
+        callback = partial(self._resume, queue)
+        self._blocked[queue] = key, callback
+        self._store.locks.watch(key, callback)
+
+    def _stop_waiting(self, queue: _ObjectQueue) -> None:
+        key, callback = self._blocked.pop(queue)
+        self._store.locks.unwatch(key, callback)
+
+    def _resume(self, queue: _ObjectQueue) -> None:
+        self._stop_waiting(queue)
+        self._schedule(queue)
+
+    def _expire_blocked_calls(self, queue: _ObjectQueue, now_ms: int) -> None:
+        """Remove what no longer waits from a blocked queue. The lock may be held for as long as a shard is down."""
+        entries, queue.waiting = queue.waiting, deque()
+        expired: list[QueuedCall] = []
+        for entry in entries:
+            if isinstance(entry, QueuedCall) and entry.deadline_ms - RESPONSE_MARGIN_MS <= now_ms:
+                expired.append(entry)
+            elif isinstance(entry, QueuedCall) or not entry.is_released:
+                queue.waiting.append(entry)
+        if not queue.waiting:
+            self._resume(queue)
+        shard = self._store.shard
+        for queued in expired:
+            self._respond(queued, shard_failure(shard, locked_reason(shard, queue.key), queued.is_retry))
+
+    def _owns(self, queue: _ObjectQueue) -> bool:
+        ownership = self._store.ownership
+        return ownership.owns_all or ownership.owns(key_slot(queue.target.key))
+
     # --- execution -------------------------------------------------------------------------------------
 
     def _schedule(self, queue: _ObjectQueue) -> None:
@@ -353,17 +407,17 @@ class CallQueues:
         ready, self._ready = self._ready, []
         now_ms = self._group.now_ms()
         for queue in ready:
-            if queue.active is None and self._queues.get(queue.target) is queue:
+            if queue.active is None and self._queues.get(queue.target) is queue and queue not in self._blocked:
                 self._advance(queue, now_ms)
 
     def _advance(self, queue: _ObjectQueue, now_ms: int) -> None:
         """Start the next batch of an idle queue, grant its next lock, or delete the queue if it is empty."""
-        if (
-            self._speculative.has_pending_write(queue.key)
-            and queue.waiting
-            and not isinstance(queue.waiting[0], TransactionLock)
-        ):
-            return  # `on_writes_settled` resumes the queue
+        if queue.waiting and not isinstance(queue.waiting[0], TransactionLock):
+            if self._speculative.has_pending_write(queue.key):
+                return  # `on_writes_settled` resumes the queue
+            if self._store.locks.is_write_locked(queue.key):
+                self._wait_for_release(queue, queue.key)
+                return
         calls = self._take_batch(queue, now_ms)
         if not calls:
             if not queue.waiting:
@@ -386,13 +440,14 @@ class CallQueues:
     def _take_batch(self, queue: _ObjectQueue, now_ms: int) -> list[QueuedCall]:
         """Remove and return the calls for the next batch.
 
-        Expired and already finished calls get their responses here.
+        Expired, misrouted and already finished calls get their responses here.
         """
         calls: list[QueuedCall] = []
         max_calls, budget_bytes = (
             1 if queue.unbatched_count else self._batch_sizes.get(queue.target.type_name, INITIAL_BATCH_SIZE),
             MAX_ARGUMENT_BYTES,
         )
+        is_owned = self._owns(queue)
         while queue.waiting and len(calls) < max_calls and budget_bytes > 0:
             queued = queue.waiting[0]
             if isinstance(queued, TransactionLock):
@@ -402,6 +457,8 @@ class CallQueues:
                 queue.unbatched_count -= 1
             if queued.deadline_ms <= now_ms:
                 self._respond(queued, outcome_unknown())
+            elif not is_owned:
+                self._respond(queued, wrong_shard(queued.is_retry))
             elif not self._respond_if_finished(queued):
                 calls.append(queued)
                 budget_bytes -= len(queued.call.arguments)
@@ -463,7 +520,7 @@ class CallQueues:
         batch.results = response.results
         if response.state is not None:
             batch.changed_result = response
-        command = _build_commit(batch, response.state)
+        command = _build_commit(batch, response.state, result_slot(self._store, batch.queue.target.key))
         if command is None:
             self._group.read_index(partial(self._on_read_index, batch))
         elif not self._quota.rejects(command):
@@ -512,6 +569,8 @@ class CallQueues:
             self.retry_batch(batch, immediately=False)
         elif (0 if row is None else row[0]) != batch.revision or not all(map(self._is_new, batch.calls)):
             self.retry_batch(batch)
+        elif not self._owns(batch.queue) or self._store.locks.is_write_locked(batch.queue.key):
+            self.retry_batch(batch)  # The object may have changed on another shard, or in a committed transaction.
         else:
             self._respond_to_batch(batch)
 
@@ -525,14 +584,27 @@ class CallQueues:
         if isinstance(result, Aborted):
             assert result.reason is not AbortReason.INVALID_COMMAND
             if self._is_current(batch):
-                if result.reason is AbortReason.TOO_OLD:
-                    batch.calls = [queued for queued in batch.calls if not self._reject_if_too_old(queued, result.key)]
-                self.retry_batch(batch)
+                self._on_commit_aborted(batch, result)
             return
         if batch.changed_result is not None:
             self._worker.record_cached_state(batch.queue.target, result, batch.changed_result)
         if self._is_current(batch):
             self._respond_to_batch(batch)
+
+    def _on_commit_aborted(self, batch: _Batch, aborted: Aborted) -> None:
+        if aborted.reason is AbortReason.TOO_OLD:
+            batch.calls = [queued for queued in batch.calls if not self._reject_if_too_old(queued, aborted.key)]
+        elif aborted.reason is AbortReason.LOCKED and self._store.locks.is_locked(aborted.key):
+            self._wait_for_release(batch.queue, aborted.key)
+        elif aborted.reason is AbortReason.WRONG_SHARD and self._owns(batch.queue):
+            # The object is still here, but a task that the batch completes may have moved away.
+            tasks = [queued for queued in batch.calls if queued.task_id]
+            batch.calls = [queued for queued in batch.calls if not queued.task_id]
+            self.retry_batch(batch, immediately=False)
+            for queued in tasks:
+                self._respond(queued, wrong_shard(False))
+            return
+        self.retry_batch(batch)
 
     def _reject_if_too_old(self, queued: QueuedCall, key: bytes) -> bool:
         if queued.result_key != key:
@@ -588,7 +660,7 @@ class CallQueues:
         queued.respond(result)
 
 
-def _build_commit(batch: _Batch, state: bytes | None) -> Commit | None:
+def _build_commit(batch: _Batch, state: bytes | None, slot: int | None) -> Commit | None:
     """Return the commit for an executed batch, or None if it has no state, results or tasks to record."""
     key = batch.queue.key
     results = []
@@ -600,7 +672,7 @@ def _build_commit(batch: _Batch, state: bytes | None) -> Commit | None:
                 completed_tasks.append(queued.task_id.decode())
         elif call_result.has_changed or call_result.tasks or queued.is_retry:
             cached_result = CachedResult(
-                call_result.value, call_result.problem, request_fingerprint(queued.target, queued.call)
+                call_result.value, call_result.problem, request_fingerprint(queued.target, queued.call), slot=slot
             )
             results.append((queued.result_key, msgspec.msgpack.encode(cached_result)))
             batch.cached_calls[queued] = None
@@ -609,4 +681,4 @@ def _build_commit(batch: _Batch, state: bytes | None) -> Commit | None:
     if state is None and not results and not tasks and not completed_tasks:
         return None
     writes = () if state is None else ((key, state),)
-    return Commit(((key, batch.revision),), writes, tuple(results), tuple(tasks), tuple(completed_tasks))
+    return Commit(((key, batch.revision),), writes, tuple(results), tuple(tasks), tuple(completed_tasks), slot=slot)

@@ -8,15 +8,21 @@ from typing import Final
 import msgspec
 
 from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import Group, RejectReason
 from quorate.services.objects.execution.commits import FutureWaiter
+from quorate.services.objects.execution.read_gate import next_release
 from quorate.services.objects.execution.result import (
     RequestResult,
+    locked_reason,
     outcome_unknown,
     replay_cached_result,
+    result_slot,
     session_token,
+    shard_failure,
     too_old,
     unavailable,
+    wrong_shard,
 )
 from quorate.services.objects.store.commands import (
     CachedResult,
@@ -46,9 +52,12 @@ async def delete_object(
     """Delete an object through a replica of its shard. Raises `ValueError` if the request id is invalid."""
     key, result_key, in_doubt, reason = object_key(target), make_result_key(request_id), False, "there is no leader"
     fingerprint = request_fingerprint(target, deletion_call(request_id))
+    slot = key_slot(target.key)
     try:
         async with asyncio.timeout(timeout_s):
             while True:
+                if not store.ownership.owns(slot):
+                    return wrong_shard(in_doubt)
                 cached = store.results.get(result_key)
                 if cached is not None:
                     return replay_cached_result(cached[1], session_token(store, group), fingerprint)
@@ -60,8 +69,15 @@ async def delete_object(
                     continue
                 revision, _ = store.objects.get(key) or (0, None)
                 existed = b"true" if revision else b"false"
-                encoded_result = msgspec.msgpack.encode(CachedResult(existed, None, fingerprint))
-                command = Commit(((key, revision),), ((key, None),), ((result_key, encoded_result),), deleted=(key,))
+                stored_slot = result_slot(store, target.key)
+                encoded_result = msgspec.msgpack.encode(CachedResult(existed, None, fingerprint, slot=stored_slot))
+                command = Commit(
+                    ((key, revision),),
+                    ((key, None),),
+                    ((result_key, encoded_result),),
+                    deleted=(key,),
+                    slot=stored_slot,
+                )
                 waiter = FutureWaiter()
                 was_in_doubt, in_doubt = in_doubt, True
                 group.submit([msgspec.msgpack.encode(command)], [waiter])
@@ -71,8 +87,14 @@ async def delete_object(
                 in_doubt = was_in_doubt or result is None
                 if isinstance(result, Aborted) and result.reason is AbortReason.TOO_OLD:
                     return outcome_unknown() if in_doubt else too_old(store)
-                if isinstance(result, RejectReason):
+                if isinstance(result, Aborted) and result.reason is AbortReason.LOCKED:
+                    reason = locked_reason(store.shard, key)
+                    if store.locks.is_locked(result.key):
+                        await next_release(store.locks, result.key)
+                elif isinstance(result, RejectReason):
                     reason = result.value
                     await asyncio.sleep(REJECTION_BACKOFF_S)
     except TimeoutError:
+        if store.ownership.is_sharded:
+            return shard_failure(store.shard, f"shard {store.shard}: {reason}", in_doubt or is_retry)
         return outcome_unknown() if in_doubt or is_retry else unavailable(reason)

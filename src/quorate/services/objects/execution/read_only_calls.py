@@ -1,4 +1,9 @@
-"""Serves reads and read-only method calls from this node's replica, at the requested consistency level."""
+"""Serves reads and read-only method calls from this node's replica, at the requested consistency level.
+
+Once the replica is recent enough (`read_gate`), a read checks that the shard owns the object's slot. Unless it is
+eventual, it also waits while the object is write-locked: the transaction may already have committed on its primary
+shard, and its client may have been told so.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +14,22 @@ from typing import Final
 
 from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
 from quorate.objects.protocol.session_token import SessionToken
+from quorate.objects.protocol.slots import key_slot
 from quorate.runtime.deadlines import DeadlineQueue
-from quorate.services.api import Group, ReadInfo, ReadOptions
+from quorate.services.api import ConsistencyLevel, Group, ReadInfo
 from quorate.services.objects.execution.json_cache import JsonCache
-from quorate.services.objects.execution.result import RequestResult, unavailable
+from quorate.services.objects.execution.read_gate import ReadGate
+from quorate.services.objects.execution.result import (
+    STRONG_READ,
+    ObjectReadOptions,
+    RequestResult,
+    locked_reason,
+    refused,
+    session_token,
+    shard_failure,
+    unavailable,
+    wrong_shard,
+)
 from quorate.services.objects.store.commands import object_key
 from quorate.services.objects.store.store import Store
 from quorate.services.objects.store.table import Row
@@ -25,13 +42,13 @@ READ_RETRY_DELAY_S: Final = 0.05
 class _PendingRead:
     """A read-only call on a replicated object that is waiting for a consistency check or for the worker."""
 
-    __slots__ = ("call", "deadline_s", "is_done", "on_result", "read_options", "target")
+    __slots__ = ("call", "deadline_s", "is_done", "on_release", "on_result", "read_options", "target")
 
     def __init__(
         self,
         target: ObjectName,
         call: Call,
-        read_options: ReadOptions,
+        read_options: ObjectReadOptions,
         deadline_s: float,
         on_result: Callable[[RequestResult | None], None],
     ) -> None:
@@ -40,78 +57,113 @@ class _PendingRead:
         self.read_options = read_options
         self.deadline_s = deadline_s
         self.on_result = on_result
+        self.on_release: Callable[[], None] | None = None
+        """The callback that watches the object's write lock, while the read waits for it."""
         self.is_done = False
 
 
 class ReadOnlyCalls:
     """Executes read-only calls on replicated objects from this node's replica, at the requested consistency level."""
 
-    def __init__(self, store: Store, group: Group, worker: WorkerClient) -> None:
+    def __init__(self, store: Store, group: Group, worker: WorkerClient, gate: ReadGate) -> None:
         self._store: Final = store
         self._group: Final = group
         self._worker: Final = worker
-        self.deadlines: Final = DeadlineQueue(self._expire)
+        self._gate: Final = gate
+        self._pending: Final[dict[_PendingRead, None]] = {}
+        self._deadlines: Final = DeadlineQueue(self._expire)
         self._json_cache: Final = JsonCache()
 
     def submit(
         self,
         target: ObjectName,
         call: Call,
-        read_options: ReadOptions,
+        read_options: ObjectReadOptions,
         timeout_s: float,
         on_result: Callable[[RequestResult | None], None],
     ) -> None:
         """Start a read-only call.
 
-        `on_result` receives None if the call has effects and must go to the leader instead.
+        `on_result` receives None if the call has effects and must go to the leader instead. In a sharded service
+        it may receive a refusal, after which another replica or another shard must be tried.
         """
         read = _PendingRead(target, call, read_options, self._group.now_ms() / 1000 + timeout_s, on_result)
-        self.deadlines.add(read, read.deadline_s)
+        self._pending[read] = None
+        self._deadlines.add(read, read.deadline_s)
         self._await_consistency(read)
 
+    def stop(self) -> None:
+        """Refuse the pending reads, because the replica is stopping."""
+        for read in [*self._pending]:
+            self._respond(read, refused())
+        self._deadlines.close()
+
     def _expire(self, reads: list[_PendingRead]) -> None:
+        shard, reason = self._store.shard, "the requested consistency level could not be confirmed before the deadline"
         for read in reads:
-            self._respond(
-                read, unavailable("the requested consistency level could not be confirmed before the deadline")
-            )
+            if read.on_release is not None:
+                self._respond(read, shard_failure(shard, locked_reason(shard, object_key(read.target))))
+            elif self._gate.map_version():
+                self._respond(read, shard_failure(shard, f"shard {shard}: {reason}"))
+            else:
+                self._respond(read, unavailable(reason))
 
     def _respond(self, read: _PendingRead, result: RequestResult | None) -> None:
         if not read.is_done:
             read.is_done = True
-            self.deadlines.remove(read, read.deadline_s)
+            del self._pending[read]
+            self._deadlines.remove(read, read.deadline_s)
+            if read.on_release is not None:
+                self._store.locks.unwatch(object_key(read.target), read.on_release)
             read.on_result(result)
 
     def _await_consistency(self, read: _PendingRead) -> None:
-        self._group.read(read.read_options, partial(self._on_readable, read))
+        if not read.is_done:
+            self._gate.read(read.read_options, partial(self._on_readable, read))
 
     def _on_readable(self, read: _PendingRead, read_info: ReadInfo | None) -> None:
         if read.is_done:
             return
+        store, target, key = self._store, read.target, object_key(read.target)
+        read.on_release = None
         if read_info is None:
-            # Another leader may be elected before the deadline.
-            asyncio.get_running_loop().call_later(READ_RETRY_DELAY_S, self._await_consistency, read)
-            return
-        target, call = read.target, read.call
-        row = self._store.objects.get(object_key(target))
-        if row is not None and not call.method and (cached := self._json_cache.get(target, row[0])) is not None:
-            self._respond(
-                read,
-                RequestResult(
-                    cached, None, SessionToken(0, ((0, read_info.token),)), read_info.level, read_info.age_ms, row[0]
-                ),
-            )
-            return
-        self._send_to_worker(read, row, read_info)
+            if self._gate.map_version():
+                self._respond(read, refused())
+            else:
+                # Another leader may be elected before the deadline.
+                asyncio.get_running_loop().call_later(READ_RETRY_DELAY_S, self._await_consistency, read)
+        elif not store.ownership.owns_all and not store.ownership.owns(key_slot(target.key)):
+            if read_info.level is ConsistencyLevel.STRONG:
+                self._respond(read, wrong_shard(False))
+            else:
+                read.read_options = STRONG_READ  # This replica may only be lagging behind the slot's arrival.
+                self._await_consistency(read)
+        elif store.locks.is_write_locked(key) and read.read_options.level is not ConsistencyLevel.EVENTUAL:
+            read.on_release = callback = partial(self._on_release, read, read_info)
+            store.locks.watch(key, callback)
+        else:
+            self._read_row(read, store.objects.get(key), read_info)
 
-    def _send_to_worker(self, read: _PendingRead, row: Row | None, read_info: ReadInfo) -> None:
-        self._worker.call(read.target, row, (read.call,), partial(self._on_batch_result, read, row, read_info))
+    def _on_release(self, read: _PendingRead, read_info: ReadInfo) -> None:
+        asyncio.get_running_loop().call_soon(self._on_readable, read, read_info)
+
+    def _read_row(self, read: _PendingRead, row: Row | None, info: ReadInfo) -> None:
+        token = session_token(self._store, self._group)
+        cached = None if row is None or read.call.method else self._json_cache.get(read.target, row[0])
+        if row is not None and cached is not None:
+            self._respond(read, RequestResult(cached, None, token, info.level, info.age_ms, row[0]))
+        else:
+            self._send_to_worker(read, row, info, token)
+
+    def _send_to_worker(self, read: _PendingRead, row: Row | None, info: ReadInfo, token: SessionToken) -> None:
+        self._worker.call(read.target, row, (read.call,), partial(self._on_batch_result, read, row, info, token))
 
     def _on_batch_result(
-        self, read: _PendingRead, row: Row | None, read_info: ReadInfo, response: BatchResult | None
+        self, read: _PendingRead, row: Row | None, info: ReadInfo, token: SessionToken, response: BatchResult | None
     ) -> None:
         if response is None:
             if not read.is_done:
-                self._send_to_worker(read, row, read_info)
+                self._send_to_worker(read, row, info, token)
         elif response.problem is not None:
             self._respond(read, RequestResult(problem=response.problem))
         elif response.results[0].has_changed or response.results[0].tasks:
@@ -122,13 +174,5 @@ class ReadOnlyCalls:
             if revision and call_result.problem is None:
                 self._json_cache.put(read.target, revision, call_result.value)
             self._respond(
-                read,
-                RequestResult(
-                    call_result.value,
-                    call_result.problem,
-                    SessionToken(0, ((0, read_info.token),)),
-                    read_info.level,
-                    read_info.age_ms,
-                    revision,
-                ),
+                read, RequestResult(call_result.value, call_result.problem, token, info.level, info.age_ms, revision)
             )

@@ -13,6 +13,8 @@ import msgspec
 
 from quorate.objects.protocol.messages import UNKNOWN_TARGET, Problem
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
+from quorate.objects.protocol.slots import key_slot
+from quorate.runtime.format_version import SHARDING_FORMAT
 from quorate.services.api import ConsistencyLevel, Group
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.store.commands import CachedResult, parse_object_key
@@ -37,7 +39,10 @@ class ObjectReadOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
     token: SessionToken = NO_TOKEN
 
 
-class RequestResult(msgspec.Struct, frozen=True, gc=False):
+STRONG_READ: Final = ObjectReadOptions()
+
+
+class RequestResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The return value or the error of a client's request to the objects service, with consistency metadata."""
 
     value: bytes = b""
@@ -55,6 +60,11 @@ class RequestResult(msgspec.Struct, frozen=True, gc=False):
 def session_token(store: Store, group: Group) -> SessionToken:
     """Return the session token for a replica's current state."""
     return SessionToken(store.ownership.version, ((store.shard, group.session_token()),))
+
+
+def result_slot(store: Store, key: str) -> int | None:
+    """Return the slot to record with the result of a call or deletion, or None if the format has no slots yet."""
+    return key_slot(key) if store.cluster_format >= SHARDING_FORMAT else None
 
 
 def is_retryable(problem: Problem) -> bool:
@@ -130,6 +140,17 @@ def shard_failure(shard: ShardId, reason: str, in_doubt: bool = False) -> Reques
     return _error_result("unavailable", "Unavailable", f"not executed: {reason}", shard=shard)
 
 
+def locked_reason(shard: ShardId, key: bytes) -> str:
+    return (
+        f"{object_path(key)} on shard {shard} stayed locked by a cross-shard transaction; another shard of that "
+        "transaction may have lost its quorum"
+    )
+
+
+def no_quorum_reason(shard: ShardId) -> str:
+    return f"shard {shard} has no leader that this node can reach; it may have lost its quorum"
+
+
 def stale_map_reason(shard: ShardId, slot: int, map_version: int) -> str:
     return (
         f"shard {shard} does not own slot {slot}: this node's slot map (version {map_version}) is stale, or the slot "
@@ -179,5 +200,5 @@ class KeyPage:
 
     keys: tuple[str, ...]
     result: RequestResult
-    """Carries the session token and the consistency level, but no value."""
+    """Carries the session token and the consistency level, or the problem for which there are no keys."""
     has_more: bool = False

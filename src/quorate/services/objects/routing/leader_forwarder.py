@@ -34,6 +34,7 @@ from quorate.services.objects.execution.result import (
     REFUSED,
     WRONG_SHARD,
     RequestResult,
+    no_quorum_reason,
     outcome_unknown,
     refused,
     shard_failure,
@@ -318,7 +319,7 @@ class LeaderForwarder:
         if not self._locator.is_sharded and pending.refusal != WRONG_SHARD:
             return outcome_unknown() if is_in_doubt else unavailable(too_many if has_leader else "there is no leader")
         if not has_leader:
-            reason = f"shard {shard} has no leader that this node can reach; it may have lost its quorum"
+            reason = no_quorum_reason(shard)
         elif pending.refusal == WRONG_SHARD:
             reason = stale_map_reason(shard, request_slot(pending.target, pending.call), self._locator.map.version)
         elif pending.sent_ms is not None:

@@ -22,12 +22,16 @@ from quorate.consensus.api.replica import NodeId, Role
 from quorate.services.api import Group
 from quorate.services.common.shard_map import ShardId, ShardMap
 from quorate.services.objects.execution.call_queues import QueuedCall
+from quorate.services.objects.execution.read_gate import ReadGate
+from quorate.services.objects.execution.read_only_calls import ReadOnlyCalls
 from quorate.services.objects.routing.messages import FindLeader, LeaderStatus, PeerMessenger
 from quorate.services.objects.store.store import Store
 from quorate.services.sharded import RouterHost
 
 QUERY_INTERVAL_MS: Final = 100
 """The minimum time between two rounds of `FindLeader` for one shard."""
+SEARCH_GRACE_MS: Final = 300
+"""A shard without a local replica counts as leaderless once its leader has been sought for this long."""
 MAX_SILENCE_MS: Final = 1_000
 """A remote leader is forgotten if it has not responded to `FindLeader` for this long."""
 
@@ -41,6 +45,15 @@ class LocalShard(Protocol):
     @property
     def group(self) -> Group: ...
 
+    @property
+    def read_gate(self) -> ReadGate: ...
+
+    @property
+    def read_only_calls(self) -> ReadOnlyCalls: ...
+
+    @property
+    def has_caught_up(self) -> bool: ...
+
     def execute(self, queued: QueuedCall) -> None:
         """Execute a client's request as the shard's leader."""
         ...
@@ -49,12 +62,14 @@ class LocalShard(Protocol):
 class _Leader:
     """This node's knowledge of one shard's leader."""
 
-    __slots__ = ("next_query_ms", "node", "silent_since_ms", "term")
+    __slots__ = ("next_query_ms", "node", "silent_since_ms", "sought_since_ms", "term")
 
     def __init__(self) -> None:
         self.node: NodeId | None = None
         self.term = 0
         self.next_query_ms = 0
+        self.sought_since_ms: int | None = None
+        """When the first `FindLeader` was sent since a leader was last known."""
         self.silent_since_ms: int | None = None
         """When the first `FindLeader` was sent to which `node` has not responded."""
 
@@ -65,6 +80,7 @@ class ShardLocator:
     def __init__(self, host: RouterHost, messenger: PeerMessenger) -> None:
         self._host: Final = host
         self._messenger: Final = messenger
+        self.node_id: Final = host.node_id
         self.local: Final[dict[ShardId, LocalShard]] = {}
         """The replicas on this node."""
         self.listeners: Final[list[Callable[[ShardId], None]]] = []
@@ -117,7 +133,7 @@ class ShardLocator:
     def query(self, shard: ShardId) -> None:
         """Ask the shard's replicas for their leader, because none is known or a response from it is overdue."""
         leader, now_ms = self._leader(shard), self._host.now_ms()
-        if not self.is_sharded or now_ms < leader.next_query_ms or leader.node == self._host.node_id:
+        if not self.is_sharded or now_ms < leader.next_query_ms or leader.node == self.node_id:
             return
         leader.next_query_ms = now_ms + QUERY_INTERVAL_MS
         nodes = dict.fromkeys(self._host.replicas(shard))
@@ -125,9 +141,25 @@ class ShardLocator:
             nodes[leader.node] = None
             if leader.silent_since_ms is None:
                 leader.silent_since_ms = now_ms
+        elif leader.sought_since_ms is None:
+            leader.sought_since_ms = now_ms
         for node in nodes:
-            if node != self._host.node_id and self._host.is_connected(node):
+            if node != self.node_id and self._host.is_connected(node):
                 self._messenger.send(node, FindLeader(shard))
+
+    def is_leaderless(self, shard: ShardId) -> bool:
+        """Return whether this node knows no leader of the shard, and not merely because it has never needed one."""
+        if self.find_leader(shard) is not None:
+            return False
+        since_ms = self._leader(shard).sought_since_ms
+        return shard in self.local or since_ms is None or self._host.now_ms() - since_ms >= SEARCH_GRACE_MS
+
+    def readable_replica(self, shard: ShardId) -> LocalShard | None:
+        """Return the shard's local replica, unless it is joining or cut off, and so may not serve reads."""
+        local = self.local.get(shard)
+        if local is None or not self.is_sharded:
+            return local
+        return local if local.has_caught_up and local.group.leadership.leader is not None else None
 
     def is_leading(self, shard: ShardId) -> bool:
         """Return whether this node is the shard's ready leader."""
@@ -158,6 +190,8 @@ class ShardLocator:
         leader = self._leader(shard)
         if node is None and leader.node is not None:
             leader.next_query_ms = 0
+        if node is not None:
+            leader.sought_since_ms = None
         leader.node, leader.term, leader.silent_since_ms = node, term, None
         for listener in self.listeners:
             listener(shard)
@@ -172,7 +206,7 @@ class ShardLocator:
         if shard not in self.local:
             self._subscribers.pop(shard, None)
         # A replica that is joining or leaving may know less than the other nodes have reported.
-        if status.term >= leader.term or leader.node in (None, self._host.node_id) or not self.is_sharded:
+        if status.term >= leader.term or leader.node in (None, self.node_id) or not self.is_sharded:
             self._set_leader(shard, status.leader, status.term)
 
     def on_status(self, sender: NodeId, status: LeaderStatus) -> None:
@@ -189,7 +223,7 @@ class ShardLocator:
             self._set_leader(status.shard, None, leader.term)
         if leader.node is None and status.leader is not None:
             is_known_replica = status.leader in self._host.replicas(status.shard)
-            if not is_known_replica and status.leader != self._host.node_id:
+            if not is_known_replica and status.leader != self.node_id:
                 self._messenger.send(status.leader, FindLeader(status.shard))
 
     def on_topology_change(self) -> None:

@@ -19,6 +19,7 @@ from quorate.objects.protocol.messages import Call, ObjectName, Problem
 from quorate.objects.protocol.session_token import SessionToken
 from quorate.services.api import RejectReason
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
+from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
 from quorate.services.objects.store.store import ApplyResult
 from quorate.services.sharded import RouterHost
 
@@ -93,8 +94,47 @@ class CommandOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """The shard's `Ownership.version` at that index."""
 
 
-RequestBody: TypeAlias = SubmitCommand
-ResponseBody: TypeAlias = CommandOutcome
+class ReadCall(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=101):
+    """Asks any replica to run a read-only call. The response is a `ReadOutcome`."""
+
+    target: ObjectName
+    call: Call
+    options: ObjectReadOptions
+    timeout_ms: int
+
+
+class ReadOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=101):
+    """The response to a `ReadCall`."""
+
+    result: RequestResult | None
+    """None if the call turned out to have effects."""
+
+
+class ScanKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=102):
+    """Asks any replica for the row keys of its objects in [start, end). The response is `ScannedKeys`."""
+
+    start: bytes
+    end: bytes
+    limit: int
+    """The maximum number of rows to examine."""
+    options: ObjectReadOptions
+
+
+class ScannedKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=102):
+    """The keys that a replica has found in the slots that its shard owned at that moment."""
+
+    sizes: dict[bytes, int]
+    """The size of each object's state, by row key."""
+    resume_key: bytes | None
+    """The key from which the range was not examined, or None if all of it was."""
+    slots: tuple[tuple[int, int], ...]
+    """The owned slots, as pairs of the first slot and the slot after the last one."""
+    result: RequestResult
+    """Carries the session token and the consistency level."""
+
+
+RequestBody: TypeAlias = ReadCall | ScanKeys | SubmitCommand
+ResponseBody: TypeAlias = ReadOutcome | ScannedKeys | CommandOutcome
 
 
 class ShardRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):

@@ -135,15 +135,19 @@ class ShardClient:
         finally:
             del self._pending[call_id]
 
-    async def request_any(self, shard_id: ShardId, request: RequestBody) -> Any:
+    async def request_any(
+        self, shard_id: ShardId, request: RequestBody, is_wanted: Callable[[], bool] = lambda: True
+    ) -> Any:
         """Send a request to the shard's replicas in turn, and return the first response. The caller must set a timeout.
+
+        Return None if no replica has responded and `is_wanted` has become false.
 
         Raises:
             ShardGone: The shard was dropped.
         """
         call_id, pending = self._add_pending(shard_id)
         try:
-            while True:
+            while is_wanted():
                 self._check_exists(shard_id)
                 for node in self._replicas_by_preference(shard_id):
                     message = ShardRequest(call_id, shard_id, request)
@@ -151,13 +155,17 @@ class ShardClient:
                     if response is not None and response.body is not None:
                         return response.body
                 await pending.wait(RETRY_DELAY_S)
+            return None
         finally:
             del self._pending[call_id]
 
     def _replicas_by_preference(self, shard: ShardId) -> list[NodeId]:
-        """Return the reachable replicas: the last one that responded, then the leader, then the others."""
-        host = self._host
-        candidates = [self._preferred.get(shard), self._locator.find_leader(shard), *host.replicas(shard)]
+        """Return the reachable replicas: a healthy local one, the last one that responded, the leader, the others."""
+        host, locator = self._host, self._locator
+        if not locator.is_sharded:
+            return [host.node_id]
+        local = None if locator.readable_replica(shard) is None else host.node_id
+        candidates = [local, self._preferred.get(shard), locator.find_leader(shard), *host.replicas(shard)]
         return [node for node in dict.fromkeys(candidates) if node is not None and host.is_connected(node)]
 
     def _add_pending(self, shard: ShardId) -> tuple[int, _PendingRequest]:

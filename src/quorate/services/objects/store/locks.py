@@ -71,6 +71,10 @@ class LockTable:
         """Return whether a write to the object would fail."""
         return key in self._write_locked or key in self._read_counts
 
+    def write_locked_keys(self, start: bytes, end: bytes) -> list[bytes]:
+        """Return the write-locked keys in [start, end), in order. They include objects that are being created."""
+        return sorted(key for key in self._write_locked if start <= key < end)
+
     def is_task_locked(self, task: Task) -> bool:
         """Return whether a prepared transaction may replace or cancel the task."""
         return bool(self._write_locked) and self.find_conflict(locks_of(Commit(()), (task,))) is not None

@@ -74,10 +74,10 @@ def test_tasks_over_quota_do_not_block_a_task_that_frees_space() -> None:
         ),
     )
     exhaust_quota(cluster)
-    assert len(cluster.frontend(cluster.leader).keys(b"", 100)) == 2
+    assert len(cluster.shard(cluster.leader).store.objects) == 2
     until_s = cluster.simulation.now_s + 15
     cluster.simulation.step_while(lambda: cluster.simulation.now_s < until_s)
-    assert len(cluster.frontend(cluster.leader).keys(b"", 100)) == MAX_CONCURRENT_CALLS + 2
+    assert len(cluster.shard(cluster.leader).store.objects) == MAX_CONCURRENT_CALLS + 2
 
 
 def test_replacing_a_named_task_is_allowed_over_quota() -> None:

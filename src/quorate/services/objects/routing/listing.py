@@ -1,0 +1,189 @@
+"""Lists the keys of objects in order, by merging the keys of all shards.
+
+Slots may move during a listing, so asking each shard once could miss a key or return it twice. Each replica therefore
+reports which slots its shard owned at the moment that it read its keys. Shards are asked until the responses cover
+every slot, and a key that two of them report counts once. A key that exists throughout is thus listed exactly once.
+
+A replica examines a limited number of rows. The merged keys are complete only up to the lowest key at which a replica
+stopped, so later ones are dropped, and the next scan resumes there.
+
+A listing is not a snapshot. Like any read that is not eventual, it waits for the prepared transactions that write in
+its range, because they may have committed. That includes those that create an object.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from quorate.objects.protocol.messages import ObjectName
+from quorate.objects.protocol.session_token import NO_TOKEN
+from quorate.objects.protocol.slots import SLOT_COUNT
+from quorate.services.api import ConsistencyLevel
+from quorate.services.common.shard_map import ShardId, SlotRange
+from quorate.services.objects.execution.read_gate import next_release
+from quorate.services.objects.execution.result import (
+    STRONG_READ,
+    KeyPage,
+    ObjectReadOptions,
+    RequestResult,
+    session_token,
+    unavailable,
+)
+from quorate.services.objects.routing.locator import LocalShard, ShardLocator
+from quorate.services.objects.routing.messages import ScanKeys, ScannedKeys
+from quorate.services.objects.routing.reads import read_timeout
+from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient, ShardGone
+from quorate.services.objects.store.commands import object_key, object_slot, parse_object_key
+
+MAX_PAGE_SIZE: Final = 1_000
+MAX_PAGE_BYTES: Final = 4 << 20
+"""A page ends with the object that brings its states to this size."""
+MIN_ROWS_PER_SHARD: Final = 16
+"""Each shard examines twice its share of a scan's limit plus this many rows, so one scan usually fills a page."""
+ALL_SLOTS: Final = range(SLOT_COUNT)
+
+
+class ScanFailed(Exception):
+    """Raised if some slots could not be scanned by the deadline. `result` is the error for the client."""
+
+    def __init__(self, result: RequestResult) -> None:
+        super().__init__(result.problem and result.problem.message)
+        self.result = result
+
+
+class KeyLister:
+    """Lists the keys of objects for one node's clients, from local or remote replicas of all shards."""
+
+    def __init__(self, locator: ShardLocator, client: ShardClient) -> None:
+        self._locator: Final = locator
+        self._client: Final = client
+        client.register(ScanKeys, self._serve, needs_leader=False)
+
+    async def list(
+        self, type_name: str, after_key: str, limit: int, options: ObjectReadOptions, timeout_s: float
+    ) -> KeyPage:
+        """Return a page of a class's keys after `after_key`, or a page without keys whose result has a problem."""
+        start: bytes | None = object_key(ObjectName(type_name, after_key)) + (b"\0" if after_key else b"")
+        end, limit = f"{type_name}\1".encode(), min(max(limit, 1), MAX_PAGE_SIZE)
+        deadline_s = asyncio.get_running_loop().time() + timeout_s
+        keys: list[str] = []
+        results: list[RequestResult] = []
+        budget_bytes = MAX_PAGE_BYTES
+        while start is not None and len(keys) < limit and budget_bytes > 0:
+            try:
+                scanned = await self.scan(ScanKeys(start, end, limit - len(keys), options), deadline_s)
+            except ScanFailed as failure:
+                return KeyPage((), failure.result)
+            results.append(scanned.result)
+            start = scanned.resume_key
+            for key, size_bytes in scanned.sizes.items():
+                if len(keys) == limit or budget_bytes <= 0:
+                    start = key
+                    break
+                keys.append(parse_object_key(key).key)
+                budget_bytes -= size_bytes
+        return KeyPage(tuple(keys), _weakest(results), start is not None)
+
+    async def scan(self, request: ScanKeys, deadline_s: float, slots: range = ALL_SLOTS) -> ScannedKeys:
+        """Return all keys of these slots from `request.start` up to the result's `resume_key`, in order.
+
+        Raises:
+            ScanFailed: The deadline, on the event loop's clock, has passed.
+        """
+        share = 2 * request.limit // len(self._locator.map.groups) + MIN_ROWS_PER_SHARD
+        request = replace(request, limit=min(request.limit, share))
+        is_missing = bytearray(SLOT_COUNT)
+        is_missing[slots.start : slots.stop] = b"\1" * len(slots)
+        responses: list[ScannedKeys] = []
+        awaited: dict[ShardId, None] = {}
+
+        async def ask(shard: ShardId, request: ScanKeys) -> None:
+            with contextlib.suppress(ShardGone):
+                response: ScannedKeys = await self._client.request_any(shard, request)
+                responses.append(response)
+                for start, end in response.slots:
+                    is_missing[start:end] = bytes(end - start)
+            del awaited[shard]
+
+        try:
+            async with asyncio.timeout_at(deadline_s):
+                attempt = 0
+                while 1 in is_missing:
+                    if attempt >= 2:
+                        # A slot is frozen, the map is stale, or a replica lags behind the arrival of a slot.
+                        request = replace(request, options=STRONG_READ)
+                        await asyncio.sleep(RETRY_DELAY_S / 2)
+                    # A missing slot is either where the map has it, or already at its target.
+                    shard_map = self._locator.map
+                    ranges = shard_map.target if attempt % 2 and shard_map.target else shard_map.ranges
+                    awaited.update(_owners(ranges, is_missing))
+                    await asyncio.gather(*[ask(shard, request) for shard in awaited])
+                    attempt += 1
+        except TimeoutError:
+            raise ScanFailed(self._timeout_result([*awaited], is_missing.find(1), attempt > 0)) from None
+        return _merge(responses, slots)
+
+    def _timeout_result(self, awaited: Sequence[ShardId], slot: int, was_misrouted: bool) -> RequestResult:
+        if not self._locator.is_sharded or slot < 0:
+            return unavailable("the request timed out")
+        shard = min(
+            awaited, key=lambda shard: not self._locator.is_leaderless(shard), default=self._locator.owner(slot)
+        )
+        return read_timeout(self._locator, shard, slot if was_misrouted else None)
+
+    async def _serve(self, shard: LocalShard, request: ScanKeys) -> ScannedKeys | None:
+        if self._locator.is_sharded and not shard.has_caught_up:
+            return None
+        info = await shard.read_gate.wait(request.options)
+        if info is None:
+            return None
+        store, start, end, limit = shard.store, request.start, request.end, request.limit
+        keys = store.objects.keys(start, end, limit + 1)
+        if len(keys) > limit:
+            end = keys.pop()
+        if store.locks and request.options.level is not ConsistencyLevel.EVENTUAL:
+            # Each lock is awaited once. A transaction that is prepared later cannot have finished before this began.
+            for key in store.locks.write_locked_keys(start, end):
+                if store.locks.is_write_locked(key):
+                    await next_release(store.locks, key)
+            keys = store.objects.keys(start, end, limit + 1)
+            if len(keys) > limit:
+                end = keys.pop()
+        ownership = store.ownership
+        if not ownership.owns_all:
+            # The store also holds rows that were released but not purged yet, and rows that are still being adopted.
+            keys = [key for key in keys if ownership.owns(object_slot(key))]
+        return ScannedKeys(
+            {key: len((store.objects.get(key) or (0, b""))[1]) for key in keys},
+            None if end == request.end else end,
+            tuple([(first, stop) for first, stop, _ in ownership.ranges()]),
+            RequestResult(token=session_token(store, shard.group), level=info.level, age_ms=info.age_ms),
+        )
+
+
+def _owners(ranges: Iterable[SlotRange], is_missing: bytearray) -> dict[ShardId, None]:
+    return {slots.shard: None for slots in ranges if is_missing.find(1, slots.start, slots.end) >= 0}
+
+
+def _merge(responses: Sequence[ScannedKeys], slots: range) -> ScannedKeys:
+    resume_key = min([response.resume_key for response in responses if response.resume_key is not None], default=None)
+    sizes = {key: size_bytes for response in responses for key, size_bytes in response.sizes.items()}
+    keys = sorted([key for key in sizes if resume_key is None or key < resume_key])
+    result = _weakest([response.result for response in responses])
+    return ScannedKeys({key: sizes[key] for key in keys}, resume_key, ((slots.start, slots.stop),), result)
+
+
+def _weakest(results: Sequence[RequestResult]) -> RequestResult:
+    """Return the consistency that all of these reads have met, with a session token that covers them all."""
+    token, level = NO_TOKEN, ConsistencyLevel.STRONG
+    for result in results:
+        token = token.merge(result.token)
+        if result.level is not ConsistencyLevel.STRONG:
+            level = result.level
+    ages_ms = [result.age_ms for result in results if result.age_ms is not None]
+    return RequestResult(token=token, level=level, age_ms=max(ages_ms) if len(ages_ms) == len(results) else None)
