@@ -615,6 +615,19 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     routing_messages.FindLeader(shard=1),
     routing_messages.LeaderStatus(shard=1, leader=2, term=3),
+    routing_messages.RunTask(
+        target=objects_messages.ObjectName(type_name="s1", key="s2"),
+        call=objects_messages.Call(method="s3", arguments=b"b4"),
+        claim=(),
+        primary_slot=5,
+        deadline_ms=6,
+    ),
+    routing_messages.FindTask(
+        task=objects_commands.Task(
+            objects_messages.TaskSpec(due_ms=1, url="s2", body=b"b3"), slot=4, role=objects_commands.TaskRole.MARKED
+        )
+    ),
+    routing_messages.TaskOutcome(status=routing_messages.TaskStatus.ABSENT, problem=None, attempt_id=b"b1"),
     routing_messages.SubmitCommand(command=b"b1", rows=2),
     routing_messages.CommandOutcome(result=1, rejection=RejectReason.DISK_FULL, index=2, version=3),
     routing_messages.ShardRequest(call_id=1, shard=2, body=routing_messages.SubmitCommand(b"b3")),

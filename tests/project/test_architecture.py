@@ -47,7 +47,7 @@ PURE_LIBRARIES = {
         "types",
         "typing",
     ),
-    *("unicodedata", "weakref", "zlib", "msgspec", "google_crc32c", "hpack", "google"),  # google.protobuf
+    *("binascii", "unicodedata", "weakref", "zlib", "msgspec", "google_crc32c", "hpack", "google"),  # google.protobuf
 }
 """External modules that pure modules may import. Modules with a clock, randomness, I/O or threads are excluded."""
 

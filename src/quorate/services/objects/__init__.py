@@ -9,7 +9,8 @@ parts:
 
 - `http` parses client requests. `audit` logs them, and `browse` serves the console's data browser.
 - `routing` finds the shard and the node for each request.
-- `execution` batches, retries and commits calls, transactions and scheduled tasks.
+- `execution` batches, retries and commits calls and transactions.
+- `tasks` runs scheduled calls, transactions and HTTP requests.
 - `workers` starts and supervises the worker processes, and sends them work.
 - `store` is the deterministic state machine. It holds objects, cached results and tasks.
 - `service` registers the service with a node.

@@ -42,10 +42,12 @@ from quorate.services.objects.routing.listing import KeyLister
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import (
     FindLeader,
+    FindTask,
     ForwardRequest,
     ForwardResponse,
     LeaderStatus,
     PeerMessenger,
+    RunTask,
     ShardRequest,
     SubmitCommand,
 )
@@ -102,6 +104,8 @@ class ObjectsRouter:
     def _register_handlers(self) -> None:
         """Register the handlers for the requests that shards make of each other."""
         self.client.register(SubmitCommand, ShardFrontend.on_submit_command)
+        self.client.register(RunTask, lambda shard, request: shard.task_delivery.on_run_task(request))
+        self.client.register(FindTask, lambda shard, request: shard.task_delivery.on_find_task(request))
 
     @property
     def catalogue(self) -> Catalogue | None:

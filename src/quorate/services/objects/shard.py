@@ -33,7 +33,6 @@ from quorate.services.objects.execution.result import (
 )
 from quorate.services.objects.execution.speculative_state import SpeculativeState
 from quorate.services.objects.execution.sweeper import Sweeper
-from quorate.services.objects.execution.task_scheduler import TASK_TIMEOUT_MS, TaskScheduler
 from quorate.services.objects.execution.transactions import TransactionExecutor
 from quorate.services.objects.routing.leader_forwarder import LeaderForwarder, request_slot
 from quorate.services.objects.routing.locator import ShardLocator
@@ -41,6 +40,8 @@ from quorate.services.objects.routing.messages import CommandOutcome, SubmitComm
 from quorate.services.objects.routing.shard_client import ShardClient
 from quorate.services.objects.store.commands import OPAQUE_PREFIX, SWEEP_FORMAT, make_result_key
 from quorate.services.objects.store.store import ApplyResult, Store
+from quorate.services.objects.tasks.task_delivery import TASK_TIMEOUT_MS, TaskDelivery
+from quorate.services.objects.tasks.task_scheduler import TaskScheduler
 from quorate.services.objects.workers.client import WorkerClient
 from quorate.services.sharded import RouterHost
 
@@ -83,7 +84,10 @@ class ShardFrontend:
         self.transactions: Final = TransactionExecutor(
             store, group, worker, self.speculative, self.call_queues, context.forwarder, self.quota
         )
-        self._scheduler: Final = TaskScheduler(store, group, worker, self.call_queues, self._run_task)
+        self.task_delivery: Final = TaskDelivery(self, worker, context.client, context.locator)
+        self._scheduler: Final = TaskScheduler(
+            store, group, worker, self.call_queues, self._run_task, self.task_delivery
+        )
         self._sweeper: Final = Sweeper(
             store, group, self.call_queues.is_leader, context.settings.idempotency_retention_s * 1_000
         )
@@ -254,6 +258,7 @@ class ShardFrontend:
         self.has_capacity.set()
         self.context.detach(self)
         self.read_only_calls.stop()
+        self._scheduler.reset()
         self._tasks.cancel()
 
     def on_applied(self, results: Sequence[ApplyResult], waiters: Sequence[Waiter] | None) -> None:
@@ -274,7 +279,7 @@ class ShardFrontend:
 
     def on_leadership_change(self, leadership: Leadership) -> None:
         self.call_queues.on_leadership_change(leadership)
-        self._scheduler.on_leadership_change()
+        self._scheduler.reset()
         self._sweeper.tick()
         self.context.client.on_local_change(self.shard_id)
         # This resends the pending calls, so it must follow the change in the call queues.

@@ -16,10 +16,10 @@ from quorate.objects.protocol.messages import ObjectName
 from quorate.services.api import ConsistencyLevel
 from quorate.services.objects.execution import transactions
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
-from quorate.services.objects.execution.task_scheduler import MAX_OUTBOUND_PER_QUEUE
 from quorate.services.objects.routing.leader_forwarder import MAX_IN_FLIGHT_BYTES
 from quorate.services.objects.routing.messages import ForwardRequest, PeerMessage, PeerMessenger
 from quorate.services.objects.store.store import MAX_CLOCK_SKEW_MS
+from quorate.services.objects.tasks.task_scheduler import MAX_OUTBOUND_PER_QUEUE
 from quorate.simulation.harness.cluster import node_host
 from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster
 

@@ -235,7 +235,7 @@ class Model:
 
     def transact(self, attempt_id: bytes) -> Iterator[None]:
         """Read, write and delete random objects, and schedule a named call."""
-        random, seen, reads = self.random, {}, []
+        random, seen, reads = self.random, dict[bytes, bytes | None](), []
         for key in random.sample(self.KEYS, random.randrange(3)):
             revision, seen[key] = self.stores[shard_of(object_slot(key))].objects.get(key) or (0, None)
             reads.append((key, revision))

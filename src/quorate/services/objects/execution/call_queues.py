@@ -495,21 +495,7 @@ class CallQueues:
         if response.problem is None and len(response.results) < len(batch.calls):
             self._requeue_rest(batch, len(response.results))
         self._adapt_batch_size(batch.queue.target.type_name, len(batch.calls), response.duration_s)
-        size_bytes = task_count = 0
-        for call_result in response.results:
-            size_bytes += len(call_result.value)
-            if call_result.tasks:
-                size_bytes += sum([len(task.body) for task in call_result.tasks])
-                task_count += len(call_result.tasks)
-        failure = None if response.problem is None else RequestResult(problem=response.problem)
-        if response.state is not None and len(response.state) > MAX_STATE_BYTES:
-            failure = too_large(
-                f"the object's state would be {len(response.state)} bytes, but the limit is {MAX_STATE_BYTES}"
-            )
-        elif size_bytes > MAX_COMMIT_BYTES - MAX_STATE_BYTES:
-            failure = too_large("the return value and the scheduled tasks are too large")
-        elif task_count > MAX_TASKS_PER_COMMIT:
-            failure = too_large(f"a method can schedule at most {MAX_TASKS_PER_COMMIT} tasks")
+        failure = check_batch_result(response)
         if failure is not None:
             if len(batch.calls) > 1:
                 self._retry_unbatched(batch)
@@ -658,6 +644,26 @@ class CallQueues:
     def _respond(self, queued: QueuedCall, result: RequestResult) -> None:
         del self._by_request_id[queued.call.request_id]
         queued.respond(result)
+
+
+def check_batch_result(response: BatchResult) -> RequestResult | None:
+    """Return the error for a batch that failed as a whole or exceeds a limit, or None."""
+    size_bytes = task_count = 0
+    for call_result in response.results:
+        size_bytes += len(call_result.value)
+        if call_result.tasks:
+            size_bytes += sum([len(task.body) for task in call_result.tasks])
+            task_count += len(call_result.tasks)
+    failure = None if response.problem is None else RequestResult(problem=response.problem)
+    if response.state is not None and len(response.state) > MAX_STATE_BYTES:
+        failure = too_large(
+            f"the object's state would be {len(response.state)} bytes, but the limit is {MAX_STATE_BYTES}"
+        )
+    elif size_bytes > MAX_COMMIT_BYTES - MAX_STATE_BYTES:
+        failure = too_large("the return value and the scheduled tasks are too large")
+    elif task_count > MAX_TASKS_PER_COMMIT:
+        failure = too_large(f"a method can schedule at most {MAX_TASKS_PER_COMMIT} tasks")
+    return failure
 
 
 def _build_commit(batch: _Batch, state: bytes | None, slot: int | None) -> Commit | None:

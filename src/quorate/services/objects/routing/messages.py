@@ -10,6 +10,7 @@ To add a request between shards, define it and its response with unused tags, ad
 from __future__ import annotations
 
 import asyncio
+import enum
 from typing import Final, TypeAlias
 
 import msgspec
@@ -20,6 +21,7 @@ from quorate.objects.protocol.session_token import SessionToken
 from quorate.services.api import RejectReason
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
+from quorate.services.objects.store.commands import Slot, Task
 from quorate.services.objects.store.store import ApplyResult
 from quorate.services.sharded import RouterHost
 
@@ -133,8 +135,47 @@ class ScannedKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10
     """Carries the session token and the consistency level."""
 
 
-RequestBody: TypeAlias = ReadCall | ScanKeys | SubmitCommand
-ResponseBody: TypeAlias = ReadOutcome | ScannedKeys | CommandOutcome
+class RunTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
+    """Asks an object's leader to run a scheduled call and prepare its effects. The response is a `TaskOutcome`."""
+
+    target: ObjectName
+    call: Call
+    claim: tuple[Task, ...]
+    """The claim of the task's marker, if it has one."""
+    primary_slot: Slot
+    deadline_ms: int
+    """These two fields are those of the `Attempt`."""
+
+
+class FindTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41):
+    """Asks whether a task with this name and target may be pending. The response is a `TaskOutcome`."""
+
+    task: Task
+
+
+class TaskStatus(enum.IntEnum):
+    """The kind of a `TaskOutcome`."""
+
+    DONE = 0
+    """The call's effects were logged, or the task that was looked for may exist."""
+    ABSENT = 1
+    """The marker, or the task that was looked for, does not exist."""
+    FAILED = 2
+    """The call failed in a way that leaves the task pending."""
+    RETRY = 3
+    WRONG_SHARD = 4
+
+
+class TaskOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
+    """The response to `RunTask` and `FindTask`."""
+
+    status: TaskStatus
+    problem: Problem | None = None
+    attempt_id: bytes = b""
+
+
+RequestBody: TypeAlias = ReadCall | ScanKeys | SubmitCommand | RunTask | FindTask
+ResponseBody: TypeAlias = ReadOutcome | ScannedKeys | CommandOutcome | TaskOutcome
 
 
 class ShardRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):

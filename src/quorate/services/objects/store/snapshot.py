@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from types import MappingProxyType
 from typing import Final
 
 import msgspec
@@ -12,9 +13,9 @@ from quorate.services.objects.store.ownership import StateRange
 from quorate.services.objects.store.table import Rows, Table
 
 FORMAT_VERSION: Final = 3
-TABLE_COUNTS: Final = {1: 3, 2: 5, 3: 7}
+TABLE_COUNTS: Final = MappingProxyType({1: 3, 2: 5, 3: 7})
 """The number of tables in each format version."""
-_HEADER_FIELD_COUNTS: Final = {1: 5, 2: 9}
+_HEADER_FIELD_COUNTS: Final = MappingProxyType({1: 5, 2: 9})
 """The number of header fields in the older format versions, whose readers reject any others."""
 
 

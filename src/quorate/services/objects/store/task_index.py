@@ -37,6 +37,8 @@ server delays its own requests and few others.
 """
 OUTBOUND_SCHEMES: Final = ("http://", "https://")
 """The URL prefixes that identify an outbound HTTP request."""
+MARKER_DELAY_MS: Final = 5_000
+"""A marker is due this long after its task, which has normally removed it by then."""
 
 
 class TaskIndex:
@@ -153,7 +155,13 @@ def marker_of(task: Task, role: TaskRole = TaskRole.MARKER) -> Task:
     owner = task.spec.owner(None)
     assert owner is not None
     url = task.spec.url if role is TaskRole.MARKER else ""
-    return Task(TaskSpec(task.spec.due_ms, url, b"", name=task.spec.name), object_key(owner), role=role)
+    spec = TaskSpec(task.spec.due_ms + MARKER_DELAY_MS, url, b"", name=task.spec.name)
+    return Task(spec, object_key(owner), role=role)
+
+
+def marked_task_of(marker: Task) -> Task:
+    """Return a task with the name, the target and the slot of the one that a marker belongs to."""
+    return Task(marker.spec, role=TaskRole.MARKED)
 
 
 def slots_of(commit: Commit) -> Iterator[tuple[int, bytes]]:

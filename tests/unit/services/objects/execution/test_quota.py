@@ -9,9 +9,9 @@ import pytest
 
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.services.objects.execution.quota import Quota
-from quorate.services.objects.execution.task_scheduler import MAX_CONCURRENT_CALLS
 from quorate.services.objects.store.commands import Commit, Task
 from quorate.services.objects.store.store import Store
+from quorate.services.objects.tasks.task_scheduler import MAX_CONCURRENT_CALLS
 from tests.support.objects_cluster import APPLES, PEARS, Cluster
 
 LARGE = ObjectName("cell", "large")

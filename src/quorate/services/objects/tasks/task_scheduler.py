@@ -3,6 +3,9 @@
 A scheduled call or transaction takes effect once, because the commit that contains its effects also removes the task.
 An outbound HTTP request is sent at least once. It carries the task's id as its `Idempotency-Key`, so that the receiver
 can detect duplicates.
+
+Each shard runs the tasks of the slots that it owns. `task_delivery` handles calls to other shards. A task that needs an
+unreachable shard is postponed without counting the attempt, so it is never abandoned and does not hold up the others.
 """
 
 from __future__ import annotations
@@ -10,9 +13,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Final
+from typing import Any, Final
 from urllib.parse import unquote
 
 import msgspec
@@ -26,12 +29,29 @@ from quorate.objects.protocol.messages import (
     ReadObject,
     TransactionResult,
 )
+from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import Group, RejectReason
+from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.call_queues import CallQueues, QueuedCall
 from quorate.services.objects.execution.result import OVER_QUOTA, RequestResult, is_retryable
-from quorate.services.objects.store.commands import SWEEP_FORMAT, Commit, EnableOutbound, Postpone, Task, object_key
+from quorate.services.objects.store.commands import (
+    SWEEP_FORMAT,
+    Commit,
+    EnableOutbound,
+    Postpone,
+    Task,
+    TaskRole,
+    object_key,
+)
 from quorate.services.objects.store.store import ApplyResult, Store
-from quorate.services.objects.store.task_index import OUTBOUND_SCHEMES, QUEUE_COUNT
+from quorate.services.objects.store.task_index import OUTBOUND_SCHEMES, QUEUE_COUNT, task_slot
+from quorate.services.objects.tasks.task_delivery import (
+    MAX_DEFERRAL_MS,
+    MIN_DEFERRAL_MS,
+    TASK_TIMEOUT_MS,
+    Deferred,
+    TaskDelivery,
+)
 from quorate.services.objects.workers.client import WorkerClient
 
 _log = logging.getLogger(__name__)
@@ -42,8 +62,13 @@ tasks are due.
 """
 MAX_OUTBOUND_PER_QUEUE: Final = 6
 """The maximum number of outbound requests in flight for each queue."""
-TASK_TIMEOUT_MS: Final = 60_000
-"""The timeout for one attempt of a scheduled call or transaction. After it, the task can be started again."""
+STALLED_AFTER_MS: Final = 1_000
+MAX_STALLED: Final = 1_024
+"""While a shard is unreachable, this many slow scheduled transactions may run in addition to `MAX_CONCURRENT_CALLS`."""
+MAX_PAGES_PER_TICK: Final = 4
+"""Bounds the search for tasks that can run, behind those that are locked, cancelled or being moved."""
+RETRY_DELAY_MS: Final = 50
+"""The delay after a delivery met a conflict, a lock or a slot move."""
 INITIAL_BACKOFF_MS: Final = 1_000
 MAX_BACKOFF_MS: Final = 3_600_000
 MAX_ATTEMPTS: Final = 36
@@ -61,7 +86,7 @@ class _CommandWaiter:
         self.was_applied = False
 
     def on_applied(self, result: ApplyResult) -> None:
-        self.was_applied = True
+        self.was_applied = isinstance(result, int)
         self._on_done()
 
     def on_rejected(self, reason: RejectReason) -> None:
@@ -81,40 +106,78 @@ class TaskScheduler:
         worker: WorkerClient,
         call_queues: CallQueues,
         run_transaction: Callable[[str, bytes, bytes, Callable[[RequestResult], None]], None],
+        delivery: TaskDelivery,
     ) -> None:
-        """`run_transaction` receives a transaction's name, its arguments, the task id and a callback for the result."""
+        """`run_transaction` receives a transaction's name, its arguments, the task id and a callback for the result.
+
+        The transaction's primary slot must be the task's `task_slot`, because its commit completes the task.
+        """
         self._store: Final = store
         self._group: Final = group
         self._worker: Final = worker
         self._call_queues: Final = call_queues
         self._run_transaction: Final = run_transaction
+        self._delivery: Final = delivery
+        self._deliveries: Final = BackgroundTasks()
+        self._transaction_start_ms: dict[bytes, int] = {}
+        self._cursors: dict[int, bytes] = {}
+        """For each queue, the position up to which the due tasks could not run."""
         self._running: dict[bytes, int] = {}
         """Maps the id of each running task to its queue."""
         self._has_backlog = False
         """Whether more calls may be due than are running. If so, they start without waiting for the next tick."""
 
-    def on_leadership_change(self) -> None:
-        """Stop tracking the running tasks. The new leader starts those that are still pending."""
-        self._running = {}
+    def reset(self) -> None:
+        """Stop tracking the running tasks after a leadership change. The leader starts those that are still pending."""
+        self._running, self._transaction_start_ms, self._cursors = {}, {}, {}
+        self._deliveries.cancel()
 
     def tick(self) -> None:
         """Start the due tasks of each queue, up to its concurrency limit, if this node is the leader."""
-        if not self._call_queues.is_leader():
+        if not self._call_queues.is_leader() or not len(self._store.tasks):
             return
         now_ms, in_flight = self._group.wall_ms(), Counter(self._running.values())
         # Queue 0 holds the calls; the others hold outbound requests.
         for queue in range(1 if self._store.outbound_paused else QUEUE_COUNT):
-            limit = MAX_OUTBOUND_PER_QUEUE if queue else MAX_CONCURRENT_CALLS
-            capacity = limit - in_flight[queue]
-            if capacity > 0:
-                due = self._store.due_tasks(now_ms, limit, queue)
-                if not queue:
-                    self._has_backlog = len(due) == limit
-                for key in [key for key in due if key not in self._running][:capacity]:
-                    task = self._store.get_task(key)
-                    if task is not None:
-                        self._running[key] = queue
-                        self._start_task(key, task)
+            limit = MAX_OUTBOUND_PER_QUEUE if queue else MAX_CONCURRENT_CALLS + self._count_stalled()
+            if limit > in_flight[queue]:
+                self._start_due(queue, now_ms, limit, limit - in_flight[queue])
+
+    def _count_stalled(self) -> int:
+        """Return how many scheduled transactions seem to wait for an unreachable shard. They need no capacity."""
+        before_ms = self._group.now_ms() - STALLED_AFTER_MS
+        count = sum(start_ms < before_ms for start_ms in self._transaction_start_ms.values())
+        return min(count, MAX_STALLED) if count and self._delivery.has_unreachable_shard() else 0
+
+    def _start_due(self, queue: int, now_ms: int, limit: int, capacity: int) -> None:
+        """Start up to `capacity` tasks. Tasks that cannot run here are passed over until the end of the queue."""
+        store = self._store
+        for _ in range(MAX_PAGES_PER_TICK):
+            due = store.due_tasks(now_ms, limit, queue, self._cursors.get(queue, b""))
+            is_full, has_skipped = len(due) == limit, False
+            end = store.due_position(due[-1]) if is_full else b""
+            if not queue:
+                self._has_backlog = is_full
+            for key in [key for key in due if key not in self._running]:
+                if not capacity:
+                    return
+                task = store.get_task(key)
+                if task is None or not self._may_run(task):
+                    has_skipped = True
+                else:
+                    capacity -= 1
+                    self._running[key] = queue
+                    self._start_task(key, task)
+            if is_full and not has_skipped:
+                return
+            self._cursors[queue] = end
+            if not is_full:
+                return
+
+    def _may_run(self, task: Task) -> bool:
+        """Return whether the task's slot is owned, and no prepared transaction may have replaced or cancelled it."""
+        ownership = self._store.ownership
+        return (ownership.owns_all or ownership.owns(task_slot(task))) and not self._store.locks.is_task_locked(task)
 
     async def enable_outbound(self) -> bool:
         """Resume outbound requests after a restore. See `quorate.services.api.OutboundResumer`."""
@@ -129,6 +192,9 @@ class TaskScheduler:
 
     def _start_task(self, key: bytes, task: Task) -> None:
         spec, task_id = task.spec, key.decode()
+        if task.role is TaskRole.MARKER:
+            self._spawn(key, partial(self._check_marker, key, task))
+            return
         if spec.url.startswith(OUTBOUND_SCHEMES):
             work_id = self._worker.register(partial(self._on_outbound_result, key, task))
             headers = (*spec.headers, ("Idempotency-Key", task_id))
@@ -141,19 +207,47 @@ class TaskScheduler:
                 call = Call(
                     method, spec.body, task_id, task_name=spec.name if task.origin == object_key(target) else ""
                 )
-                deadline_ms = self._group.now_ms() + TASK_TIMEOUT_MS
-                self._call_queues.submit(QueuedCall(target, call, b"", deadline_ms, key, on_result, key))
+                ownership = self._store.ownership
+                if task.role is TaskRole.PLAIN and (ownership.owns_all or ownership.owns(key_slot(target_key))):
+                    deadline_ms = self._group.now_ms() + TASK_TIMEOUT_MS
+                    self._call_queues.submit(QueuedCall(target, call, b"", deadline_ms, key, on_result, key))
+                else:
+                    self._spawn(key, partial(self._deliver, key, task, target, call))
             case ["", transaction]:
+                self._transaction_start_ms[key] = self._group.now_ms()
                 self._run_transaction(transaction, spec.body, key, on_result)
             case _:
                 self._abandon(key, task, "its path does not name a method or transaction")
+
+    def _spawn(self, key: bytes, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        async def run() -> None:
+            try:
+                await work()
+            except Deferred as deferred:
+                self._defer(key, deferred.delay_ms)
+
+        self._deliveries.spawn(run())
+
+    async def _deliver(self, key: bytes, task: Task, target: ObjectName, call: Call) -> None:
+        self._on_call_result(key, task, await self._delivery.deliver(key, task, target, call))
+
+    async def _check_marker(self, key: bytes, marker: Task) -> None:
+        """Remove a marker whose task was replaced, cancelled by name or abandoned."""
+        if await self._delivery.is_marker_needed(marker):
+            self._defer(key, MAX_DEFERRAL_MS)
+        else:
+            self._submit(key, Commit((), completed_tasks=(key.decode(),)))
+
+    def _defer(self, key: bytes, delay_ms: int) -> None:
+        """Move a task to the end of its queue, without counting the attempt."""
+        self._submit(key, Postpone(key.decode(), self._group.wall_ms() + max(delay_ms, RETRY_DELAY_MS), False))
 
     def _on_call_result(self, key: bytes, task: Task, result: RequestResult) -> None:
         """Handle the result of a scheduled call or transaction.
 
         If it succeeded or failed permanently, its commit has already removed the task.
         """
-        problem = result.problem
+        problem, start_ms = result.problem, self._transaction_start_ms.pop(key, None)
         if problem is not None and self._store.has_task(key):
             if problem.name == OVER_QUOTA:
                 # The task is not at fault, so it is never abandoned. It is postponed so that it does not block the
@@ -163,10 +257,18 @@ class TaskScheduler:
             if is_retryable(problem):
                 self._retry_or_abandon(key, task, f"{problem.name}: {problem.message}")
                 return
+            if start_ms is not None and not self._store.ownership.owns_all:
+                # The transaction may need an unreachable shard. If it were started again at once, it would stay first.
+                self._defer(key, min(max(self._group.now_ms() - start_ms, MIN_DEFERRAL_MS), MAX_DEFERRAL_MS))
+                return
         elif problem is not None:
             _log.warning("task %s was rejected: %s: %s", task.spec.url, problem.name, problem.message)
         self._running.pop(key, None)
-        if problem is None and self._has_backlog:
+        if problem is None:
+            self._continue_backlog()
+
+    def _continue_backlog(self) -> None:
+        if self._has_backlog:
             self._has_backlog = False
             asyncio.get_running_loop().call_soon(self.tick)
 
@@ -201,8 +303,10 @@ class TaskScheduler:
         self._submit(key, Commit((), completed_tasks=(key.decode(),)))
 
     def _submit(self, key: bytes, command: Commit | Postpone) -> None:
-        waiter = _CommandWaiter(lambda: self._release(key))
+        waiter: _CommandWaiter = _CommandWaiter(lambda: self._release(key, waiter.was_applied))
         self._group.submit([msgspec.msgpack.encode(command)], [waiter])
 
-    def _release(self, key: bytes) -> None:
+    def _release(self, key: bytes, has_progressed: bool) -> None:
         self._running.pop(key, None)
+        if has_progressed:
+            self._continue_backlog()

@@ -1,0 +1,274 @@
+"""Delivers a scheduled call to an object that may be on another shard, so that it takes effect exactly once.
+
+Running the call and removing its task are one two-phase commit (`store.two_phase`) whose primary is the task's slot:
+
+1. The task's leader sends `RunTask` to the object's leader.
+2. That leader runs the method in the object's call queue, and logs the effects as a `Prepare`. They all belong to the
+   object's slot, so it is the only participant, and the object's state never crosses the network.
+3. The task's leader logs the `Commit` that removes the task. It fails if the task was replaced or cancelled meanwhile.
+4. It sends `Resolve`, and logs `Forget`. If it fails before that, the recovery of in-doubt transactions takes over.
+
+The participant chooses a new attempt ID for each execution. `RunTask` may therefore be resent: the primary commits only
+the execution whose response it received, and any other is aborted.
+
+A marked task (see `store.task_index`) takes this path even within one shard, because its commit must claim the marker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
+from quorate.objects.protocol.slots import key_slot
+from quorate.services.api import Group, RejectReason
+from quorate.services.common.shard_map import ShardId
+from quorate.services.objects.execution.call_queues import CallQueues, check_batch_result
+from quorate.services.objects.execution.lock_waits import wait_until_unlocked
+from quorate.services.objects.execution.quota import Quota
+from quorate.services.objects.execution.result import RequestResult, is_retryable, over_quota
+from quorate.services.objects.routing.locator import ShardLocator
+from quorate.services.objects.routing.messages import (
+    FindTask,
+    RequestBody,
+    RunTask,
+    SubmitCommand,
+    TaskOutcome,
+    TaskStatus,
+)
+from quorate.services.objects.routing.shard_client import ShardClient, ShardGone
+from quorate.services.objects.store.commands import (
+    Attempt,
+    Commit,
+    Forget,
+    Prepare,
+    Resolve,
+    Task,
+    TaskRole,
+    object_key,
+)
+from quorate.services.objects.store.store import ApplyResult, Store
+from quorate.services.objects.store.table import Row
+from quorate.services.objects.store.task_index import marked_task_of, marker_of, task_slot
+from quorate.services.objects.workers.client import WorkerClient
+
+TASK_TIMEOUT_MS: Final = 60_000
+"""The timeout for one attempt of a scheduled call or transaction. After it, the task can be started again."""
+LEADER_CHECK_INTERVAL_S: Final = 1.0
+"""A request to another shard is given up at the first check that finds no leader there."""
+MIN_DEFERRAL_MS: Final = 1_000
+MAX_DEFERRAL_MS: Final = 30_000
+"""A task for an unreachable shard waits for half as long as the outage has lasted, within these limits."""
+
+_encode: Final = msgspec.msgpack.encode
+
+
+class Deferred(Exception):
+    """Raised if a task cannot run now through no fault of its own. The attempt does not count."""
+
+    def __init__(self, delay_ms: int = 0) -> None:
+        super().__init__(delay_ms)
+        self.delay_ms: Final = delay_ms
+
+
+class Replica(Protocol):
+    """The part of `ShardFrontend` that the delivery of tasks needs."""
+
+    @property
+    def store(self) -> Store: ...
+
+    @property
+    def group(self) -> Group: ...
+
+    @property
+    def call_queues(self) -> CallQueues: ...
+
+    @property
+    def quota(self) -> Quota: ...
+
+    async def submit(self, command: bytes, term: int | None = None, rows: int = 0) -> ApplyResult | RejectReason | None:
+        """Replicate a command. Return its result or its rejection, or None if the outcome is unknown."""
+        ...
+
+    async def read_index(self) -> bool: ...
+
+
+class TaskDelivery:
+    """Both sides of the delivery of scheduled calls between shards, for one replica."""
+
+    def __init__(self, replica: Replica, worker: WorkerClient, client: ShardClient, locator: ShardLocator) -> None:
+        self._replica: Final = replica
+        self._store: Final = replica.store
+        self._group: Final = replica.group
+        self._worker: Final = worker
+        self._client: Final = client
+        self._locator: Final = locator
+        self._unreachable_since_ms: Final[dict[ShardId, int]] = {}
+
+    # --- on the task's shard ---------------------------------------------------------------------------
+
+    async def deliver(self, key: bytes, task: Task, target: ObjectName, call: Call) -> RequestResult:
+        """Run a scheduled call. Unless the result is a retryable problem or `over_quota`, the task has ended.
+
+        Raises:
+            Deferred: The task must be started again, if it is still pending.
+        """
+        slot = task_slot(task)
+        claim = (marker_of(task, TaskRole.CLAIM),) if task.role is TaskRole.MARKED else ()
+        completion = Commit((), completed_tasks=(key.decode(),), slot=slot)
+        if self._store.ownership.owns(key_slot(target.key)):
+            outcome = await self._execute(target, call, claim, lambda part: _merge(part, completion))
+        else:
+            deadline_ms = max(self._store.clock_ms, self._group.wall_ms()) + TASK_TIMEOUT_MS
+            request = RunTask(target, call, claim, slot, deadline_ms)
+            shard, outcome = await self._request_at(key_slot(target.key), request)
+            if outcome.status is TaskStatus.DONE:
+                await self._commit(Attempt(outcome.attempt_id, slot, deadline_ms), completion, shard)
+        if outcome.status is TaskStatus.ABSENT:
+            # The object was deleted, which removed the marker.
+            if not isinstance(await self._replica.submit(_encode(completion)), int):
+                raise Deferred
+        elif outcome.status not in (TaskStatus.DONE, TaskStatus.FAILED):
+            raise Deferred
+        return RequestResult(problem=outcome.problem)
+
+    async def _commit(self, attempt: Attempt, completion: Commit, participant: ShardId) -> None:
+        """Decide a prepared attempt, and resolve it. Raises `Deferred` unless it is known to have committed."""
+        commit = msgspec.structs.replace(completion, attempt=attempt, participants=(participant,))
+        result = await self._replica.submit(_encode(commit))
+        if result is None:
+            raise Deferred
+        # The command is submitted only once, so even a rejection or a refusal of the slot means that it never commits.
+        is_committed = isinstance(result, int)
+        with contextlib.suppress(Deferred):
+            resolved = await self._request(participant, SubmitCommand(_encode(Resolve(attempt.id, is_committed))))
+            if is_committed and isinstance(resolved.result, int):
+                await self._replica.submit(_encode(Forget((attempt.id,))))
+        if not is_committed:
+            raise Deferred
+
+    async def is_marker_needed(self, marker: Task) -> bool:
+        """Return whether a marker's task may still be pending. Raises `Deferred` if that is unknown."""
+        task = marked_task_of(marker)
+        _, outcome = await self._request_at(task_slot(task), FindTask(task))
+        return outcome.status is not TaskStatus.ABSENT
+
+    def has_unreachable_shard(self) -> bool:
+        locator = self._locator
+        return locator.is_sharded and any(locator.find_leader(shard) is None for shard in locator.map.groups)
+
+    async def _request_at(self, slot: int, request: RequestBody) -> tuple[ShardId, Any]:
+        """Send a request to the presumed owner of a slot. Return that shard and its response, or raise `Deferred`."""
+        shard = self._client.owner(slot)
+        response = await self._request(shard, request)
+        if isinstance(response, TaskOutcome) and response.status is TaskStatus.WRONG_SHARD:
+            await self._client.on_wrong_shard(slot, shard)
+            raise Deferred(MIN_DEFERRAL_MS if self._client.owner(slot) == shard else 0)
+        return shard, response
+
+    async def _request(self, shard: ShardId, request: RequestBody) -> Any:
+        """Return the response of a shard's leader. Raises `Deferred` soon if it has none, and at once the next time."""
+        if shard in self._unreachable_since_ms and self._locator.find_leader(shard) is None:
+            raise self._defer_for_outage(shard)
+        self._unreachable_since_ms.pop(shard, None)
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
+
+        def check_leader() -> None:
+            nonlocal timer
+            if self._locator.find_leader(shard) is not None:
+                timer = loop.call_later(LEADER_CHECK_INTERVAL_S, check_leader)
+            elif not timeout.expired():
+                timeout.reschedule(loop.time())
+
+        timer = loop.call_later(LEADER_CHECK_INTERVAL_S, check_leader)
+        try:
+            async with asyncio.timeout(TASK_TIMEOUT_MS / 1000) as timeout:
+                return await self._client.request(shard, request)
+        except (TimeoutError, ShardGone):
+            raise self._defer_for_outage(shard) from None
+        finally:
+            timer.cancel()
+
+    def _defer_for_outage(self, shard: ShardId) -> Deferred:
+        now_ms = self._group.now_ms()
+        outage_ms = now_ms - self._unreachable_since_ms.setdefault(shard, now_ms)
+        return Deferred(min(max(outage_ms // 2, MIN_DEFERRAL_MS), MAX_DEFERRAL_MS))
+
+    # --- on the other shard ----------------------------------------------------------------------------
+
+    async def on_run_task(self, request: RunTask) -> TaskOutcome:
+        attempt_id = self._group.random.randrange(0, 1 << 62).to_bytes(8) + request.call.request_id.encode()
+        attempt = Attempt(attempt_id, request.primary_slot, request.deadline_ms)
+        outcome = await self._execute(request.target, request.call, request.claim, lambda part: Prepare(attempt, part))
+        return msgspec.structs.replace(outcome, attempt_id=attempt_id)
+
+    async def on_find_task(self, request: FindTask) -> TaskOutcome | None:
+        if not await self._replica.read_index():
+            return None
+        if not self._store.ownership.owns(task_slot(request.task)):
+            return TaskOutcome(TaskStatus.WRONG_SHARD)
+        found = self._find(request.task)
+        is_pending = found is not None and found.spec.owner(None) == request.task.spec.owner(None)
+        # A lock on the name may belong to the transaction that created the marker.
+        may_exist = is_pending or self._store.locks.is_task_locked(request.task)
+        return TaskOutcome(TaskStatus.DONE if may_exist else TaskStatus.ABSENT)
+
+    def _find(self, task: Task) -> Task | None:
+        """Return the pending task or marker that has the same name as `task`."""
+        return self._store.get_task(self._store.find_replaced_task(task) or b"")
+
+    async def _execute(
+        self, target: ObjectName, call: Call, claim: tuple[Task, ...], wrap: Callable[[Commit], Commit | Prepare]
+    ) -> TaskOutcome:
+        """Run a call on an object of this shard, and log the command that `wrap` makes of its effects."""
+        store, key, slot = self._store, object_key(target), key_slot(target.key)
+        term, lock = self._group.leadership.term, self._replica.call_queues.lock_objects([target])
+        try:
+            await lock.ready
+            await wait_until_unlocked(store, key, for_write=True)
+            if not store.ownership.owns(slot):
+                return TaskOutcome(TaskStatus.WRONG_SHARD)
+            if claim and self._find(claim[0]) is None:
+                return await self._confirm_absent(claim[0])
+            row = store.objects.get(key)
+            if (response := await self._call(target, row, call)) is None:
+                return TaskOutcome(TaskStatus.RETRY)
+            if (failure := check_batch_result(response)) is not None:
+                return TaskOutcome(TaskStatus.FAILED, failure.problem)
+            [result] = response.results
+            if (problem := result.problem) is not None and is_retryable(problem):
+                return TaskOutcome(TaskStatus.FAILED, problem)
+            reads = ((key, 0 if row is None else row[0]),)
+            writes = () if response.state is None else ((key, response.state),)
+            effects = Commit(reads, writes, (), (*claim, *(Task(spec, key) for spec in result.tasks)), slot=slot)
+            if self._replica.quota.rejects(effects):
+                return TaskOutcome(TaskStatus.FAILED, over_quota().problem)
+            applied = await self._replica.submit(_encode(wrap(effects)), term, len(effects.tasks))
+        finally:
+            lock.release()
+        return TaskOutcome(TaskStatus.DONE, problem) if isinstance(applied, int) else TaskOutcome(TaskStatus.RETRY)
+
+    async def _confirm_absent(self, claim: Task) -> TaskOutcome:
+        """Confirm that a marker was removed, and is not about to be added by a transaction that is unresolved here."""
+        store = self._store
+        is_absent = (
+            await self._replica.read_index()
+            and store.ownership.owns(task_slot(claim))
+            and not store.locks.is_task_locked(claim)
+            and self._find(claim) is None
+        )
+        return TaskOutcome(TaskStatus.ABSENT if is_absent else TaskStatus.RETRY)
+
+    async def _call(self, target: ObjectName, row: Row | None, call: Call) -> BatchResult | None:
+        future: asyncio.Future[BatchResult | None] = asyncio.get_running_loop().create_future()
+        self._worker.call(target, row, (call,), lambda result: None if future.done() else future.set_result(result))
+        return await future
+
+
+def _merge(effects: Commit, completion: Commit) -> Commit:
+    return msgspec.structs.replace(effects, completed_tasks=completion.completed_tasks, slot=completion.slot)
