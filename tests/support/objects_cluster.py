@@ -102,7 +102,7 @@ class NullHttpServer:
 
 
 class Cluster:
-    """Three simulated nodes, with helpers that call their objects frontends."""
+    """Simulated nodes, three by default, with helpers that call their objects frontends."""
 
     def __init__(
         self,
@@ -110,6 +110,7 @@ class Cluster:
         quota_bytes: int = 2 << 30,
         settings: ObjectsConfig | None = None,
         served: Iterable[object] = (Cell, move, roll),
+        node_count: int = 3,
     ) -> None:
         self.requests: list[OutboundRequest] = []
         self.statuses: list[int | None] = [503, 200]
@@ -126,8 +127,8 @@ class Cluster:
 
         service = replace(service, create_router=with_quota)
         self.simulation = Simulation(seed)
-        self.nodes = SimulatedCluster(self.simulation, ClusterSettings(3, [service]))
-        for node in range(3):
+        self.nodes = SimulatedCluster(self.simulation, ClusterSettings(node_count, [service]))
+        for node in range(node_count):
             self.nodes.start(node)
         self.simulation.step_while(lambda: self.nodes.leader() is None)
 

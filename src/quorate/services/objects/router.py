@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
 
@@ -29,13 +29,16 @@ from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.objects.browse import ObjectsBrowser
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.background import BackgroundTasks
-from quorate.services.objects.execution.deletion import delete_object, deletion_call
+from quorate.services.objects.execution.deletion import DELETION
 from quorate.services.objects.execution.result import (
+    MAYBE_EXECUTED,
     STRONG_READ,
+    WRONG_SHARD,
     KeyPage,
     ObjectReadOptions,
     RequestResult,
     await_result,
+    outcome_unknown,
 )
 from quorate.services.objects.routing.leader_forwarder import MAX_ID_ATTEMPTS, LeaderForwarder
 from quorate.services.objects.routing.listing import KeyLister
@@ -194,19 +197,7 @@ class ObjectsRouter:
         Raises:
             ValueError: The request id is invalid.
         """
-        shard = self._only_shard()
-        if shard is None:
-            return await self._forward(
-                ObjectName("", transaction), Call("", arguments, request_id), is_retry, timeout_s
-            )
-        return await self._execute_locally(
-            shard,
-            request_id,
-            timeout_s,
-            lambda request_id: shard.transactions.run(
-                transaction, arguments, request_id, is_retry=is_retry, timeout_s=timeout_s
-            ),
-        )
+        return await self._execute(ObjectName("", transaction), arguments, request_id, is_retry, timeout_s)
 
     async def list(
         self,
@@ -226,38 +217,46 @@ class ObjectsRouter:
 
         The result's value is `true` if it existed. Raises `ValueError` for an invalid request id.
         """
+        return await self._execute(target, DELETION.arguments, request_id, is_retry, timeout_s)
+
+    async def _execute(
+        self, target: ObjectName, arguments: bytes, request_id: str, is_retry: bool, timeout_s: float
+    ) -> RequestResult:
+        """Run a deletion, or a transaction if the target's class name is empty. Generate an id if there is none."""
         shard = self._only_shard()
         if shard is None:
-            return await self._forward(target, deletion_call(request_id), is_retry, timeout_s)
-        return await self._execute_locally(
-            shard,
-            request_id,
-            timeout_s,
-            partial(delete_object, shard.store, shard.group, target, is_retry=is_retry, timeout_s=timeout_s),
-        )
-
-    async def _forward(self, target: ObjectName, call: Call, is_retry: bool, timeout_s: float) -> RequestResult:
-        return await await_result(partial(self._forwarder.submit, target, call, timeout_s, is_retry=is_retry))
-
-    async def _execute_locally(
-        self,
-        shard: ShardFrontend,
-        request_id: str,
-        timeout_s: float,
-        execute: Callable[[str], Awaitable[RequestResult]],
-    ) -> RequestResult:
-        """Call `execute` with the client's request id, or with a generated id if the client supplied none."""
+            return await self._forward(target, Call("", arguments, request_id), is_retry, timeout_s)
         await shard.has_capacity.wait()
         if request_id:
             is_checked = shard.needs_admission_check(request_id)
             rejection = await shard.check_admission(request_id, timeout_s) if is_checked else None
-            return await execute(request_id) if rejection is None else rejection
+            return rejection or await self._execute_locally(
+                shard, target, Call("", arguments, request_id), is_retry, timeout_s
+            )
         request_ids = self._forwarder.request_ids
         for _ in range(MAX_ID_ATTEMPTS):
-            result = await execute(request_ids.generate(shard.shard_id)[0])
+            call = Call("", arguments, request_ids.generate(shard.shard_id)[0])
+            result = await self._execute_locally(shard, target, call, is_retry, timeout_s)
             if not request_ids.correct_clock(shard.shard_id, result):
                 break
         return result
+
+    async def _execute_locally(
+        self, shard: ShardFrontend, target: ObjectName, call: Call, is_retry: bool, timeout_s: float
+    ) -> RequestResult:
+        """Run a request on the only shard. Forward it if the first reshard takes its slot away in the meantime."""
+        start_ms = shard.group.now_ms()
+        result = await shard.run(target, call, is_retry=is_retry, timeout_s=timeout_s, local_only=False)
+        if result.problem is None or result.problem.code != WRONG_SHARD:
+            return result
+        in_doubt = result.problem.name == MAYBE_EXECUTED
+        remaining_s = timeout_s - (shard.group.now_ms() - start_ms) / 1000
+        result = await self._forward(target, call, is_retry or in_doubt, remaining_s)
+        was_rejected = result.problem is not None and result.problem.code in ("too_old", "unavailable")
+        return outcome_unknown() if in_doubt and was_rejected else result
+
+    async def _forward(self, target: ObjectName, call: Call, is_retry: bool, timeout_s: float) -> RequestResult:
+        return await await_result(partial(self._forwarder.submit, target, call, timeout_s, is_retry=is_retry))
 
     # --- services.sharded.Router -----------------------------------------------------------------------
 

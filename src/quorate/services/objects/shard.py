@@ -7,11 +7,12 @@ components in `execution`. All shards of a node share the router's worker proces
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
 from quorate.consensus.api.replica import Leadership, NodeId
+from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.objects.protocol.session_token import SessionToken
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.common.shard_map import ShardId
@@ -24,6 +25,7 @@ from quorate.services.objects.execution.quota import Quota, opaque_key_bytes
 from quorate.services.objects.execution.read_gate import ReadGate
 from quorate.services.objects.execution.read_only_calls import READ_RETRY_DELAY_S, ReadOnlyCalls
 from quorate.services.objects.execution.result import (
+    WRONG_SHARD,
     RequestResult,
     key_cache_full,
     outcome_unknown,
@@ -103,7 +105,7 @@ class ShardFrontend:
         self._forwarded: dict[str, QueuedCall] = {}
         """The transactions and deletions that were forwarded to this replica, by request id."""
         self._tasks: Final = BackgroundTasks()
-        self._call_count = 0
+        self._forwarded_count = 0
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task that is cancelled when this replica stops. An exception in it stops the node."""
@@ -196,7 +198,6 @@ class ShardFrontend:
             queued.respond(rejection)
 
     def _execute_admitted(self, queued: QueuedCall) -> None:
-        self._call_count += 1
         if queued.target.type_name and not is_deletion(queued.call):
             self.call_queues.submit(queued)
         elif (existing := self._forwarded.get(queued.call.request_id)) is not None:
@@ -214,22 +215,24 @@ class ShardFrontend:
             while is_retry != queued.is_retry:
                 # If a retry arrives during the execution, run the request again so that its result is cached.
                 is_retry, timeout_s = queued.is_retry, self._remaining_s(queued)
-                if target.type_name:
-                    result = await delete_object(
-                        self.store, self.group, target, call.request_id, is_retry=is_retry, timeout_s=timeout_s
-                    )
-                else:
-                    result = await self.transactions.run(
-                        target.key,
-                        call.arguments,
-                        call.request_id,
-                        is_retry=is_retry,
-                        timeout_s=timeout_s,
-                        local_only=True,
-                    )
+                result = await self.run(target, call, is_retry=is_retry, timeout_s=timeout_s, local_only=True)
         finally:
             del self._forwarded[call.request_id]
+        if result.problem is None or result.problem.code not in (WRONG_SHARD, "too_old"):
+            self._forwarded_count += 1
         queued.respond(result)
+
+    def run(
+        self, target: ObjectName, call: Call, *, is_retry: bool, timeout_s: float, local_only: bool
+    ) -> Awaitable[RequestResult]:
+        """Run a deletion, or a transaction if the target's class name is empty. See `TransactionExecutor.run`."""
+        if target.type_name:
+            return delete_object(
+                self.store, self.group, target, call.request_id, is_retry=is_retry, timeout_s=timeout_s
+            )
+        return self.transactions.run(
+            target.key, call.arguments, call.request_id, is_retry=is_retry, timeout_s=timeout_s, local_only=local_only
+        )
 
     def _run_task(
         self, transaction: str, arguments: bytes, task_id: bytes, on_result: Callable[[RequestResult], None]
@@ -319,6 +322,6 @@ class ShardFrontend:
             "waiting": self.call_queues.pending_count(),
             "reexecutions": self.transactions.retry_count,
             "alarm": int(self.quota.is_exhausted()),
-            "calls": self._call_count,
+            "calls": self.call_queues.executed_count + self._forwarded_count,
             "size_bytes": self.quota.used_bytes(),
         }

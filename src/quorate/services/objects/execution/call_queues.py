@@ -267,6 +267,8 @@ class CallQueues:
         self._blocked: dict[_ObjectQueue, tuple[bytes, Callable[[], None]]] = {}
         """The queues that wait for a prepared transaction, with the locked key and the callback that watches it."""
         self._locks: dict[TransactionLock, None] = {}
+        self.executed_count = 0
+        """The number of calls that have been executed and committed or confirmed."""
         self._encode = msgspec.msgpack.Encoder().encode
 
     def on_leadership_change(self, leadership: Leadership) -> None:
@@ -625,6 +627,7 @@ class CallQueues:
 
     def _respond_to_batch(self, batch: _Batch) -> None:
         token = session_token(self._store, self._group)
+        self.executed_count += len(batch.calls)
         for queued, call_result in zip(batch.calls, batch.results, strict=True):
             if queued.is_retry and queued not in batch.cached_calls and not queued.task_id:
                 # A retry arrived after the call ran. Run it again, so that its result is cached.

@@ -19,7 +19,6 @@ from quorate.services.objects.execution.result import (
     replay_cached_result,
     result_slot,
     session_token,
-    shard_failure,
     too_old,
     unavailable,
     wrong_shard,
@@ -35,11 +34,8 @@ from quorate.services.objects.store.store import Aborted, AbortReason, Store
 
 LEADER_POLL_S: Final = 0.02
 REJECTION_BACKOFF_S: Final = 0.25
-
-
-def deletion_call(request_id: str) -> Call:
-    """Return the call that stands for a deletion. Clients cannot call a method with an empty name."""
-    return Call("", b"", request_id)
+DELETION: Final = Call("", b"")
+"""The call that stands for a deletion. Clients cannot call a method with an empty name."""
 
 
 def is_deletion(call: Call) -> bool:
@@ -51,7 +47,7 @@ async def delete_object(
 ) -> RequestResult:
     """Delete an object through a replica of its shard. Raises `ValueError` if the request id is invalid."""
     key, result_key, in_doubt, reason = object_key(target), make_result_key(request_id), False, "there is no leader"
-    fingerprint = request_fingerprint(target, deletion_call(request_id))
+    fingerprint = request_fingerprint(target, DELETION)
     slot = key_slot(target.key)
     try:
         async with asyncio.timeout(timeout_s):
@@ -95,6 +91,4 @@ async def delete_object(
                     reason = result.value
                     await asyncio.sleep(REJECTION_BACKOFF_S)
     except TimeoutError:
-        if store.ownership.is_sharded:
-            return shard_failure(store.shard, f"shard {store.shard}: {reason}", in_doubt or is_retry)
         return outcome_unknown() if in_doubt or is_retry else unavailable(reason)

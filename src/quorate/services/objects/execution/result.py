@@ -140,6 +140,14 @@ def shard_failure(shard: ShardId, reason: str, in_doubt: bool = False) -> Reques
     return _error_result("unavailable", "Unavailable", f"not executed: {reason}", shard=shard)
 
 
+def with_shard(result: RequestResult, shard: ShardId) -> RequestResult:
+    """Name the shard in an error that reports a failure of the service and has no details yet."""
+    problem = result.problem
+    if problem is None or problem.code not in ("unavailable", "unknown") or problem.details != b"{}":
+        return result
+    return _error_result(problem.code, problem.name, f"{problem.message} (shard {shard})", shard=shard)
+
+
 def locked_reason(shard: ShardId, key: bytes) -> str:
     return (
         f"{object_path(key)} on shard {shard} stayed locked by a cross-shard transaction; another shard of that "

@@ -40,6 +40,7 @@ from quorate.services.objects.execution.result import (
     shard_failure,
     stale_map_reason,
     unavailable,
+    with_shard,
 )
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import ForwardRequest, ForwardResponse, PeerMessenger
@@ -137,7 +138,7 @@ class _PendingCall:
         self.sent_ms: int | None = None
         """When the latest attempt was sent, or None if there is none or it was refused."""
         self.refusal = ""
-        """The problem code of the latest refusal, or empty."""
+        """The problem code of the latest refusal, or empty if an attempt has had no response since."""
         self.on_result = on_result
         self.ids_left = ids_left
         """How many ids may still be generated, including the current one. It is 0 if the client supplied the id."""
@@ -254,6 +255,8 @@ class LeaderForwarder:
             if pending.open_attempts > 1 and problem.code in ("too_old", "unavailable"):
                 # An earlier attempt may have been executed, and its result may have been evicted since.
                 result = outcome_unknown()
+            if self._locator.is_sharded:
+                result = with_shard(result, pending.route.shard)
         self._complete(pending, result)
 
     def _on_refusal(self, pending: _PendingCall, code: str, maybe_executed: bool) -> None:
@@ -375,6 +378,8 @@ class LeaderForwarder:
             shard = pending.route.shard
             is_overdue = pending.sent_ms is None or now_ms - pending.sent_ms >= RESEND_INTERVAL_MS
             if is_overdue and pending.call_id in self._pending and not self._locator.is_leading(shard):
+                if pending.sent_ms is not None:
+                    pending.refusal = ""
                 self._locator.query(shard)
                 self._reroute(pending)
                 self._send(pending)
