@@ -10,17 +10,10 @@ import msgspec
 
 from quorate.objects.model.reflection import DICT_SUBCLASSES, ObjectType, RemoteFunction
 
-_RESPONSE_HEADERS: Final = {
-    "quorate-token": {
-        "description": "The session token, which includes that of the request. Send it unchanged with the next request",
-        "schema": {"type": "string"},
-    },
-    "quorate-shard": {
-        "description": "In a sharded cluster, where to send requests for this key: `SHARD; leader=NODE; map=VERSION`",
-        "schema": {"type": "string"},
-    },
-}
-_HEADER_REFERENCES: Final = {name: {"$ref": f"#/components/headers/{name}"} for name in _RESPONSE_HEADERS}
+_RESPONSE_HEADERS: Final = (
+    ("quorate-token", "The session token, which includes that of the request. Send it unchanged with the next request"),
+    ("quorate-shard", "In a sharded cluster, where to send requests for this key: `SHARD; leader=NODE; map=VERSION`"),
+)
 
 
 class Problem(msgspec.Struct):
@@ -101,11 +94,12 @@ def build_openapi(
             }
     for name, function in transactions.items():
         paths[f"/{name}"] = {"post": _call_operation("Transactions", name, function, schemas)}
+    headers = {name: {"description": text, "schema": {"type": "string"}} for name, text in _RESPONSE_HEADERS}
     document = {
         "openapi": "3.1.0",
         "info": {"title": title, "version": "1"},
         "paths": paths,
-        "components": {"schemas": schemas.components, "headers": _RESPONSE_HEADERS},
+        "components": {"schemas": schemas.components, "headers": headers},
     }
     return msgspec.json.encode(document)
 
@@ -170,13 +164,14 @@ def _call_operation(tag: str, name: str, function: RemoteFunction, schemas: _Sch
 
 def _operation(tag: str, summary: str, response_schema: dict[str, Any]) -> dict[str, Any]:
     problem = {"application/problem+json": {"schema": {"$ref": "#/components/schemas/Problem"}}}
+    headers = {name: {"$ref": f"#/components/headers/{name}"} for name, _ in _RESPONSE_HEADERS}
     return {
         "tags": [tag],
         "summary": summary,
         "responses": {
             "200": {
                 "description": "Done",
-                "headers": _HEADER_REFERENCES,
+                "headers": headers,
                 "content": {"application/json": {"schema": response_schema}},
             },
             "default": {"description": "Nothing was changed, unless `code` is `unknown`", "content": problem},

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
@@ -52,7 +52,6 @@ from quorate.services.objects.execution.result import (
     unavailable,
 )
 from quorate.services.objects.execution.speculative_state import ReadVersion, SpeculativeState
-from quorate.services.objects.routing.leader_forwarder import LeaderForwarder
 from quorate.services.objects.store.commands import (
     CachedResult,
     Commit,
@@ -84,6 +83,20 @@ CONTENTION_WINDOW_MS: Final = 1_000
 """After a conflict sends a transaction to the leader, others with the same name go there directly for this long."""
 _NOT_EXECUTED_CODE: Final = "again"
 """The problem code for work that was not executed through no fault of its own, and should be retried."""
+
+
+class Forwarder(Protocol):
+    """Sends a request to its shard's leader. See `routing.leader_forwarder.LeaderForwarder.submit`."""
+
+    def submit(
+        self,
+        target: ObjectName,
+        call: Call,
+        timeout_s: float,
+        on_result: Callable[[RequestResult], None],
+        *,
+        is_retry: bool,
+    ) -> None: ...
 
 
 class _TransactionAttempt:
@@ -221,7 +234,7 @@ class TransactionExecutor:
         worker: WorkerClient,
         speculative: SpeculativeState,
         call_queues: CallQueues,
-        forwarder: LeaderForwarder,
+        forwarder: Forwarder,
         quota: Quota,
     ) -> None:
         self._store: Final = store

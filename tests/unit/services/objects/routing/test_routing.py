@@ -253,7 +253,7 @@ def test_calls_reads_and_listings_wait_for_a_prepared_transaction(cluster: TwoSh
     code, shard, message = failure_of(cluster.result_of(cluster.start_add(node, created, timeout_s=0.3)))
     assert (code, shard) == ("unavailable", 1) and "locked" in message
     assert cluster.shard(cluster.leader_of(1), 1).group.session_token() == index, "the blocked write was retried"
-    assert not any(task.done() for task in (*calls, write, listing))
+    assert not any(task.done() for task in (*calls, write)) and not listing.done()
     cluster.submit(1, Resolve(attempt.id, True))
     assert [cluster.result_of(call).value for call in (*calls, write)] == [b"7", b"7", b"1"]
     assert created.key in cluster.result_of(listing).keys
