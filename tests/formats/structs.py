@@ -241,6 +241,8 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         samples=b"b10",
     ),
     replication_messages.TransferRequest(target=1),
+    replication_messages.ShardReport(terms={1: 2}, is_full=True, can_lead=False),
+    replication_messages.BalanceLeader(group=1, term=2, target=3),
     replication_messages.NodeHeartbeat(),
     replication_messages.Sleep(term=1, index=2),
     replication_messages.WakeUp(),

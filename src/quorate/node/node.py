@@ -62,6 +62,7 @@ from quorate.node.replication.leader_transfer import LeaderTransfer
 from quorate.node.replication.messages import (
     NODE_MESSAGES,
     AppliedIndexes,
+    BalanceLeader,
     BootstrapPeers,
     DiskStatus,
     NodeHeartbeat,
@@ -70,6 +71,7 @@ from quorate.node.replication.messages import (
     ServiceMessage,
     ServiceQuery,
     ServiceReport,
+    ShardReport,
     Sleep,
     StatusRequest,
     StatusResponse,
@@ -82,7 +84,7 @@ from quorate.node.replication.quiescence import Quiescence
 from quorate.node.replication.snapshotter import CorruptDataError, Snapshotter
 from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.context import SecurityContext
-from quorate.node.sharding.decisions import NodeHealth
+from quorate.node.sharding.controller import PlacementController
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.node.sharding.operations import ShardOperations
 from quorate.runtime.memory import MemoryBudget
@@ -191,7 +193,7 @@ class Node:
         self._reconciler: MembershipReconciler | None = None
         max_election_timeout_ms = config.timing.longest_election_timeout_ms
         self.leader_transfer = LeaderTransfer(
-            self._host, self._links, self._monitor.on_leadership_transferred, max_election_timeout_ms
+            self._host, self._links, self._on_leadership_transferred, max_election_timeout_ms
         )
         self.snapshotter = self._build_snapshotter()
         manager = self._group_manager = self._build_group_manager(seeds, find_service, protocols, outbox)
@@ -206,6 +208,7 @@ class Node:
         self.peer_status = self._build_peer_tracker()
         self.status_stream = StatusStream(config.node, self._console_status, event_log, self._links, driver.schedule)
         self._service_operations = ServiceOperations(self, self._links, driver.schedule, manager)
+        self._placement = self._build_placement_controller()
         self.admin_router = self._build_admin_router()
         self._admin = AdminListener(self.admin_router, self._scheduler, self.memory.child("admin"))
 
@@ -241,11 +244,12 @@ class Node:
     @property
     def shard_operations(self) -> ShardOperations:
         """The operations that reshard the cluster and move replicas."""
-        return ShardOperations(lambda: self.cluster_frontend, self._health)
+        return ShardOperations(lambda: self.cluster_frontend, self._placement.health)
 
-    def _health(self) -> NodeHealth:
-        full = self._disk_tracker.full_peers() | ({self.config.node} if self._wal.is_full else set())
-        return NodeHealth(frozenset([self.config.node, *self._quiescence.live_peers()]), full)
+    def _on_leadership_transferred(self, group: ReplicatedGroup, trigger: str) -> None:
+        self._monitor.on_leadership_transferred(group, trigger)
+        if group.replica_set is not None:
+            self._placement.on_leadership_transferred(trigger)
 
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1000)
@@ -309,6 +313,10 @@ class Node:
             outbox,
         )
 
+    def _build_placement_controller(self) -> PlacementController:
+        live_peers, problems = self._quiescence.live_peers, self._group_manager.problems
+        return PlacementController(self, self._groups, self._host, self._disk_tracker, live_peers, problems)
+
     def _build_reconciler(self) -> MembershipReconciler:
         assert self.cluster_frontend is not None
         return MembershipReconciler(
@@ -323,6 +331,7 @@ class Node:
             self._host,
             self._listener.incarnation_of,
             lambda: self.peer_status.newest_membership_version,
+            self.peer_status.runs_groups,
             self._monitor.metrics,
         )
 
@@ -480,6 +489,7 @@ class Node:
             else:
                 self._reconciler.tick(now_ms)
                 self._service_operations.tick(now_ms)
+                self._placement.tick(now_ms)
                 self.peer_status.tick(now_ms)
                 self._check_stalls(now_ms, groups)
                 self._monitor.record_sample(now_ms, groups, self.routers())
@@ -638,6 +648,8 @@ class Node:
             self.status_stream.on_message(peer, message)
         elif isinstance(message, ServiceQuery | ServiceReport):
             self.spawn(self._service_operations.on_message(peer, message), "service-query")
+        elif isinstance(message, ShardReport | BalanceLeader):
+            self._placement.on_message(peer, message)
         elif group is None:
             return
         elif isinstance(message, Sleep):

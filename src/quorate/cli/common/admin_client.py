@@ -296,6 +296,8 @@ class ChangeResponse(msgspec.Struct, frozen=True):
     """The reason why the change is impossible."""
     danger: str | None = None
     """The risk that the change carries. A dangerous change is made only if it is forced."""
+    replicas_to_drain: int = 0
+    """If positive, the removal must be repeated once this many replicas have moved off the node."""
     leader: int | None = None
     """The group's leader, if the request must be sent there instead."""
     leader_admin: str | None = None

@@ -288,6 +288,9 @@ Examples:
 The removed node exits with code 0, and its data directory cannot be reused. To rejoin, it needs an empty directory
 and `quorate member add`.
 
+In a sharded cluster, the node's replicas first move to other nodes, even if it is down. --timeout then also limits
+the wait for each replica.
+
 This command also undoes an `add` or `promote` that is still in progress.
 """
 )
@@ -385,7 +388,11 @@ def _run_change(
 
     async def run() -> None:
         address, status, response = await change_members(
-            endpoints, change, dry_run=options.dry_run, force=options.force
+            endpoints,
+            change,
+            dry_run=options.dry_run,
+            force=options.force,
+            drain_timeout_s=0 if options.no_wait else timeout_s,
         )
         if options.dry_run:
             return

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 
 import click
 
@@ -32,12 +33,19 @@ CHANGE_TIMEOUT_S = 30.0
 """The timeout for the response to a change request. The node normally times out first and reports that."""
 POLL_TIMEOUT_S = 2.0
 POLL_INTERVAL_S = 0.1
+DRAIN_POLL_INTERVAL_S = 0.5
 
 
 async def submit_change(
-    address: Address, credentials: Credentials, path: str, body: Mapping[str, object], status_command: str
+    address: Address,
+    credentials: Credentials,
+    path: str,
+    body: Mapping[str, object],
+    status_command: str,
+    *,
+    is_quiet: bool = False,
 ) -> ChangeResponse:
-    """Send a change request to a node, print its explanation, and return its response.
+    """Send a change request to a node, print its explanation unless `is_quiet`, and return its response.
 
     `status_command` is suggested to the user if the outcome is unknown. Pass the response to `check_change_response` to
     find out whether the change was accepted.
@@ -57,7 +65,7 @@ async def submit_change(
             f"the outcome is unknown: {error}. The change may have been committed, or may still be. Check "
             f"`{status_command}` before you retry."
         ) from error
-    for line in response.lines:
+    for line in () if is_quiet else response.lines:
         # Skip the problem and the danger here. `check_change_response` prints them last, with advice.
         if not any(reason is not None and reason in line for reason in (response.problem, response.danger)):
             click.echo(line)
@@ -86,9 +94,11 @@ def _as_sentence(text: str) -> str:
 
 
 async def change_members(
-    endpoints: Endpoints, body: Mapping[str, object], *, dry_run: bool, force: bool
+    endpoints: Endpoints, body: Mapping[str, object], *, dry_run: bool, force: bool, drain_timeout_s: float
 ) -> tuple[Address, NodeStatus, ChangeResponse]:
     """Submit a membership change to the first node that responds.
+
+    A removal waits for the node to be drained, as long as a replica leaves it every `drain_timeout_s`.
 
     Returns:
         The node's admin address, its status before the change, and its response.
@@ -102,7 +112,10 @@ async def change_members(
     status_command = format_command("member list", endpoints)
     try:
         request = {**body, "dry_run": dry_run, "force": force, "expected": 0}
-        response = await submit_change(address, endpoints.credentials, "/members", request, status_command)
+        submit = partial(submit_change, address, endpoints.credentials, "/members", request, status_command)
+        response = await submit()
+        if response.replicas_to_drain:
+            response = await _wait_for_drain(partial(submit, is_quiet=True), response, endpoints, drain_timeout_s)
     except asyncio.CancelledError:
         if dry_run:
             raise
@@ -112,6 +125,34 @@ async def change_members(
         ) from None
     check_change_response(response, dry_run=dry_run, force=force, status_command=status_command)
     return address, status, response
+
+
+async def _wait_for_drain(
+    repeat: Callable[[], Awaitable[ChangeResponse]], response: ChangeResponse, endpoints: Endpoints, timeout_s: float
+) -> ChangeResponse:
+    """Repeat a removal until the node holds no more replicas, and show the progress. Return the last response."""
+    loop, total = asyncio.get_running_loop(), response.replicas_to_drain
+    hint = (
+        f"The node is still a member, and its drain continues: follow it with "
+        f"`{format_command('shard list', endpoints)}`, and run this command again to remove the node."
+    )
+    click.echo(f"draining the node: {total} replicas must move")
+    deadline_s = loop.time() + timeout_s
+    with ProgressDisplay(sys.stderr) as progress:
+        while remaining := response.replicas_to_drain:
+            if loop.time() >= deadline_s:
+                raise CommandError(f"{remaining} replicas have not moved yet. {hint}")
+            progress.update(lambda: "moving replicas to other nodes", max(total - remaining, 0), total)
+            try:
+                await asyncio.sleep(DRAIN_POLL_INTERVAL_S)
+            except asyncio.CancelledError:
+                raise CommandInterruptedError(f"interrupted with {remaining} replicas left. {hint}") from None
+            response = await repeat()
+            if response.replicas_to_drain < remaining:
+                deadline_s = loop.time() + timeout_s
+    if not response.done and (reason := response.problem or response.danger) is not None:
+        raise CommandError(f"{_as_sentence(reason)} {hint}")
+    return response
 
 
 class MembershipWaiter:

@@ -13,6 +13,7 @@ from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.leader_transfer import LeaderTransfer
 from quorate.node.replication.snapshotter import Snapshotter
 from quorate.node.sharding.hosted_router import HostedRouter
+from quorate.node.sharding.operations import ShardOperations
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
 
@@ -27,6 +28,11 @@ class AdministeredNode(Protocol):
     peer_status: PeerTracker
     leader_transfer: LeaderTransfer
     snapshotter: Snapshotter
+
+    @property
+    def shard_operations(self) -> ShardOperations:
+        """The operations that reshard the cluster and move replicas."""
+        ...
 
     def groups(self) -> list[ReplicatedGroup]:
         """Return the node's consensus groups.  The list is empty until the node has joined a cluster."""

@@ -23,7 +23,7 @@ from quorate.node.config.protocols import fixed_membership_reason
 from quorate.services.api import ClusterChangeError, ClusterErrorCode, MembershipChanges
 from quorate.services.membership.commands import Add, BindIncarnation, IncrementVersion, Promote, Remove, VersionReached
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
-from quorate.services.membership.safety_check import assess_change
+from quorate.services.membership.safety_check import assess_change, simulate_change
 from quorate.services.membership.store import ClusterStore
 
 STEP_TIMEOUT_S: Final = 60.0
@@ -78,7 +78,7 @@ class ChangeSequence:
             # `ClusterApi` allows a removal that leaves no spare voter.
             if verdict.danger is not None and not (isinstance(step, Remove) and verdict.after.spare == 0):
                 raise ClusterChangeError(ClusterErrorCode.DANGEROUS, verdict.danger)
-            state.execute(step)
+            simulate_change(state, step)
             if isinstance(step, Add):
                 if (reason := unreachable_reason(parse_address(step.address))) is not None:
                     raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, f"{step.address}: {reason}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Sequence
 from typing import Final
@@ -14,6 +15,7 @@ from quorate.node.admin.change_sequence import ChangeSequence
 from quorate.node.admin.operations import (
     PROBE_TIMEOUT_S,
     AdminOperations,
+    MembershipChangeResult,
     MembershipUnavailableError,
     wait_until_caught_up,
 )
@@ -28,6 +30,9 @@ from quorate.services.membership.safety_check import Transfer, assess_change
 
 CHANGE_WAIT_TIMEOUT_S: Final = 2.0
 """How long a change waits for a temporary obstacle to clear. etcd's tools time out after five seconds."""
+DRAIN_TIMEOUT_S: Final = 600.0
+"""How long a removal waits for the next replica to move off the node."""
+DRAIN_POLL_INTERVAL_S: Final = 0.1
 
 _log = logging.getLogger(__name__)
 
@@ -89,16 +94,9 @@ class ClusterApi:
         await ChangeSequence(self._node, changes).run(self._change_membership)
 
     async def _change_membership(self, change: Add | Promote | Remove) -> None:
-        operations = self._operations
-        try:
-            result = await operations.change_membership(change, wait_timeout_s=CHANGE_WAIT_TIMEOUT_S)
-            is_rejected = result.rejection is not None and not result.is_outcome_unknown
-            if isinstance(change, Remove) and is_rejected and result.verdict.after.spare == 0:
-                # etcd allows removing one of three members while the others are healthy, and its manual replaces a
-                # member that way.
-                result = await operations.change_membership(change, force=True)
-        except MembershipUnavailableError as error:
-            raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, str(error)) from error
+        result = await self._request_change(change)
+        while result.replicas_to_drain and await self._wait_for_drain(change.node):
+            result = await self._request_change(change)
         if result.rejection is not None:
             is_dangerous = result.rejection == result.verdict.danger
             code = (
@@ -109,6 +107,30 @@ class ClusterApi:
                 else ClusterErrorCode.FORBIDDEN
             )
             raise ClusterChangeError(code, result.rejection)
+
+    async def _wait_for_drain(self, node: NodeId) -> bool:
+        """Wait until the node holds no replica. Return False if the drain is cancelled or makes no progress."""
+        store, loop = self._node.members, asyncio.get_running_loop()
+        remaining, deadline_s = store.shards_to_drain(node), loop.time() + DRAIN_TIMEOUT_S
+        while remaining and node in store.sharding.draining and loop.time() < deadline_s:
+            await asyncio.sleep(DRAIN_POLL_INTERVAL_S)
+            previous, remaining = remaining, store.shards_to_drain(node)
+            if len(remaining) < len(previous):
+                deadline_s = loop.time() + DRAIN_TIMEOUT_S
+        return not remaining
+
+    async def _request_change(self, change: Add | Promote | Remove) -> MembershipChangeResult:
+        operations = self._operations
+        try:
+            result = await operations.change_membership(change, wait_timeout_s=CHANGE_WAIT_TIMEOUT_S)
+            is_rejected = result.rejection is not None and not result.is_outcome_unknown
+            if isinstance(change, Remove) and is_rejected and result.verdict.after.spare == 0:
+                # etcd allows removing one of three members while the others are healthy, and its manual replaces a
+                # member that way.
+                result = await operations.change_membership(change, force=True)
+        except MembershipUnavailableError as error:
+            raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, str(error)) from error
+        return result
 
     async def _choose_node_id(self, address: str) -> NodeId:
         """Return the ID of the node that is waiting to join at `address`, or else an ID that has never been used."""

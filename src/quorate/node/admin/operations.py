@@ -11,6 +11,9 @@
 A membership change first goes through `services.membership.safety_check`. The response describes its effect on the
 quorum, and a change that endangers the quorum is rejected unless it is forced. The response is sent once the cluster
 group has committed the change. The other groups reconfigure afterwards, and `GET /members` shows their progress.
+
+A request to remove a node that holds replicas of shards only starts to drain it, and the response counts them in
+`replicas_to_drain`. The caller repeats the request until the node is removed, so the safety check is always current.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ from quorate.node.config.address import parse_address, unreachable_reason
 from quorate.node.config.protocols import fixed_membership_reason
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.snapshotter import SnapshotError
-from quorate.services.api import OutboundResumer
+from quorate.services.api import ClusterChangeError, OutboundResumer
 from quorate.services.membership.commands import NO_NODE, Add, Promote, Remove
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
 from quorate.services.membership.safety_check import ChangeAssessment, Transfer, assess_change
@@ -95,6 +98,8 @@ class MembershipChangeResult(NamedTuple):
     """Why the change was rejected or could not be confirmed, or None if it was accepted."""
     is_outcome_unknown: bool
     """Whether the change may have been committed even though `rejection` is set."""
+    replicas_to_drain: int = 0
+    """If positive, the removal must be repeated once this many replicas have moved off the node."""
 
 
 class AdminOperations:
@@ -123,7 +128,9 @@ class AdminOperations:
             return _rejection_response(str(error), error.status)
         status = HTTPStatus.SERVICE_UNAVAILABLE if result.is_outcome_unknown else HTTPStatus.OK
         done = result.rejection is None and not request.dry_run
-        return _change_response(result.verdict, done, result.version, result.lines, result.rejection, status)
+        return _change_response(
+            result.verdict, done, result.version, result.lines, result.rejection, status, result.replicas_to_drain
+        )
 
     async def change_membership(
         self,
@@ -160,6 +167,8 @@ class AdminOperations:
         if rejection is None and isinstance(change, Add):
             rejection, notes = await self.probe_new_node(change)
             lines += notes
+        if rejection is None and isinstance(change, Remove) and node.members.shards_to_drain(change.node):
+            return await self._drain_before_removal(change.node, verdict, dry_run)
         version, is_outcome_unknown = node.members.version, False
         if rejection is None and not dry_run:
             try:
@@ -168,6 +177,21 @@ class AdminOperations:
             except (ChangeRejectedError, OutcomeUnknownError) as error:
                 rejection, is_outcome_unknown = str(error), True
         return MembershipChangeResult(verdict, version, lines, rejection, is_outcome_unknown)
+
+    async def _drain_before_removal(
+        self, node: int, verdict: ChangeAssessment, dry_run: bool
+    ) -> MembershipChangeResult:
+        members = self._node.members
+        count = len(members.shards_to_drain(node))
+        try:
+            if node not in members.sharding.draining:
+                await self._node.shard_operations.drain(node, dry_run=dry_run)
+        except ClusterChangeError as error:
+            return MembershipChangeResult(verdict, members.version, [], str(error), False)
+        if dry_run:
+            return MembershipChangeResult(verdict, members.version, verdict.lines, None, False)
+        rejection = f"node {node} is being drained and still holds {count} replicas: repeat the request to remove it"
+        return MembershipChangeResult(verdict, members.version, verdict.lines, rejection, False, count)
 
     async def wait_for_bootstrap(self) -> None:
         """Wait, up to a timeout, until a newly bootstrapped cluster has committed its initial membership."""
@@ -397,7 +421,13 @@ def _check_new_node(node_info: NodeInfo, change: Add, local: LocalIdentity) -> s
 
 
 def _change_response(
-    verdict: ChangeAssessment, done: bool, version: int, lines: list[str], problem: str | None, status: HTTPStatus
+    verdict: ChangeAssessment,
+    done: bool,
+    version: int,
+    lines: list[str],
+    problem: str | None,
+    status: HTTPStatus,
+    replicas_to_drain: int = 0,
 ) -> Response:
     return json_response(
         {
@@ -408,6 +438,7 @@ def _change_response(
             "danger": verdict.danger,
             "before": verdict.before,
             "after": verdict.after,
+            **({"replicas_to_drain": replicas_to_drain} if replicas_to_drain else {}),
         },
         status,
     )

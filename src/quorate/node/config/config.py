@@ -163,6 +163,25 @@ class StorageConfig:
 
 
 @dataclass(frozen=True, slots=True)
+class PlacementConfig:
+    """The `[placement]` section: where this node runs, which decides where the replicas of shards are placed."""
+
+    host: str = ""
+    """A name for this node's machine. The replicas of a shard are on different hosts. If unset, the node counts as a
+    host of its own.
+    """
+    zone: str = ""
+    """A name for this node's rack, data center or availability zone. With three or more zones, every shard survives the
+    loss of one. With two, every shard has replicas in both, but loses its quorum with the zone that holds more of them.
+    If unset, the host counts as a zone of its own.
+    """
+    rebuild_delay_s: int = int_setting(300, 0, 30 * 86_400)
+    """Seconds for which a node must be unreachable before its replicas of shards are rebuilt on other nodes. 0 means
+    never. Use the same value on every node.
+    """
+
+
+@dataclass(frozen=True, slots=True)
 class NodeConfig:
     """The complete configuration of one node. Create it with `load_config` or `make_config`, which validate it.
 
@@ -237,6 +256,7 @@ class NodeConfig:
     log: LogConfig = field(default_factory=LogConfig)
     name: str = ""
     """The member name that etcd clients see for this node. Defaults to `node-N`, where N is the node's ID."""
+    placement: PlacementConfig = PlacementConfig()
 
     def display_name(self) -> str:
         return self.name or f"node-{self.node}"
@@ -457,7 +477,9 @@ def render_config(config: NodeConfig, listeners: Collection[str] = ()) -> str:
     return "\n".join(lines) + "\n"
 
 
-_NODE_SECTIONS = MappingProxyType({"timing": TimingConfig, "limits": LimitsConfig, "storage": StorageConfig})
+_NODE_SECTIONS = MappingProxyType(
+    {"timing": TimingConfig, "limits": LimitsConfig, "storage": StorageConfig, "placement": PlacementConfig}
+)
 _SECTION_TYPES: Mapping[str, type] = MappingProxyType(
     {
         **_NODE_SECTIONS,
@@ -505,6 +527,7 @@ class _NodeConfigReader(SettingsReader):
         timing = self.read_fields("timing", TimingConfig)
         limits = self.read_fields("limits", LimitsConfig)
         storage = self.read_fields("storage", StorageConfig)
+        placement = self._read_placement()
         service_configs = self._read_service_configs(services or (), limits)
         tls, tls_overrides = read_tls(self)
         secret_file = (
@@ -549,6 +572,7 @@ class _NodeConfigReader(SettingsReader):
             audit,
             log,
             name,
+            placement,
         )
 
     def check_required_certificates(self, config: NodeConfig) -> None:
@@ -600,6 +624,13 @@ class _NodeConfigReader(SettingsReader):
             return name
         self.report_invalid("name", name, "must be 1 to 64 letters, digits, '.', '_' or '-'; the default is `node-N`")
         return ""
+
+    def _read_placement(self) -> PlacementConfig:
+        placement = self.read_fields("placement", PlacementConfig) or PlacementConfig()
+        for key, label in (("host", placement.host), ("zone", placement.zone)):
+            if re.fullmatch(r"[A-Za-z0-9._-]{0,253}", label) is None:
+                self.report_invalid(f"placement.{key}", label, "must be up to 253 letters, digits, '.', '_' or '-'")
+        return placement
 
     def _read_join(self) -> bool | None:
         join = self.tree.get("join")

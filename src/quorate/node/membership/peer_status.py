@@ -85,6 +85,11 @@ class PeerTracker:
                     lags[node] = max(lags[node], highest[group_id] - applied.get(group_id, 0))
         return lags
 
+    def runs_groups(self, node: NodeId, group_ids: Collection[int]) -> bool:
+        """Return whether the node is known to run a replica of each of the groups, and is connected."""
+        running = self._groups if node == self._admission.node else self._applied_indexes.get(node, {})
+        return all(group_id in running for group_id in group_ids)
+
     def best_successor(self, group: ReplicatedGroup) -> NodeId | None:
         """Return the other voter with the least lag, or None if no other voter is connected."""
         lags, voters = self.lags(), group.replica.configuration().voters

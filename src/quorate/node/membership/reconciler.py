@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from quorate.consensus.api.replica import ChangeMembers, NodeId, Rejection, Role
 from quorate.node.config.config import NodeConfig
@@ -21,15 +21,17 @@ from quorate.node.monitoring.metrics import NodeMetrics
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.quiescence import Quiescence
-from quorate.runtime.format_version import DIRECTORY_FORMAT
+from quorate.runtime.format_version import DIRECTORY_FORMAT, SHARDING_FORMAT
 from quorate.services.membership.commands import (
     AnyCommand,
     BindIncarnation,
     FormCluster,
     Member,
+    NodeLabels,
     Promote,
     Resync,
     SeedDirectory,
+    SetLabels,
     Swap,
     UpdateAddresses,
     VersionReached,
@@ -73,6 +75,7 @@ class MembershipReconciler:
         host: GroupHost,
         connected_incarnation: Callable[[NodeId], str | None],
         newest_membership_version: Callable[[], int],
+        runs_groups: Callable[[NodeId, Collection[int]], bool],
         metrics: NodeMetrics,
     ) -> None:
         self._config = config
@@ -88,6 +91,7 @@ class MembershipReconciler:
         """Returns the incarnation with which a peer is connected, or None if it is not connected."""
         self._newest_membership_version = newest_membership_version
         """Returns the newest membership version that any peer has reported."""
+        self._runs_groups = runs_groups
         self._metrics = metrics
         self._next_step_ms = 0
         self._submitted_at_ms: dict[bytes, int] = {}
@@ -119,7 +123,7 @@ class MembershipReconciler:
             self._advance_membership(now_ms)
         self._update_last_seen(now_ms)
         self._process_join_requests(now_ms)
-        self._publish_addresses(now_ms)
+        self._publish_own_record(now_ms)
 
     # --- as leader of a group ----------------------------------------------------------------
 
@@ -171,9 +175,18 @@ class MembershipReconciler:
             return
         if not self._store.directory.version and self._host.format() >= DIRECTORY_FORMAT:
             self._submit(SeedDirectory(self._seed_records), now_ms)
-        command = self._store.next_automatic_command()
+        command = self._store.next_automatic_command(self._has_all_replicas)
         if command is not None:
             self._submit(command, now_ms)
+
+    def _has_all_replicas(self, node: NodeId) -> bool:
+        """Return whether a learner runs every group that is on all members.
+
+        A node holds no replica of a service that it does not know. Its promotion would never finish, and would block
+        all other membership changes.
+        """
+        store = self._store
+        return self._runs_groups(node, [group for group in store.groups if store.replica_set(group) is None])
 
     def _build_form_command(self) -> FormCluster:
         addresses = {**self._admission.addresses(), self._config.node: str(self._config.members[self._config.node])}
@@ -226,8 +239,8 @@ class MembershipReconciler:
 
     # --- this node's own record --------------------------------------------------------------
 
-    def _publish_addresses(self, now_ms: int) -> None:
-        """Update this node's addresses and name in the membership, so that they are known even while it is down."""
+    def _publish_own_record(self, now_ms: int) -> None:
+        """Publish this node's addresses, name and labels, so that they are known even while it is down."""
         member = self._store.member(self._config.node)
         if member is None or member.incarnation != self._identity.incarnation:
             return
@@ -240,6 +253,12 @@ class MembershipReconciler:
         )
         if (member.address, member.admin, member.name, member.client_addresses) != current:
             self._submit(UpdateAddresses(config.node, self._identity.incarnation, *current), now_ms)
+        labels = NodeLabels(config.placement.host, config.placement.zone)
+        if (
+            self._host.format() >= SHARDING_FORMAT
+            and self._store.sharding.labels.get(config.node, NodeLabels()) != labels
+        ):
+            self._submit(SetLabels(config.node, self._identity.incarnation, labels), now_ms)
 
     def _submit(self, command: AnyCommand, now_ms: int) -> None:
         """Submit a command to the cluster group, unless it was submitted recently or there is no leader."""
@@ -260,7 +279,7 @@ class MembershipReconciler:
             if result.problem != self._last_rejection:
                 self._last_rejection = result.problem
                 _log.warning("the cluster group rejected %s: %s", type(command).__name__, result.problem)
-        elif result.changed and not isinstance(command, VersionReached | UpdateAddresses | SeedDirectory):
+        elif result.changed and not isinstance(command, VersionReached | UpdateAddresses | SetLabels | SeedDirectory):
             self._metrics.member_resyncs += isinstance(command, Resync)
             _log.info("membership version %d: %s", result.version, _describe_command(command))
 

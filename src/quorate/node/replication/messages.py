@@ -237,6 +237,25 @@ class ServiceReport(Message, frozen=True, array_like=True, tag="ServiceReport", 
     """Empty if the sender's release has no sharding."""
 
 
+class ShardReport(Message, frozen=True, array_like=True, tag="ShardReport", gc=False):
+    """A node's periodic report for the placement of shards. It is sent only in a sharded cluster."""
+
+    terms: dict[int, int]
+    """The term of each shard that the sender leads, by group ID."""
+    is_full: bool
+    """Whether the sender has reached its storage quota."""
+    can_lead: bool
+    """Whether the sender accepts more leaderships."""
+
+
+class BalanceLeader(Message, frozen=True, array_like=True, tag="BalanceLeader", gc=False):
+    """Asks the leader of a shard's group in `term` to transfer its leadership. The sender need not hold a replica."""
+
+    group: int
+    term: int
+    target: int
+
+
 NodeMessage: TypeAlias = (
     Forward
     | ForwardRejected
@@ -256,6 +275,8 @@ NodeMessage: TypeAlias = (
     | WakeUp
     | ServiceQuery
     | ServiceReport
+    | ShardReport
+    | BalanceLeader
 )
 
 

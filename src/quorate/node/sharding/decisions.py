@@ -6,11 +6,11 @@ nodes can take a replica, and whether a shard would keep a quorum of live replic
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from typing import NamedTuple
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final, NamedTuple
 
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
-from quorate.services.membership.commands import NodeLabels, PlaceShard, StartReshard
+from quorate.services.membership.commands import MarkBalanced, NodeLabels, PlaceShard, StartReshard
 from quorate.services.membership.directory import ReplicaSet
 from quorate.services.membership.placement import (
     Layout,
@@ -23,6 +23,9 @@ from quorate.services.membership.placement import (
 from quorate.services.membership.sharding import NOT_SHARDED, check_reshard, replica_sets
 from quorate.services.membership.store import ClusterStore
 
+MAX_CONCURRENT_MOVES: Final = 2
+"""The limit for automatic moves. Each sends a snapshot, which competes with clients for the disk and the network."""
+
 
 class NodeHealth(NamedTuple):
     """One node's current view of the members. Each field is a set of node IDs."""
@@ -30,8 +33,8 @@ class NodeHealth(NamedTuple):
     live: frozenset[int]
     full: frozenset[int] = frozenset()
     """The nodes whose disk or storage quota is full."""
-    down: frozenset[int] = frozenset()
-    """The nodes that have been unreachable for so long that a move no longer waits for them."""
+    stuck: frozenset[int] = frozenset()
+    """The nodes for which a move does not wait, because their disk is full or they have been unreachable for long."""
     lost: frozenset[int] = frozenset()
     """The nodes that have been unreachable for so long that their replicas are rebuilt elsewhere."""
 
@@ -168,3 +171,64 @@ def _require_replica_set(store: ClusterStore, shard: ShardId) -> ReplicaSet:
     if shard not in by_shard:
         raise PlacementError(f"there is no shard {shard}: see `quorate shard list`")
     return by_shard[shard]
+
+
+# --- automatic steps -------------------------------------------------------------------------
+
+
+def next_automatic_command(store: ClusterStore, health: NodeHealth) -> PlaceShard | MarkBalanced | None:
+    """Return the command that the leader of the cluster group should submit now, if any."""
+    state, by_shard = store.sharding, replica_sets(store)
+    if state.shard_map is None:
+        return None
+    if health.lost.intersection(state.balanced):
+        # Such a node gets its share again if it returns.
+        return MarkBalanced(state.version, tuple(node for node in state.balanced if node not in health.lost))
+    layout = build_layout(store, health)
+    moving = {shard: replica_set for shard, replica_set in by_shard.items() if replica_set.is_changing}
+    for shard, replica_set in moving.items():
+        if (nodes := _redirect_stuck_move(store, health, replica_set)) != replica_set.nodes:
+            return PlaceShard(store.directory.version, shard, nodes)
+    # A shard without a quorum cannot finish its move, and must not hold up the others.
+    active_count = sum(quorum_problem(store, health, shard, moving[shard].reached_nodes) is None for shard in moving)
+    # Balance can wait until the cluster is calm. A node that is restarting would distort the plan.
+    is_calm = not (state.shard_map.target or store.pending_groups() or {*layout.nodes} - health.live)
+    can_start = active_count < MAX_CONCURRENT_MOVES
+    receivers = [node for node in layout.available if is_calm and can_start and node not in state.balanced]
+    placement, postponed = current_placement(store), set[ShardId]()
+    for move in plan_moves(layout, placement, state.replica_count, receivers, {*state.pinned, *moving}):
+        nodes = move.applied_to(placement[move.shard])
+        is_source_stuck = move.source in health.stuck
+        if (
+            move.shard not in postponed
+            and (is_source_stuck if move.shard in moving else can_start)
+            and quorum_problem(store, health, move.shard, placement[move.shard]) is None
+            and quorum_problem(store, health, move.shard, nodes) is None
+        ):
+            return PlaceShard(store.directory.version, move.shard, nodes)
+        postponed.add(move.shard)
+    if receivers and not active_count:
+        return MarkBalanced(state.version, (*state.balanced, *receivers))
+    return None
+
+
+def _redirect_stuck_move(store: ClusterStore, health: NodeHealth, replica_set: ReplicaSet) -> tuple[int, ...]:
+    """Return the nodes to which a moving shard should go. They differ from its target if it may never get there."""
+    nodes, previous = replica_set.nodes, replica_set.reached_nodes
+    is_stuck = any(node in health.stuck for node in nodes if node not in previous)
+    if is_stuck and all(node in store.members for node in previous):
+        return previous
+    # The group may have finished a move just before it was reverted, and now be waiting for a source that is dead.
+    for source in sorted(health.lost.intersection(nodes)):
+        for target in sorted(replica_set.replica_ids.keys() - {*nodes, *previous}):
+            if target in health.live and target in store.members and target not in health.full:
+                return tuple(sorted({target, *nodes} - {source}))
+    return nodes
+
+
+def leader_candidates(store: ClusterStore, nodes: Sequence[int], leader: int, willing: Collection[int]) -> list[int]:
+    """Return those of a shard's nodes that may lead it: its leader and the willing voters, in the preferred zone."""
+    state = store.sharding
+    eligible = [node for node in nodes if node == leader or (node in willing and node not in state.draining)]
+    preferred = [node for node in eligible if state.labels.get(node, NodeLabels()).zone == state.leader_zone]
+    return preferred if state.leader_zone and preferred else eligible

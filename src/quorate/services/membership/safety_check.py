@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from quorate.services.membership.commands import NO_NODE, Add, Member, Promote, Remove
+from quorate.services.membership.commands import NO_NODE, Add, Drain, Member, Promote, Remove, VersionReached
 from quorate.services.membership.store import ClusterStore
 
 MAX_LAG_ENTRIES: Final = 1_000
@@ -92,7 +92,7 @@ def assess_change(
         ]
         return _build_assessment(before, before, problem, None, lines)
     new_state = ClusterStore.deserialize(state.serialize(), state.cluster_format)
-    problem = new_state.execute(change).problem or _missing_quorum_problem(before)
+    problem = simulate_change(new_state, change) or _missing_quorum_problem(before)
     lines = _describe_change(state, new_state, change) if problem is None else []
     voters, learners, reachable_after = new_state.voters, _learners(new_state), set(reachable)
     if problem is None and isinstance(change, Add) and change.replaces != NO_NODE:
@@ -109,11 +109,26 @@ def assess_change(
     danger = None
     if problem is None:
         danger = _quorum_danger(before, after, reachable_after)
-        danger = danger or _replica_set_danger(state, reachable)
+        danger = danger or _replica_set_danger(state, new_state, change, reachable)
         if danger is None and isinstance(change, Promote):
             danger = _promotion_danger(change.node, reachable, lag)
         lines += [_format_summary("before", before), _format_summary("after", after), *_notes(before, after)]
     return _build_assessment(before, after, problem, danger, lines)
+
+
+def simulate_change(state: ClusterStore, change: Add | Promote | Remove) -> str | None:
+    """Apply a change to a copy of the membership, after any drain that it needs. Return the reason if it is invalid."""
+    shards = state.shards_to_drain(change.node) if isinstance(change, Remove) else []
+    if shards and (problem := state.execute(Drain(change.node)).problem):
+        return problem
+    for shard in shards:
+        assert state.shard_map is not None
+        group = state.shard_map.groups[shard]
+        replica_set = state.directory.replica_sets()[group]
+        # Which nodes take the replicas makes no difference to the membership.
+        state.change_replica_set(group, {*replica_set.nodes} - {change.node})
+        state.execute(VersionReached(group, 0, state.directory.replica_sets()[group].version))
+    return state.execute(change).problem
 
 
 def _build_assessment(
@@ -203,9 +218,14 @@ def _quorum_danger(before: QuorumSummary, after: QuorumSummary, reachable: Colle
     return None
 
 
-def _replica_set_danger(state: ClusterStore, reachable: Collection[int]) -> str | None:
-    """Return a warning if a group with an explicit replica set has no quorum. Every group must commit the change."""
-    for group in state.directory.replica_sets():
+def _replica_set_danger(
+    state: ClusterStore, new_state: ClusterStore, change: Add | Promote | Remove, reachable: Collection[int]
+) -> str | None:
+    """Return a warning if a group with an explicit replica set must commit the change, but has no quorum."""
+    pending, replaced = new_state.pending_groups(), change.replaces if isinstance(change, Add) else NO_NODE
+    for group, replica_set in state.directory.replica_sets().items():
+        if group not in pending and replaced not in replica_set.nodes:
+            continue
         summary = _summarize_quorum([*state.group_configuration(group).voters], [], reachable)
         if summary.spare < 0:
             return (
@@ -247,6 +267,8 @@ def _describe_change(state: ClusterStore, new_state: ClusterStore, change: Add |
     lines = [
         f"node {node} would be removed permanently: to rejoin, it must be added again with an empty data directory"
     ]
+    if shards := state.shards_to_drain(node):
+        lines.append(f"its {_format_count(len(shards), 'replica')} of shards would first move to other nodes")
     member: Member = state.members[node]
     if not member.voter:
         lines[0] = f"node {node} would be removed: it is a learner, so the quorum would not change"

@@ -93,11 +93,6 @@ def replica_sets(cluster: Cluster) -> dict[ShardId, ReplicaSet]:
     return {shard: by_group[group] for shard, group in groups.items() if group in by_group}
 
 
-def shards_on(cluster: Cluster, node: int) -> list[ShardId]:
-    """Return the shards that have a replica on the node, including incoming and outgoing ones."""
-    return [shard for shard, replica_set in replica_sets(cluster).items() if node in replica_set.replica_ids]
-
-
 def remaining_slot_count(shard_map: ShardMap) -> int:
     """Return the number of slots that the reshard in progress has yet to move."""
     return sum(move.end - move.start for move in shard_map.pending_moves())
@@ -239,7 +234,10 @@ class ShardingCommands:
         check_format(self._cluster.cluster_format)
         if command.incarnation != self._cluster.require_member(command.node).incarnation:
             raise InvalidChangeError(f"node {command.node} is registered with a different data directory")
-        self._update(labels=dict(sorted((self._cluster.sharding.labels | {command.node: command.labels}).items())))
+        labels = self._cluster.sharding.labels
+        if labels.get(command.node, NodeLabels()) != command.labels:
+            # Replicas may have to move to follow the new labels, which can leave any node short of its share.
+            self._update(labels=dict(sorted((labels | {command.node: command.labels}).items())), balanced=())
 
     def set_leader_zone(self, command: SetLeaderZone) -> None:
         self._require_map()
@@ -259,6 +257,25 @@ class ShardingCommands:
         for shard, replica_set in replica_sets(self._cluster).items():
             if shard_map is not None and old in replica_set.nodes:
                 self._cluster.change_replica_set(shard_map.groups[shard], {new, *replica_set.nodes} - {old})
+
+    def check_resync(self, node: int) -> None:
+        """Reject a new data directory if a shard has no quorum without the old one, which would be retired for good."""
+        for shard, replica_set in replica_sets(self._cluster).items():
+            voters = [voter for voter in self._cluster.voters if voter in replica_set.reached_nodes]
+            if node in voters and len(voters) <= 2:
+                raise InvalidChangeError(
+                    f"shard {shard} has no quorum without the previous data directory of node {node}, so it cannot "
+                    "resync that node: bring the directory back, or restore a backup"
+                )
+
+    def on_member_resynced(self, node: int) -> None:
+        """Revert the moves to a node that has lost its data. As a learner, it cannot take over from their sources."""
+        cluster, shard_map = self._cluster, self._cluster.sharding.shard_map
+        for shard, replica_set in replica_sets(cluster).items():
+            previous = replica_set.reached_nodes
+            is_target = node in replica_set.nodes and node not in previous
+            if shard_map is not None and is_target and all(other in cluster.members for other in previous):
+                cluster.change_replica_set(shard_map.groups[shard], previous)
 
     def on_members_left(self) -> None:
         """Forget the nodes that are no longer members, because their IDs may be reused."""

@@ -9,7 +9,8 @@ that the other is about to change. There are two exceptions. A change that waits
 up can always be cancelled, and a learner can join at any time.
 
 The store also holds the group directory (see `directory`). A change of one group's replica set does not affect the
-other groups or the membership version. A member cannot leave while an explicit replica set lists it.
+other groups or the membership version. A member cannot leave while an explicit replica set lists it, and a
+membership change waits only for the explicit sets that contain a changed member. Shards are in `sharding`.
 
 A rejected command changes nothing.
 """
@@ -27,9 +28,9 @@ from msgspec.structs import replace
 from quorate.consensus.api.membership import Configuration
 from quorate.consensus.registry import PROTOCOLS
 from quorate.runtime import format_version
-from quorate.runtime.format_version import DIRECTORY_FORMAT, ZOOKEEPER_ACL_FORMAT
+from quorate.runtime.format_version import DIRECTORY_FORMAT, SHARDING_FORMAT, ZOOKEEPER_ACL_FORMAT
 from quorate.services.api import SnapshotChunks
-from quorate.services.common.shard_map import FIRST_SHARD, ShardMap
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap
 from quorate.services.common.snapshot_loaders import BlobLoader
 from quorate.services.membership.addresses import normalize_address
 from quorate.services.membership.commands import (
@@ -70,7 +71,7 @@ from quorate.services.membership.directory import (
     ReplicaSet,
     replica_identity,
 )
-from quorate.services.membership.sharding import ShardingCommands, ShardingState
+from quorate.services.membership.sharding import ShardingCommands, ShardingState, replica_sets
 
 MAX_MEMBERS: Final = 9
 """The maximum number of members, excluding those about to be replaced. The node configuration has the same limit."""
@@ -250,6 +251,13 @@ class ClusterStore:
             and any(version < member.voter_since_version for version in self.group_versions.values())
         )
 
+    def shards_to_drain(self, node: int) -> list[ShardId]:
+        """Return the shards that must finish moving off a member before it can be removed."""
+        member = self.members.get(node)
+        if member is None or (self.is_promotion_pending(node) and member.replaces in self.leaving):
+            return []  # Cancelling a replacement returns the replicas to the replaced member.
+        return [shard for shard, replica_set in replica_sets(self).items() if node in replica_set.replica_ids]
+
     def removal_reason(self, incarnation: str) -> str | None:
         """Return why this incarnation is permanently rejected.
 
@@ -270,12 +278,12 @@ class ClusterStore:
             f"node {node} was removed from the cluster; to rejoin, it must be added again with an empty data directory"
         )
 
-    def next_automatic_command(self) -> AnyCommand | None:
-        """Return the swap or promotion that the cluster group's leader should submit automatically now, if any."""
+    def next_automatic_command(self, is_ready: Callable[[int], bool] = lambda node: True) -> AnyCommand | None:
+        """Return the swap or promotion of a ready learner that the cluster group's leader should submit now, if any."""
         if self.pending_groups():
             return None
         for node, member in sorted(self.members.items()):
-            if not member.voter and member.incarnation:
+            if not member.voter and member.incarnation and is_ready(node):
                 if member.replaces != NO_NODE:
                     return Swap(self.version, node)
                 if member.auto_promote:
@@ -303,11 +311,13 @@ class ClusterStore:
 
     def execute(self, command: AnyCommand) -> MembershipResult:
         """Apply one decoded command."""
-        before = self.serialize()
+        before, version, members = self.serialize(), self.version, dict(self.members)
         try:
             group = self._handlers[type(command)](command)
         except InvalidChangeError as error:
             return MembershipResult(self.version, str(error))
+        if self.version != version and self.cluster_format >= SHARDING_FORMAT:
+            self._advance_unaffected_groups(version, members)
         return MembershipResult(self.version, None, self.serialize() != before, group)
 
     def serialize(self) -> bytes:
@@ -427,12 +437,15 @@ class ClusterStore:
         self._remove_member(self.members[member.replaces])
         # Keep `replaces` until every group has reached this version, because the swap can be cancelled until then.
         self._set_voter(member)
+        self._shards.on_member_replaced(member.replaces, member.node)
         self._increment_version()
 
     def _remove(self, command: Remove) -> None:
         self._check_version(command.expected_version)
         member = self.require_member(command.node)
         self._check_in_no_replica_set(member.node)
+        if shards := self.shards_to_drain(member.node):
+            raise InvalidChangeError(f"node {member.node} must be drained first: it holds shards {_format_ids(shards)}")
         cancels_promotion = self.is_promotion_pending(member.node)
         reinstated = self.leaving.get(member.replaces) if cancels_promotion else None
         if member.voter:
@@ -443,6 +456,7 @@ class ClusterStore:
         self._remove_member(member)
         if reinstated is not None:
             self._reinstate(reinstated)
+            self._shards.on_member_replaced(member.node, reinstated.node)
         self._increment_version()
 
     def _keep_members(self, command: IncrementVersion) -> None:
@@ -573,7 +587,10 @@ class ClusterStore:
         return tuple(sorted(set(nodes)))
 
     def _check_in_no_replica_set(self, node: int) -> None:
-        groups = [group for group, replica_set in self.directory.replica_sets().items() if node in replica_set.nodes]
+        """Check the groups that are not shards, because nothing moves their replicas automatically."""
+        shard_groups = set() if self.shard_map is None else {*self.shard_map.groups.values()}
+        by_group = self.directory.replica_sets()
+        groups = [group for group in by_group if node in by_group[group].nodes and group not in shard_groups]
         if groups:
             services = ", ".join(sorted({self.directory.groups[group].service for group in groups}))
             raise InvalidChangeError(
@@ -616,6 +633,8 @@ class ClusterStore:
         if not cancels_promotion:
             # A pending promotion of this node is exempt, because it would wait forever for the lost data directory.
             self.check_no_pending_change()
+        if reinstated is None:
+            self._shards.check_resync(member.node)
         self.removed[member.incarnation] = member.node
         self.members[member.node] = Member(
             member.node,
@@ -629,6 +648,8 @@ class ClusterStore:
         if reinstated is not None:
             # The other voters may have no quorum without the replaced member, so reinstate it and restart the swap.
             self._reinstate(reinstated)
+            self._shards.on_member_replaced(member.node, reinstated.node)
+        self._shards.on_member_resynced(member.node)
         self._increment_version()
 
     def _update_addresses(self, command: UpdateAddresses) -> None:
@@ -760,6 +781,18 @@ class ClusterStore:
 
     def _increment_version(self) -> None:
         self.version += 1
+
+    def _advance_unaffected_groups(self, previous_version: int, previous_members: dict[int, Member]) -> None:
+        """Count groups whose members have not changed as up to date, so that they block nothing without a quorum."""
+
+        def role(member: Member | None) -> tuple[bool, str] | None:
+            return None if member is None else (member.voter, member.incarnation)
+
+        for group, replica_set in self.directory.replica_sets().items():
+            if self.group_versions[group] == previous_version and all(
+                role(previous_members.get(node)) == role(self.members.get(node)) for node in replica_set.replica_ids
+            ):
+                self.group_versions[group] = self.version
 
     def _finish_change_if_complete(self) -> None:
         """Drop the leaving members and complete any replacements once every group has reached the current version."""

@@ -1,0 +1,186 @@
+"""Tests for replica moves, drains, rebuilds and leader balance on simulated nodes."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+import pytest
+
+from quorate.node.admin.cluster_api import ClusterApi
+from quorate.node.config.config import NodeConfig, PlacementConfig
+from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.group_manager import HostedService
+from quorate.node.security.authorizer import Authorizer
+from quorate.node.sharding.operations import SHARDED_SERVICE, ShardOperations
+from quorate.services.api import ClusterChangeError
+from quorate.services.membership.commands import Add, CreateGroup, FinishSlotMove, Remove
+from quorate.services.membership.directory import ReplicaSet
+from quorate.services.membership.sharding import replica_sets
+from quorate.services.membership.store import ClusterStore
+from quorate.services.sharded import ShardedService
+from tests.unit.node.sharding.test_hosted_router import RecordingRouter, ShardJournal
+from tests.unit.node.test_group_manager import Cluster
+
+T = TypeVar("T")
+SERVICE = ShardedService(SHARDED_SERVICE, ShardJournal, RecordingRouter)
+
+
+class PlacedCluster(Cluster):
+    """A cluster that has been resharded. The test records the slot moves itself, because the shards hold no slots."""
+
+    def __init__(
+        self, nodes: int, shards: int, *, spares: int = 0, zones: str = "", rebuild_delay_s: int = 300
+    ) -> None:
+        self.zones, self.rebuild_delay_s = zones, rebuild_delay_s
+        super().__init__(nodes, spares=spares)
+        self.find_service = lambda node, name: HostedService(0, SERVICE)
+        self.execute(CreateGroup(SHARDED_SERVICE, "raft"))
+        self.wait_for(lambda: len(self.store.sharding.labels) == min(nodes, len(zones)) or None)
+        self.request(lambda operations: operations.reshard(shards))
+        while self.store.shard_map is not None and (move := self.store.shard_map.next_move()) is not None:
+            self.execute(FinishSlotMove(move))
+        for group in self.shard_groups():
+            self.append(group, b"data")
+        self.settle()
+
+    def config(self, node: int) -> NodeConfig:
+        placement = PlacementConfig(zone=self.zones[node : node + 1], rebuild_delay_s=self.rebuild_delay_s)
+        return dataclasses.replace(super().config(node), placement=placement)
+
+    @property
+    def store(self) -> ClusterStore:
+        return self.nodes[self.wait_for(lambda: self.leader(CLUSTER_GROUP))].members
+
+    def request(self, call: Callable[[ShardOperations], Coroutine[Any, Any, T]]) -> T:
+        node = self.wait_for(lambda: self.leader(CLUSTER_GROUP))
+        return self.simulation.run(self.machine(node), call(self.nodes[node].shard_operations))
+
+    def remove(self, node: int) -> None:
+        """Remove a member as etcd's MemberRemove does."""
+        self.wait_for(lambda: self.leader(CLUSTER_GROUP))
+        other = self.nodes[min(self.nodes.keys() - {node})]
+        api = ClusterApi(other, "zookeeper", Authorizer(other.config))
+        self.simulation.run(self.machine(other.config.node), api.remove(node))
+
+    def shard_groups(self) -> list[int]:
+        assert self.store.shard_map is not None
+        return [*self.store.shard_map.groups.values()]
+
+    def shard(self, shard: int) -> ReplicaSet:
+        return replica_sets(self.store)[shard]
+
+    def loads(self) -> Counter[int]:
+        return Counter(node for replicas in replica_sets(self.store).values() for node in replicas.replica_ids)
+
+    def leaders(self) -> Counter[int | None]:
+        return Counter(map(self.leader, self.shard_groups()))
+
+    def settle(self, condition: Callable[[], bool] = lambda: True) -> None:
+        """Wait until the condition holds and nothing moves, and check that every live replica has the data."""
+
+        def is_settled() -> bool:
+            is_moving = any(replicas.is_changing for replicas in replica_sets(self.store).values())
+            return condition() and not is_moving and not self.store.pending_groups()
+
+        self.wait_for(lambda: is_settled() or None, 60)
+        for shard, group in zip(replica_sets(self.store), self.shard_groups(), strict=True):
+            self.wait_for_data(group, [node for node in self.shard(shard).nodes if node in self.nodes], b"data")
+
+
+def test_new_voter_gets_its_share_and_is_drained_before_its_removal() -> None:
+    cluster = PlacedCluster(3, 4, spares=1)
+    with pytest.raises(ClusterChangeError, match="too few nodes would remain without node 2"):
+        cluster.remove(2)
+    cluster.execute(Add(0, 3, cluster.peer_address(3), auto_promote=True))
+    cluster.start_and_wait(3)
+    cluster.settle(lambda: 3 in cluster.store.sharding.balanced)
+    assert cluster.loads() == dict.fromkeys(range(4), 3)
+    cluster.remove(3)
+    cluster.settle(lambda: 3 in cluster.exit_errors)
+    assert cluster.loads() == dict.fromkeys(range(3), 4)
+
+
+def test_move_of_an_operator_is_undone_only_by_a_rebalance() -> None:
+    cluster = PlacedCluster(4, 4)
+    nodes = cluster.shard(1).nodes
+    [target] = {*range(4)} - {*nodes}
+    cluster.request(lambda operations: operations.move(1, nodes[0], target))
+    cluster.pass_time(3)
+    assert len(cluster.request(lambda operations: operations.rebalance(dry_run=True))) == 1
+    cluster.pass_time(1)
+    assert cluster.loads()[target] == 4
+    cluster.request(lambda operations: operations.rebalance())
+    cluster.settle(lambda: {*cluster.loads().values()} == {3})
+
+
+def test_replicas_of_a_lost_node_are_rebuilt_and_return_with_it() -> None:
+    cluster = PlacedCluster(4, 4, rebuild_delay_s=3)
+    cluster.kill(3)
+    cluster.pass_time(2)
+    assert cluster.loads() == dict.fromkeys(range(4), 3)
+    cluster.settle(lambda: 3 not in cluster.loads())
+    cluster.start_and_wait(3)
+    cluster.settle(lambda: cluster.loads() == dict.fromkeys(range(4), 3))
+
+
+def test_dead_node_is_removed_or_replaced() -> None:
+    cluster = PlacedCluster(4, 4, spares=1)
+    cluster.kill(3)
+    cluster.pass_time(1)
+    cluster.remove(3)
+    cluster.settle(lambda: cluster.loads() == dict.fromkeys(range(3), 4))
+    cluster.kill(2)
+    cluster.execute(Add(0, 4, cluster.peer_address(4), replaces=2))
+    cluster.start_and_wait(4)
+    cluster.settle(lambda: cluster.loads() == dict.fromkeys((0, 1, 4), 4))
+    assert cluster.store.voters == [0, 1, 4]
+
+
+@pytest.mark.parametrize("is_wiped", [False, True])
+def test_move_is_reverted_if_its_target_dies(is_wiped: bool) -> None:
+    cluster = PlacedCluster(5, 4)
+    nodes = cluster.shard(1).nodes
+    target = max({*range(5)} - {*nodes, cluster.leader(CLUSTER_GROUP)}, key=lambda node: node or 0)
+    assert target is not None
+    cluster.request(lambda operations: operations.move(1, nodes[0], target))
+    cluster.kill(target)
+    if is_wiped:
+        cluster.wipe(target)
+        cluster.start(target)
+    cluster.settle()
+    assert cluster.shard(1).nodes == nodes
+    if is_wiped:
+        cluster.settle(lambda: target in cluster.store.voters and bool(cluster.store.removed))
+
+
+def test_leaders_are_balanced_after_a_failure_and_then_left_asleep() -> None:
+    cluster = PlacedCluster(3, 6, zones="abc")
+    cluster.wait_for(lambda: cluster.leaders() == dict.fromkeys(range(3), 2) or None)
+    cluster.kill(1)
+    cluster.wait_for(lambda: cluster.leaders() == {0: 3, 2: 3} or None)
+    cluster.start_and_wait(1)
+    cluster.wait_for(lambda: cluster.leaders() == dict.fromkeys(range(3), 2) or None)
+    cluster.pass_time(3)
+    groups = [cluster.replica(0, group) for group in cluster.shard_groups()]
+    terms = [group.leadership.term for group in groups]
+    for _ in range(20):
+        cluster.pass_time(0.5)
+        assert all(group.is_asleep for group in groups)
+    assert terms == [group.leadership.term for group in groups]
+    cluster.request(lambda operations: operations.set_leader_zone("c"))
+    cluster.wait_for(lambda: cluster.leaders() == {2: 6} or None)
+
+
+def test_learner_without_a_replica_is_not_promoted_automatically() -> None:
+    cluster = Cluster(spares=1)
+    cluster.append(cluster.create(), b"data")
+    cluster.find_service = lambda node, name: None
+    cluster.execute(Add(0, 3, cluster.peer_address(3), auto_promote=True))
+    cluster.start_and_wait(3)
+    cluster.pass_time(2)
+    members = cluster.nodes[0].members
+    assert members.members[3].incarnation and members.voters == [0, 1, 2] and not members.pending_groups()
+    cluster.execute(Remove(0, 3))

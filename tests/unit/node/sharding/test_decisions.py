@@ -1,0 +1,145 @@
+"""Tests for the sharding commands of the cluster store, and for the decisions that produce them."""
+
+from __future__ import annotations
+
+import pytest
+
+from quorate.node.sharding import decisions
+from quorate.node.sharding.decisions import MAX_CONCURRENT_MOVES, NodeHealth
+from quorate.node.sharding.description import describe_placement
+from quorate.runtime.format_version import SHARDING_FORMAT
+from quorate.services.membership.commands import (
+    Add,
+    Drain,
+    DropGroup,
+    FinishSlotMove,
+    InvalidChangeError,
+    NodeLabels,
+    PlaceShard,
+    Remove,
+    Resync,
+    SeedDirectory,
+    SetLabels,
+    StartReshard,
+)
+from quorate.services.membership.directory import GroupRecord
+from quorate.services.membership.placement import PlacementError
+from quorate.services.membership.safety_check import assess_change
+from quorate.services.membership.sharding import STALE_PLAN
+from quorate.services.membership.store import ClusterStore
+from tests.support.membership_store import MembershipHarness, address, incarnation_of
+
+HEALTHY = NodeHealth(frozenset(range(10)))
+
+
+class Sharded(MembershipHarness):
+    def __init__(self, voters: int, placements: dict[int, tuple[int, ...]] | None = None) -> None:
+        super().__init__(voters)
+        self.store.cluster_format = SHARDING_FORMAT
+        self.apply_ok(SeedDirectory([GroupRecord(0, "cluster", "raft"), GroupRecord(1, "objects", "raft")]))
+        if placements is not None:
+            self.apply_ok(StartReshard(0, 1, "objects", len(placements), len(placements[0]), placements))
+            self.finish()
+
+    def plan(self, shards: int) -> StartReshard:
+        return decisions.plan_reshard(self.store, HEALTHY, "objects", shards, None)
+
+    def finish(self) -> None:
+        """Finish all slot moves and replica moves."""
+        while self.store.shard_map is not None and (move := self.store.shard_map.next_move()) is not None:
+            self.apply_ok(FinishSlotMove(move))
+            assert not self.apply(FinishSlotMove(move)).changed
+        for report in filter(None, map(self.store.progress_report, self.store.groups)):
+            self.apply_ok(report)
+
+    def nodes(self) -> list[tuple[int, ...]]:
+        return [tuple(nodes) for nodes in decisions.current_placement(self.store).values()]
+
+
+def test_reshard_grows_and_shrinks_one_at_a_time() -> None:
+    cluster = Sharded(5)
+    stale = cluster.plan(2)
+    cluster.apply_ok(cluster.plan(4))
+    assert "to 4 shards is already in progress" in cluster.apply_rejected(stale)
+    with pytest.raises(InvalidChangeError, match="quorate shard list"):
+        cluster.plan(8)
+    cluster.finish()
+    assert cluster.apply_rejected(stale) == STALE_PLAN
+    for count, shards in ((2, [0, 1]), (3, [0, 1, 4])):
+        cluster.apply_ok(cluster.plan(count))
+        cluster.finish()
+        assert [shard.shard for shard in describe_placement(cluster.store, 1).shards] == shards
+        assert len(cluster.store.groups) == count + 1
+    assert ClusterStore.deserialize(cluster.store.serialize()).sharding == cluster.store.sharding
+    assert "is a shard" in cluster.apply_rejected(DropGroup(100))
+
+
+def test_commands_need_format_7() -> None:
+    cluster = Sharded(3)
+    cluster.store.cluster_format = SHARDING_FORMAT - 1
+    for command in (cluster.plan(2), SetLabels(1, incarnation_of(1), NodeLabels("a"))):
+        assert "needs format 7" in cluster.apply_rejected(command)
+
+
+def test_shards_of_a_small_cluster_gain_replicas_as_it_grows() -> None:
+    cluster = Sharded(1)
+    cluster.apply_ok(cluster.plan(2))
+    cluster.apply_ok(Add(0, 2, address(2), auto_promote=True))
+    cluster.bind_incarnation(2)
+    cluster.finish()
+    cluster.apply_automatic_command()
+    while (command := decisions.next_automatic_command(cluster.store, HEALTHY)) is not None:
+        cluster.apply_ok(command)
+    assert cluster.nodes() == [(1, 2)] * 2
+
+
+@pytest.mark.parametrize(
+    ("health", "message"),
+    [
+        (HEALTHY._replace(full=frozenset([4])), "node 4, which is full"),
+        (NodeHealth(frozenset([1, 2, 3])), "node 4, which cannot be reached"),
+        (NodeHealth(frozenset([1, 4, 5])), "shard 0 needs a quorum"),
+    ],
+)
+def test_unsafe_move_is_refused(health: NodeHealth, message: str) -> None:
+    with pytest.raises(PlacementError, match=message):
+        decisions.plan_requested_move(Sharded(5, {0: (1, 2, 3)}).store, health, 0, 1, 4)
+
+
+def test_drain_moves_few_replicas_at_a_time_and_avoids_full_nodes() -> None:
+    cluster = Sharded(5, dict.fromkeys(range(4), (1, 2, 3)))
+    assert "must be drained first" in cluster.apply_rejected(Remove(0, 1))
+    cluster.apply_ok(Drain(1))
+    while command := decisions.next_automatic_command(cluster.store, HEALTHY._replace(full=frozenset([4]))):
+        cluster.apply_ok(command)
+    assert cluster.nodes() == [(2, 3, 5)] * MAX_CONCURRENT_MOVES + [(1, 2, 3)] * (4 - MAX_CONCURRENT_MOVES)
+
+
+def test_shard_without_a_quorum_blocks_only_the_changes_that_affect_it() -> None:
+    cluster, reachable = Sharded(7, {0: (1, 2, 3)}), range(3, 8)
+    assert assess_change(cluster.store, Add(0, 8, address(8)), reachable, {}).danger is None
+    assert assess_change(cluster.store, Add(0, 8, address(8), replaces=1), reachable, {}).danger is not None
+    cluster.apply_ok(Remove(0, 7))
+    assert [*cluster.store.pending_groups()] == [0]
+    cluster.finish()
+    cluster.apply_ok(Resync(3, incarnation_of(3, 2), address(3), ""))
+    assert [*cluster.store.pending_groups()] == [0, 1]
+
+
+def test_cancelled_replacement_returns_the_replicas() -> None:
+    cluster = Sharded(3, {0: (1, 2, 3)})
+    cluster.apply_ok(Add(0, 4, address(4), replaces=3))
+    cluster.bind_incarnation(4)
+    cluster.finish()
+    swap = cluster.store.next_automatic_command()
+    assert swap is not None and cluster.apply_ok(swap) and cluster.nodes() == [(1, 2, 4)]
+    cluster.apply_ok(Remove(0, 4))
+    assert cluster.nodes() == [(1, 2, 3)]
+
+
+def test_wiped_node_cannot_take_over_or_cost_a_shard_its_quorum() -> None:
+    cluster = Sharded(3, {0: (1,)})
+    cluster.apply_ok(PlaceShard(cluster.store.directory.version, 0, (2,)))
+    assert "shard 0 has no quorum" in cluster.apply_rejected(Resync(1, incarnation_of(1, 2), address(1), ""))
+    cluster.apply_ok(Resync(2, incarnation_of(2, 2), address(2), ""))
+    assert cluster.nodes() == [(1,)]
