@@ -782,7 +782,7 @@ class ClusterAdmin(Protocol):
         ...
 
     async def remove(self, node: NodeId) -> None:
-        """Remove a member from the cluster.
+        """Remove a member from the cluster, once its replicas of shards have moved to other nodes.
 
         Args:
             node: The ID of the member.
