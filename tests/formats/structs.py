@@ -617,6 +617,18 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     routing_messages.FindLeader(shard=1),
     routing_messages.LeaderStatus(shard=1, leader=2, term=3),
+    routing_messages.ReadObjects(
+        targets=(objects_messages.ObjectName(type_name="s1", key="s2"),), yields_to_locks=True, lock_id=3
+    ),
+    routing_messages.ObjectRows(rows={b"b1": (2, b"b3"), b"b4": None}, refusal=None),
+    routing_messages.ReleaseObjects(lock_id=1),
+    routing_messages.ValidateReads(reads=((b"b1", 2),)),
+    routing_messages.PreparePart(
+        prepare=objects_commands.Prepare(objects_commands.Attempt(b"b1", 2, 3), objects_commands.Commit(())), lock_id=4
+    ),
+    routing_messages.Vote(refusal=None, is_over_quota=True),
+    routing_messages.ResolveAttempts(outcomes=(objects_commands.Resolve(b"b1", True),)),
+    routing_messages.AskOutcome(attempt=objects_commands.Attempt(b"b1", 2, 3)),
     routing_messages.RunTask(
         target=objects_messages.ObjectName(type_name="s1", key="s2"),
         call=objects_messages.Call(method="s3", arguments=b"b4"),

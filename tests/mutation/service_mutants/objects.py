@@ -10,7 +10,8 @@ _CALL_QUEUES: Final = "quorate.services.objects.execution.call_queues"
 _READ_CONSISTENCY: Final = "quorate.node.replication.read_consistency"
 _EXECUTOR: Final = "quorate.objects.worker.executor"
 _DELETION: Final = "quorate.services.objects.execution.deletion"
-_TRANSACTIONS: Final = "quorate.services.objects.execution.transactions"
+_TRANSACTIONS: Final = "quorate.services.objects.transactions.executor"
+_ATTEMPT: Final = "quorate.services.objects.transactions.attempt"
 _STORE: Final = "quorate.services.objects.store.store"
 _TABLE: Final = "quorate.services.objects.store.table"
 
@@ -35,10 +36,10 @@ MUTANTS: Final = (
         "Serializability: only written objects are validated, which allows write skew",
         Change(
             _TRANSACTIONS,
-            "tuple(attempt.reads.items()),\n",
+            "(*attempt.reads.items(), *attempt.remote_reads.items()),\n",
             """tuple(
                 target
-                for target in attempt.reads.items()
+                for target in (*attempt.reads.items(), *attempt.remote_reads.items())
                 if target[0] in {object_key(w.target) for w in response.writes}
             ),
 """,
@@ -96,9 +97,8 @@ MUTANTS: Final = (
         "Linearizable reads: a read-only transaction runs without a read index",
         Change(
             _TRANSACTIONS,
-            "self._group.read_index(lambda is_confirmed: None if confirmed.done() else confirmed.set_result("
-            "is_confirmed))",
-            "confirmed.set_result(True)",
+            "if not await self._replica.read_index():",
+            "if False:",
         ),
     ),
     _mutant(
@@ -106,9 +106,8 @@ MUTANTS: Final = (
         "Serializability: a read-only transaction is not validated and may see stale or inconsistent state",
         Change(
             _TRANSACTIONS,
-            """        if not attempt.validate(applied_only=True):
-            txn.conflict_key = attempt.conflict_key
-            return None
+            """        if (change := find_changed_read(self._store, attempt.reads.items())) is not None:
+            raise AttemptFailed(conflicting_object(change))
 """,
             "",
         ),
@@ -178,9 +177,9 @@ MUTANTS: Final = (
         "wrong_revision_in_pipelined_transaction",
         "Transactions see only real revisions: a state whose commit is still in flight gets a made-up one",
         Change(
-            _TRANSACTIONS,
-            "return ObjectState(self.work_id, target, read_version if isinstance(read_version, int) else None, state)",
-            "return ObjectState(self.work_id, target, read_version if isinstance(read_version, int) else 1, state)",
+            _ATTEMPT,
+            "return ObjectState(self._work_id, target, version if isinstance(version, int) else None, state)",
+            "return ObjectState(self._work_id, target, version if isinstance(version, int) else 1, state)",
         ),
     ),
     _mutant(

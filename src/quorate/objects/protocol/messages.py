@@ -197,6 +197,8 @@ class RunTransaction(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     request_id: str = ""
     prefetched: tuple[ObjectState, ...] = ()
     """States that the transaction will probably read. Each of them saves a `ReadObject` round trip."""
+    key_slot: int | None = None
+    """The slot into which generated keys must fall, so that creating an object involves no further shard."""
 
 
 class ObjectWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):

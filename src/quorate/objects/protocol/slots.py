@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import re
 from binascii import crc_hqx
+from functools import cache
+from itertools import product
 from typing import Final
 
 import msgspec
@@ -48,3 +50,20 @@ def primary_slot(arguments: bytes, request_id: str) -> int:
             except (msgspec.DecodeError, UnicodeDecodeError):
                 break  # The worker reports invalid arguments.
     return key_slot(request_id)
+
+
+def extend_to_slot(prefix: str, slot: int) -> str:
+    """Return `prefix`, which must have no hash tag, with four more letters or digits that put it in a slot.
+
+    A CRC is linear, so the last two characters can be looked up once the first two are chosen.
+    """
+    pairs = _pairs_by_slot()
+    for first in pairs.values():
+        if (second := pairs.get(slot ^ key_slot(f"{prefix}{first}\0\0"))) is not None:
+            return prefix + first + second
+    raise AssertionError(f"no suffix leads to slot {slot}")
+
+
+@cache
+def _pairs_by_slot() -> dict[int, str]:
+    return {key_slot(pair): pair for pair in map("".join, product("0123456789abcdefghijklmnopqrstuvwxyz", repeat=2))}

@@ -48,6 +48,7 @@ from quorate.objects.protocol.messages import (
     ToWorker,
     TransactionResult,
 )
+from quorate.objects.protocol.slots import extend_to_slot
 from quorate.serialization.type_codecs import SerializationError
 
 _log = logging.getLogger(__name__)
@@ -323,7 +324,9 @@ class UserCodeExecutor:
         prefetched = {state.target: state for state in request.prefetched}
         pending_revision = PendingRevision()
         transaction = Transaction(
-            partial(self._read_object, request.work_id, prefetched), self._new_key, pending_revision
+            partial(self._read_object, request.work_id, prefetched),
+            partial(self._new_key, request.key_slot),
+            pending_revision,
         )
         try:
             value = function.encode_result(await function.run(transaction, *args, **kwargs))
@@ -373,10 +376,11 @@ class UserCodeExecutor:
         if not isinstance(error, ObjectError):
             _log.error("%s failed", label, exc_info=error)
 
-    def _new_key(self) -> str:
+    def _new_key(self, slot: int | None) -> str:
         """Generate an object key that starts with a timestamp, so that objects are listed in creation order."""
         number = self._environment.now_ms() << 35 | self._environment.random_bits(35)
-        return "".join(_BASE32_DIGITS[number >> shift & 31] for shift in range(75, -1, -5))
+        key = "".join(_BASE32_DIGITS[number >> shift & 31] for shift in range(75, -1, -5))
+        return key if slot is None else extend_to_slot(key, slot)
 
 
 class _TrackedCoroutine(Coroutine[Any, Any, None]):

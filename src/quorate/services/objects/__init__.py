@@ -24,6 +24,6 @@ A call such as `POST /stock/apples/take` takes this path:
 5. The leader proposes the new state and the results as one `Commit`, through `execution.commits`.
 6. Every replica applies the commit in `store.store`. The leader then responds, through the node that received the call.
 
-Transactions start on the node that received them (`execution.transactions`), and reads are served there
+Transactions start on the node that received them (`transactions`), and reads are served there
 (`execution.read_only_calls`).
 """

@@ -245,6 +245,7 @@ class HttpListener:
         leaders = {shard: self._locator.find_leader(shard) for shard in shard_map.groups}
         return json_response(
             {
+                "cluster": self._config.cluster_id,
                 "version": shard_map.version,
                 "slots": [[slots.start, slots.end, slots.shard] for slots in shard_map.ranges],
                 "leaders": {str(shard): node for shard, node in leaders.items() if node is not None},

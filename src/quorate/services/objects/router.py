@@ -44,15 +44,21 @@ from quorate.services.objects.routing.leader_forwarder import MAX_ID_ATTEMPTS, L
 from quorate.services.objects.routing.listing import KeyLister
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import (
+    AskOutcome,
     FindLeader,
     FindTask,
     ForwardRequest,
     ForwardResponse,
     LeaderStatus,
     PeerMessenger,
+    PreparePart,
+    ReadObjects,
+    ReleaseObjects,
+    ResolveAttempts,
     RunTask,
     ShardRequest,
     SubmitCommand,
+    ValidateReads,
 )
 from quorate.services.objects.routing.reads import ReadRouter
 from quorate.services.objects.routing.shard_client import ShardClient, ShardGone
@@ -107,6 +113,12 @@ class ObjectsRouter:
     def _register_handlers(self) -> None:
         """Register the handlers for the requests that shards make of each other."""
         self.client.register(SubmitCommand, ShardFrontend.on_submit_command)
+        self.client.register(ReadObjects, lambda shard, request: shard.participant.on_read(request))
+        self.client.register(ReleaseObjects, lambda shard, request: shard.participant.on_release(request))
+        self.client.register(ValidateReads, lambda shard, request: shard.participant.on_validate(request))
+        self.client.register(PreparePart, lambda shard, request: shard.participant.on_prepare(request))
+        self.client.register(ResolveAttempts, lambda shard, request: shard.resolver.on_resolve(request))
+        self.client.register(AskOutcome, lambda shard, request: shard.resolver.on_ask_outcome(request))
         self.client.register(RunTask, lambda shard, request: shard.task_delivery.on_run_task(request))
         self.client.register(FindTask, lambda shard, request: shard.task_delivery.on_find_task(request))
 

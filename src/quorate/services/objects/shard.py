@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from quorate.consensus.api.replica import Leadership, NodeId
@@ -35,7 +36,6 @@ from quorate.services.objects.execution.result import (
 )
 from quorate.services.objects.execution.speculative_state import SpeculativeState
 from quorate.services.objects.execution.sweeper import Sweeper
-from quorate.services.objects.execution.transactions import TransactionExecutor
 from quorate.services.objects.routing.leader_forwarder import LeaderForwarder, request_slot
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import CommandOutcome, SubmitCommand
@@ -44,6 +44,10 @@ from quorate.services.objects.store.commands import OPAQUE_PREFIX, SWEEP_FORMAT,
 from quorate.services.objects.store.store import ApplyResult, Store
 from quorate.services.objects.tasks.task_delivery import TASK_TIMEOUT_MS, TaskDelivery
 from quorate.services.objects.tasks.task_scheduler import TaskScheduler
+from quorate.services.objects.transactions.coordinator import Coordinator
+from quorate.services.objects.transactions.executor import TransactionExecutor
+from quorate.services.objects.transactions.participant import Participant
+from quorate.services.objects.transactions.resolution import Resolver
 from quorate.services.objects.workers.client import WorkerClient
 from quorate.services.sharded import RouterHost
 
@@ -83,8 +87,10 @@ class ShardFrontend:
         self.call_queues: Final = CallQueues(store, group, worker, self.speculative, self.quota)
         self.read_gate: Final = ReadGate(shard_id, group, lambda: context.locator.map.version)
         self.read_only_calls: Final = ReadOnlyCalls(store, group, worker, self.read_gate)
+        self.participant: Final = Participant(self)
+        self.resolver: Final = Resolver(self, context.client)
         self.transactions: Final = TransactionExecutor(
-            store, group, worker, self.speculative, self.call_queues, context.forwarder, self.quota
+            self, worker, context.forwarder, context.locator, partial(Coordinator, self, context.client, self.resolver)
         )
         self.task_delivery: Final = TaskDelivery(self, worker, context.client, context.locator)
         self._scheduler: Final = TaskScheduler(
@@ -296,6 +302,8 @@ class ShardFrontend:
         if self.group.defer_if_backlogged(COMMIT_FLOW, self.has_capacity.set):
             self.has_capacity.clear()
         self.call_queues.tick()
+        self.participant.tick()
+        self.resolver.tick(now_ms)
         self._scheduler.tick()
         self._sweeper.tick()
         has_pending_calls = self.call_queues.pending_count() or self._forwarded
@@ -315,12 +323,15 @@ class ShardFrontend:
         """Return None, because the router's browser covers all shards."""
 
     def is_idle(self) -> bool:
-        return not (len(self.store.tasks) or self.call_queues.pending_count() or self._forwarded)
+        has_requests = len(self.store.tasks) or self.call_queues.pending_count() or self._forwarded
+        return not has_requests and self.participant.is_idle() and self.resolver.is_idle()
 
     def stats(self) -> dict[str, int]:
         return {
             "waiting": self.call_queues.pending_count(),
             "reexecutions": self.transactions.retry_count,
+            "cross_shard_transactions": self.resolver.committed_count,
+            "recovered_transactions": self.resolver.recovered_count,
             "alarm": int(self.quota.is_exhausted()),
             "calls": self.call_queues.executed_count + self._forwarded_count,
             "size_bytes": self.quota.used_bytes(),

@@ -14,12 +14,12 @@ import pytest
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.api import ConsistencyLevel
-from quorate.services.objects.execution import transactions
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
 from quorate.services.objects.routing.leader_forwarder import MAX_IN_FLIGHT_BYTES
 from quorate.services.objects.routing.messages import ForwardRequest, PeerMessage, PeerMessenger
 from quorate.services.objects.store.store import MAX_CLOCK_SKEW_MS
 from quorate.services.objects.tasks.task_scheduler import MAX_OUTBOUND_PER_QUEUE
+from quorate.services.objects.transactions import attempt
 from quorate.simulation.harness.cluster import node_host
 from tests.support.objects_cluster import APPLES, PEARS, Cell, Cluster
 
@@ -335,7 +335,7 @@ def test_task_is_retried_until_its_method_exists(cluster: Cluster, monkeypatch: 
 
 def test_transaction_that_reads_too_much_is_rejected(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster.add(0, APPLES, 5)
-    monkeypatch.setattr(transactions, "MAX_READ_BYTES", 1)
+    monkeypatch.setattr(attempt, "MAX_READ_BYTES", 1)
     rejected = cluster.move(0, "apples", "pears", 1).problem
     assert rejected is not None and rejected.code == "too_large"
 

@@ -89,7 +89,7 @@ def replay_cached_result(data: bytes, token: SessionToken, fingerprint: int) -> 
     cached = msgspec.msgpack.decode(data, type=CachedResult)
     if cached.fingerprint != fingerprint:
         return request_id_reused()
-    return RequestResult(cached.value, cached.problem, token)
+    return RequestResult(cached.value, cached.problem, token if cached.token is None else token.merge(cached.token))
 
 
 def object_path(key: bytes) -> str:

@@ -64,13 +64,10 @@ class SpeculativeState:
         self._waiters.append(waiter)
         return waiter
 
-    def find_conflict(self, reads: Mapping[bytes, ReadVersion], *, applied_only: bool) -> bytes | None:
-        """Return the key of an object that has changed since it was read, or None.
-
-        `applied_only` ignores in-flight writes.
-        """
+    def find_conflict(self, reads: Mapping[bytes, ReadVersion]) -> bytes | None:
+        """Return the key of an object that has changed since it was read, or None."""
         for key, read_version in reads.items():
-            current, _ = (self._store.objects.get(key) or (0, None)) if applied_only else self.get(key)
+            current, _ = self.get(key)
             if current != read_version and current != self._revision_of(read_version):
                 return key
         return None

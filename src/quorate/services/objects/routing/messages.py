@@ -17,12 +17,13 @@ import msgspec
 
 from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.messages import Call, ObjectName, Problem
-from quorate.objects.protocol.session_token import SessionToken
+from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.services.api import RejectReason
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
-from quorate.services.objects.store.commands import Slot, Task
-from quorate.services.objects.store.store import ApplyResult
+from quorate.services.objects.store.commands import Attempt, Prepare, Resolve, Slot, Task
+from quorate.services.objects.store.store import Aborted, ApplyResult
+from quorate.services.objects.store.table import Row
 from quorate.services.sharded import RouterHost
 
 
@@ -174,8 +175,77 @@ class TaskOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40
     attempt_id: bytes = b""
 
 
-RequestBody: TypeAlias = ReadCall | ScanKeys | SubmitCommand | RunTask | FindTask
-ResponseBody: TypeAlias = ReadOutcome | ScannedKeys | CommandOutcome | TaskOutcome
+class ReadObjects(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
+    """Asks a shard's leader for objects that a transaction reads. The response is `ObjectRows`."""
+
+    targets: tuple[ObjectName, ...]
+    yields_to_locks: bool
+    """Whether to refuse with a conflict if another transaction holds an advisory lock on one of the objects."""
+    lock_id: int = 0
+    """Unless this is 0, first take an advisory lock on the objects, which `PreparePart` or `ReleaseObjects` ends."""
+
+
+class ObjectRows(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
+    """The revision and state of each object by row key, or None for a missing one. It may omit all but the first."""
+
+    rows: dict[bytes, Row | None]
+    refusal: Aborted | None = None
+
+
+class ReleaseObjects(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21):
+    """Releases the advisory lock of a `ReadObjects`. The response is an empty `Vote`."""
+
+    lock_id: int
+
+
+class ValidateReads(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22):
+    """Asks a shard's leader whether objects still have these revisions, after a read index, for a `Vote`."""
+
+    reads: tuple[tuple[bytes, int], ...]
+
+
+class PreparePart(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=23):
+    """Asks a participant's leader to log a `Prepare`, and then to release an advisory lock. It sends a `Vote`."""
+
+    prepare: Prepare
+    lock_id: int
+
+
+class Vote(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21):
+    """A participant's response to the coordinator of a transaction. It agrees unless it has a refusal or is full."""
+
+    refusal: Aborted | None = None
+    token: SessionToken = NO_TOKEN
+    """The session token of the state in which it agreed."""
+    is_over_quota: bool = False
+
+
+class ResolveAttempts(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=24):
+    """Tells a participant the outcomes of attempts. It responds with an empty `Vote` once it has applied them."""
+
+    outcomes: tuple[Resolve, ...]
+
+
+class AskOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=25):
+    """Asks the primary to decide an attempt. The response is the `CommandOutcome` of a `Decide`."""
+
+    attempt: Attempt
+
+
+RequestBody: TypeAlias = (
+    ReadObjects
+    | ReleaseObjects
+    | ValidateReads
+    | PreparePart
+    | ResolveAttempts
+    | AskOutcome
+    | ReadCall
+    | ScanKeys
+    | SubmitCommand
+    | RunTask
+    | FindTask
+)
+ResponseBody: TypeAlias = ObjectRows | Vote | ReadOutcome | ScannedKeys | CommandOutcome | TaskOutcome
 
 
 class ShardRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):

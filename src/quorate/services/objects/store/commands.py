@@ -10,6 +10,7 @@ import msgspec
 
 from quorate.objects.protocol.messages import Call, ObjectName, Problem, TaskSpec
 from quorate.objects.protocol.request_id import request_timestamp_ms
+from quorate.objects.protocol.session_token import SessionToken
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 
 CHECKSUM_BYTES: Final = 4
@@ -82,6 +83,8 @@ class CachedResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A random number that distinguishes the executions of a transaction, which may run several times."""
     slot: Slot | None = None
     """The slot with which the result moves. It is None in results of older releases, which every shard must keep."""
+    token: SessionToken | None = None
+    """The session token of the participants, if the result is that of a two-phase commit."""
 
 
 def commit_id(result_key: bytes, encoded_result: bytes) -> bytes:

@@ -33,6 +33,7 @@ from quorate.services.objects.store.commands import (
     object_slot,
 )
 from quorate.services.objects.store.ownership import SlotState
+from quorate.services.objects.transactions.resolution import Resolver
 from quorate.simulation.harness.cluster import node_host
 from tests.support.objects_cluster import Cluster
 
@@ -232,7 +233,10 @@ def test_request_that_must_not_be_resent_is_lost_with_its_leader(cluster: TwoSha
         cluster.run(node, client.request(1, request, resend=False))
 
 
-def test_calls_reads_and_listings_wait_for_a_prepared_transaction(cluster: TwoShards) -> None:
+def test_calls_reads_and_listings_wait_for_a_prepared_transaction(
+    cluster: TwoShards, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Resolver, "tick", lambda *_: None)  # Recovery would release the locks.
     cluster.split()
     node, (existing, created, read_locked) = cluster.outsider(1), cluster.moving[:3]
     cluster.add(node, existing, 7)

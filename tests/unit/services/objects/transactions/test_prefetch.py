@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from quorate.objects.protocol.messages import ObjectName
-from quorate.services.objects.execution.prefetch import ReadSetPredictor
+from quorate.services.objects.transactions.prefetch import ReadSetPredictor
 
 
 def test_read_set_is_predicted_from_arguments_after_one_execution() -> None:

@@ -1,0 +1,123 @@
+"""Serves the requests of other shards' transactions on a shard's leader: reads, validation and `Prepare`.
+
+A read is optimistic. It returns the leader's applied state without a read index, because the coordinator later either
+prepares it or has it validated. It does wait at write locks, since an attempt that read past one would have to fail.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from quorate.objects.protocol.messages import ObjectName
+from quorate.services.objects.execution.call_queues import TransactionLock
+from quorate.services.objects.execution.lock_waits import wait_until_unlocked
+from quorate.services.objects.routing.messages import (
+    ObjectRows,
+    PreparePart,
+    ReadObjects,
+    ReleaseObjects,
+    ValidateReads,
+    Vote,
+)
+from quorate.services.objects.store.commands import object_key, object_slot
+from quorate.services.objects.store.store import Aborted, AbortReason, Store
+from quorate.services.objects.store.table import Row
+from quorate.services.objects.transactions.replica import Replica
+
+MAX_RESPONSE_BYTES: Final = 1 << 20
+"""A response to `ReadObjects` ends with the object that brings its states to this size."""
+
+
+class Participant:
+    """Handles the requests that the coordinators of cross-shard transactions send to one replica."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica: Final = replica
+        self._store: Final = replica.store
+        self._locks: dict[int, TransactionLock] = {}
+        """The advisory locks that remote transactions hold or wait for, by `ReadObjects.lock_id`."""
+
+    async def on_read(self, request: ReadObjects) -> ObjectRows:
+        store = self._store
+        if request.lock_id:
+            await self._lock(request.lock_id, request.targets)
+        rows: dict[bytes, Row | None] = {}
+        size_bytes = 0
+        for target in request.targets:
+            key = object_key(target)
+            await wait_until_unlocked(store, key)
+            if not store.ownership.owns(slot := object_slot(key)):
+                return ObjectRows({}, Aborted(AbortReason.WRONG_SHARD, key, slot))
+            if request.yields_to_locks and self._replica.call_queues.is_busy(target):
+                return ObjectRows({}, Aborted(AbortReason.CONFLICT, key))
+            row = rows[key] = store.objects.get(key)
+            size_bytes += 0 if row is None else len(row[1])
+            if size_bytes >= MAX_RESPONSE_BYTES:
+                break
+        return ObjectRows(rows)
+
+    async def _lock(self, lock_id: int, targets: tuple[ObjectName, ...]) -> None:
+        """Take an advisory lock, and wait until the writes of its earlier holders have been applied."""
+        lock = self._locks.get(lock_id)
+        if lock is None:
+            lock = self._locks[lock_id] = self._replica.call_queues.lock_objects(targets)
+        await lock.ready
+        speculative = self._replica.speculative
+        for key in map(object_key, targets):
+            while speculative.has_pending_write(key) and not lock.is_released:
+                await speculative.next_settled()
+            await wait_until_unlocked(self._store, key, for_write=True)
+
+    async def on_release(self, request: ReleaseObjects) -> Vote:
+        self._unlock(request.lock_id)
+        return Vote()
+
+    def _unlock(self, lock_id: int) -> None:
+        if (lock := self._locks.pop(lock_id, None)) is not None:
+            lock.release()
+
+    async def on_validate(self, request: ValidateReads) -> Vote | None:
+        if not await self._replica.read_index():
+            return None
+        return Vote(find_changed_read(self._store, request.reads), self._replica.session_token())
+
+    async def on_prepare(self, request: PreparePart) -> Vote | None:
+        """Log a `Prepare`. Its locks replace the advisory one. Return None if it may or may not have been applied."""
+        replica, commit = self._replica, request.prepare.commit
+        try:
+            if replica.quota.rejects(commit):
+                return Vote(is_over_quota=True)
+            command, rows = msgspec.msgpack.encode(request.prepare), len(commit.writes) + len(commit.tasks)
+            result = await replica.submit(command, replica.group.leadership.term, rows)
+        finally:
+            self._unlock(request.lock_id)
+        if isinstance(result, int):
+            return Vote(None, replica.session_token())
+        return Vote(result) if isinstance(result, Aborted) else None
+
+    def tick(self) -> None:
+        """Forget the advisory locks that have expired, because their coordinators have failed."""
+        if self._locks:
+            self._locks = {lock_id: lock for lock_id, lock in self._locks.items() if not lock.is_released}
+
+    def is_idle(self) -> bool:
+        return not self._locks
+
+
+def find_changed_read(store: Store, reads: Iterable[tuple[bytes, int | bytes]]) -> Aborted | None:
+    """Return why one of the reads may be out of date, or None if all are current in this replica's applied state.
+
+    A write lock counts as a change, because its transaction may already have committed on its primary.
+    """
+    ownership = store.ownership
+    for key, version in reads:
+        if not ownership.owns_all and not ownership.owns(slot := object_slot(key)):
+            return Aborted(AbortReason.WRONG_SHARD, key, slot)
+        revision, _ = store.objects.get(key) or (0, None)
+        expected = store.revision_of(version) if isinstance(version, bytes) else version
+        if revision != expected or store.locks.is_write_locked(key):
+            return Aborted(AbortReason.CONFLICT, key)
+    return None

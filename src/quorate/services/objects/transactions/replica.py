@@ -1,0 +1,43 @@
+"""The interface through which the parts of a transaction use their node's replica of a shard."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any, Protocol
+
+from quorate.objects.protocol.session_token import SessionToken
+from quorate.services.api import Group, RejectReason
+from quorate.services.objects.execution.call_queues import CallQueues
+from quorate.services.objects.execution.quota import Quota
+from quorate.services.objects.execution.speculative_state import SpeculativeState
+from quorate.services.objects.store.store import ApplyResult, Store
+
+
+class Replica(Protocol):
+    """The part of `ShardFrontend` that transactions need. The methods are documented there."""
+
+    @property
+    def store(self) -> Store: ...
+
+    @property
+    def group(self) -> Group: ...
+
+    @property
+    def call_queues(self) -> CallQueues: ...
+
+    @property
+    def speculative(self) -> SpeculativeState: ...
+
+    @property
+    def quota(self) -> Quota: ...
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
+
+    def session_token(self) -> SessionToken: ...
+
+    async def submit(
+        self, command: bytes, term: int | None = None, rows: int = 0
+    ) -> ApplyResult | RejectReason | None: ...
+
+    async def read_index(self) -> bool: ...

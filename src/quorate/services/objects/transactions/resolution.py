@@ -1,0 +1,178 @@
+"""Carries the outcome of each two-phase commit to its participants, even if its coordinator fails.
+
+Normally the coordinator reports the outcome here, and the participants release their locks one round of consensus
+later. Two kinds of recovery cover every failure. Both use only replicated state, so any leader can run them:
+
+- A participant is *in doubt* while it has prepared an attempt and does not know the outcome. After `IN_DOUBT_MS`, it
+  asks the owner of the primary slot, which logs an abort unless the attempt has committed.
+- The primary resends each commit decision until all participants have resolved it, and only then forgets it.
+
+Classic two-phase commit blocks while its coordinator is down. Here the locks wait only for the primary shard to elect a
+leader. They do stay for as long as that shard has no quorum, because the attempt may have committed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from quorate.services.common.shard_map import ShardId
+from quorate.services.objects.routing.messages import AskOutcome, CommandOutcome, ResolveAttempts, Vote
+from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient, ShardGone
+from quorate.services.objects.store.commands import Attempt, Decide, Forget, Resolve
+from quorate.services.objects.store.store import Aborted, AbortReason
+from quorate.services.objects.transactions.replica import Replica
+
+IN_DOUBT_MS: Final = 500
+"""How long a participant waits for `Resolve` before it asks the primary."""
+SCAN_INTERVAL_MS: Final = 100
+MAX_DECISIONS_PER_SCAN: Final = 256
+RECOVERY_TIMEOUT_S: Final = 10.0
+"""A participant stops asking after this time. The next scan starts it again if this node is still the leader."""
+
+_encode: Final = msgspec.msgpack.encode
+
+
+class Resolver:
+    """Resolves the attempts that one replica coordinates, has decided, or is in doubt about."""
+
+    def __init__(self, replica: Replica, client: ShardClient) -> None:
+        self._replica: Final = replica
+        self._store: Final = replica.store
+        self._client: Final = client
+        self._running: Final[dict[bytes, None]] = {}
+        """The attempts that this replica is coordinating."""
+        self._outbox: dict[ShardId, list[Resolve]] = {}
+        self._unresolved: Final[dict[bytes, int]] = {}
+        """For each commit decision that is being sent or forgotten, the number of participants yet to confirm it."""
+        self._to_forget: list[bytes] = []
+        self._prepared_since_ms: dict[bytes, int] = {}
+        self._recovering: Final[dict[bytes, None]] = {}
+        self._next_scan_ms = 0
+        self.committed_count = 0
+        self.recovered_count = 0
+
+    # --- on the primary --------------------------------------------------------------------------------
+
+    def begin(self, attempt: Attempt) -> None:
+        """Keep impatient participants from aborting an attempt while its coordinator is at work here."""
+        self._running[attempt.id] = None
+
+    def finish(self, attempt: Attempt, participants: Sequence[ShardId], is_committed: bool | None) -> None:
+        """Start telling the participants the outcome. If it is unknown, they ask the primary by themselves."""
+        del self._running[attempt.id]
+        if is_committed is not None:
+            self.committed_count += is_committed
+            self._send_outcome(attempt.id, participants, is_committed)
+
+    def _send_outcome(self, attempt_id: bytes, participants: Sequence[ShardId], is_committed: bool) -> None:
+        if is_committed:
+            if attempt_id in self._unresolved:
+                return
+            self._unresolved[attempt_id] = len(participants)
+        for shard in participants:
+            if shard not in self._outbox:
+                self._outbox[shard] = []
+                self._replica.spawn(self._send_batch(shard))
+            self._outbox[shard].append(Resolve(attempt_id, is_committed))
+
+    async def _send_batch(self, shard: ShardId) -> None:
+        """Send the outcomes that have accumulated for a participant, for as long as it takes.
+
+        They cannot pile up while the participant is down, because no further attempt can read from it.
+        """
+        batch = tuple(self._outbox.pop(shard))
+        # A dropped shard has resolved everything, because it releases its last slots only when they have no locks.
+        with contextlib.suppress(ShardGone):
+            await self._client.request(shard, ResolveAttempts(batch))
+        for resolve in batch:
+            if resolve.is_committed:
+                self._unresolved[resolve.attempt_id] -= 1
+                if not self._unresolved[resolve.attempt_id]:
+                    self._to_forget.append(resolve.attempt_id)
+
+    async def _forget(self, attempt_ids: list[bytes]) -> None:
+        await self._replica.submit(_encode(Forget(tuple(attempt_ids))), rows=len(attempt_ids))
+        for attempt_id in attempt_ids:
+            del self._unresolved[attempt_id]
+
+    async def on_ask_outcome(self, request: AskOutcome) -> CommandOutcome | None:
+        """Log a `Decide` for a participant that is in doubt, unless the attempt is merely slow."""
+        if request.attempt.id in self._running:
+            return None
+        replica = self._replica
+        result = await replica.submit(_encode(Decide(request.attempt)), replica.group.leadership.term)
+        return CommandOutcome(result, None, 0, 0) if isinstance(result, int | Aborted) else None
+
+    def _resend_decisions(self) -> None:
+        """Take over the commit decisions of an earlier leader, or of slots that have moved here."""
+        store = self._store
+        for decision in store.decisions.committed(len(self._unresolved) + MAX_DECISIONS_PER_SCAN):
+            if store.ownership.owns(decision.attempt.primary_slot):
+                self._send_outcome(decision.attempt.id, decision.participants, True)
+
+    # --- on a participant ------------------------------------------------------------------------------
+
+    async def on_resolve(self, request: ResolveAttempts) -> Vote | None:
+        """Log the outcomes. Return None unless all of them were applied."""
+        results = await asyncio.gather(*map(self._resolve, request.outcomes))
+        return Vote() if all(results) else None
+
+    async def _resolve(self, resolve: Resolve) -> bool:
+        prepare = self._store.prepared.get(resolve.attempt_id)
+        rows = 0 if prepare is None else len(prepare.commit.writes) + len(prepare.commit.tasks)
+        return isinstance(await self._replica.submit(_encode(resolve), rows=rows), int)
+
+    def _find_attempts_in_doubt(self, now_ms: int) -> None:
+        previous, self._prepared_since_ms = self._prepared_since_ms, {}
+        for attempt in self._store.prepared:
+            since_ms = self._prepared_since_ms[attempt.id] = previous.get(attempt.id, now_ms)
+            is_overdue = now_ms - since_ms >= IN_DOUBT_MS and self._replica.call_queues.is_leader()
+            if is_overdue and attempt.id not in self._recovering:
+                self._recovering[attempt.id] = None
+                self._replica.spawn(self._recover(attempt))
+
+    async def _recover(self, attempt: Attempt) -> None:
+        """Ask for an attempt's outcome, and resolve it.
+
+        If the primary has forgotten a commit, it reports an abort. That is harmless: it forgets only after this shard
+        has logged the commit's `Resolve`, so the second `Resolve` finds nothing to do.
+        """
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(RECOVERY_TIMEOUT_S):
+                is_committed = await self._ask_primary(attempt)
+                if attempt.id in self._store.prepared and await self._resolve(Resolve(attempt.id, is_committed)):
+                    self.recovered_count += 1
+        del self._recovering[attempt.id]
+
+    async def _ask_primary(self, attempt: Attempt) -> bool:
+        """Return whether the attempt has committed. Its decision moves with the primary slot, so follow that."""
+        while True:
+            shard = self._client.owner(attempt.primary_slot)
+            try:
+                result = (await self._client.request(shard, AskOutcome(attempt))).result
+            except ShardGone:
+                await asyncio.sleep(RETRY_DELAY_S)
+                continue
+            if isinstance(result, int) or result.reason is AbortReason.ATTEMPT_ABORTED:
+                return isinstance(result, int)
+            await self._client.on_wrong_shard(attempt.primary_slot, shard)
+
+    # --- events ----------------------------------------------------------------------------------------
+
+    def tick(self, now_ms: int) -> None:
+        if self._to_forget:
+            self._replica.spawn(self._forget(self._to_forget))
+            self._to_forget = []
+        if now_ms >= self._next_scan_ms:
+            self._next_scan_ms = now_ms + SCAN_INTERVAL_MS
+            self._find_attempts_in_doubt(now_ms)
+            if self._replica.call_queues.is_leader():
+                self._resend_decisions()
+
+    def is_idle(self) -> bool:
+        return not (self._store.prepared or self._unresolved or self._store.decisions.committed(1))
