@@ -20,6 +20,7 @@ import msgspec
 
 import quorate
 from quorate.objects.protocol.messages import ObjectName, Problem, TaskSpec
+from quorate.services.common.shard_map import SlotMove
 from quorate.services.etcd.store import auth_store
 from quorate.services.etcd.store import commands as etcd
 from quorate.services.etcd.store.store import Store as EtcdStore
@@ -27,21 +28,27 @@ from quorate.services.membership import commands as cluster
 from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.store import ClusterStore
 from quorate.services.objects.store.commands import (
+    Adopt,
     Attempt,
     CachedResult,
     Command,
     Commit,
     Decide,
+    Drain,
     EnableOutbound,
     Forget,
     Postpone,
     Prepare,
+    Purge,
+    Release,
     Resolve,
+    SourceState,
     Sweep,
     Task,
     commit_id,
     make_result_key,
     object_key,
+    object_slot,
 )
 from quorate.services.objects.store.store import AbortReason
 from quorate.services.objects.store.store import Store as ObjectsStore
@@ -315,8 +322,27 @@ def objects_commands(version: int) -> list[bytes]:
             Commit((), (), (slotted,), slot=5, attempt=committed, participants=(1, 2)),
             Decide(aborted),
             Forget((forgotten.id,)),
+            *slot_move_commands(),
         ]
     return [msgspec.msgpack.encode(command) for command in commands]
+
+
+def slot_move_commands() -> list[Command]:
+    """Return the commands with which the slot of one object leaves, returns, and leaves again."""
+    plums, opaque = object_key(ObjectName("stock", "plums")), make_result_key("moved")
+    slot = object_slot(plums)
+    away, back, again = (SlotMove(n, 1 - n % 2, n % 2, slot, slot + 1) for n in (1, 2, 3))
+    result = msgspec.msgpack.encode(CachedResult(b"4", slot=slot))
+    source = SourceState(100, NOW_MS, NOW_MS + 1, NOW_MS - 2, ((0, NOW_MS - 3),), False)
+    return [
+        Commit((), ((plums, b"60"),)),
+        Drain(away),
+        Release(away),
+        Purge(away, [plums], is_last=True),
+        Adopt(back, results=[(opaque, 98, result)], stored_ms={opaque: NOW_MS - 4}),
+        Adopt(back, [(plums, 99, b"70")], source=source),
+        Release(again),
+    ]
 
 
 def apply_objects(store: ObjectsStore, commands: Sequence[bytes]) -> object:

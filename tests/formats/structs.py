@@ -596,6 +596,30 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     objects_commands.Resolve(attempt_id=b"b1", is_committed=True),
     objects_commands.Decide(attempt=objects_commands.Attempt(id=b"b1", primary_slot=2, deadline_ms=3)),
     objects_commands.Forget(attempt_ids=(b"b1",)),
+    objects_commands.Drain(move=shard_map.SlotMove(1, 2, 3, 4, 5)),
+    objects_commands.Release(move=shard_map.SlotMove(1, 2, 3, 4, 5)),
+    objects_commands.SourceState(
+        revision=1, time_ms=2, clock_ms=3, horizon_ms=4, evicted=((5, 6),), outbound_paused=True
+    ),
+    objects_commands.Adopt(
+        move=shard_map.SlotMove(1, 2, 3, 4, 5),
+        objects=[(b"b6", 7, b"b8")],
+        results=[(b"b9", 10, b"b11")],
+        tasks=[(b"b12", 13, b"b14")],
+        decisions=[(b"b15", 16, b"b17")],
+        stored_ms={b"b18": 19},
+    ),
+    objects_commands.Purge(
+        move=shard_map.SlotMove(1, 2, 3, 4, 5),
+        objects=[b"b6"],
+        results=[b"b7"],
+        tasks=[b"b8"],
+        decisions=[b"b9"],
+        stored_ms={b"b10": 11},
+        is_last=True,
+    ),
+    routing_messages.OfferSlots(move=shard_map.SlotMove(1, 2, 3, 4, 5), size_bytes=6),
+    routing_messages.OfferOutcome(obstacle=shard_map.MoveObstacle.QUOTA),
     objects_two_phase.Decision(
         attempt=objects_commands.Attempt(id=b"b1", primary_slot=2, deadline_ms=3), is_committed=True, participants=(4,)
     ),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
@@ -173,3 +173,55 @@ class Cluster:
     def move(self, node: int, source: str, target: str, n: int, **options: Any) -> RequestResult:
         arguments = json.dumps({"source": source, "to": target, "n": n}).encode()
         return self.run(node, self.frontend(node).run("move", arguments, **options))
+
+    def sleep(self, duration_s: float) -> None:
+        self.simulation.run_until(self.simulation.now_s + duration_s)
+
+    def wait_until(self, condition: Callable[[], object], timeout_s: float = 60) -> None:
+        deadline_s = self.simulation.now_s + timeout_s
+        while not condition():
+            assert self.simulation.now_s < deadline_s, "timed out"
+            self.sleep(0.01)
+
+    def routers(self) -> dict[int, ObjectsRouter]:
+        """Return the routers of the running nodes."""
+        nodes = self.nodes.nodes
+        return {node: self.frontend(node) for node in nodes if self.nodes.is_up(node) and nodes[node].routers()}
+
+    def replicas(self, shard: int) -> dict[int, ShardFrontend]:
+        return {node: router.shards[shard] for node, router in self.routers().items() if shard in router.shards}
+
+    def leader_of(self, shard: int) -> int:
+        """Wait until a shard has a ready leader, and return its node."""
+
+        def leaders() -> list[int]:
+            return [node for node, replica in self.replicas(shard).items() if replica.call_queues.is_leader()]
+
+        self.wait_until(leaders)
+        return leaders()[0]
+
+    def start_reshard(self, shard_count: int, replica_count: int | None = None) -> None:
+        node = min(self.routers())
+        self.run(node, self.nodes.nodes[node].shard_operations.reshard(shard_count, replica_count))
+
+    def is_resharded(self, shard_count: int) -> bool:
+        """Return whether all running nodes know that the reshard is complete, and have purged the moved rows."""
+        return all(
+            len(router.locator.map.groups) == shard_count
+            and not router.locator.map.target
+            and not any(shard.store.ownership.released for shard in router.shards.values())
+            for router in self.routers().values()
+        )
+
+    def reshard(self, shard_count: int, replica_count: int | None = None) -> None:
+        """Change the number of shards, and wait until all slots have moved."""
+        self.start_reshard(shard_count, replica_count)
+        self.wait_until(lambda: self.is_resharded(shard_count))
+
+
+def sharded_cluster(node_count: int, shard_count: int, replica_count: int | None = None, **options: Any) -> Cluster:
+    """Return a cluster whose slots are spread over `shard_count` shards. `options` are passed to `Cluster`."""
+    cluster = Cluster(node_count=node_count, **options)
+    cluster.sleep(1.5)  # The nodes adopt the newest format.
+    cluster.reshard(shard_count, replica_count)
+    return cluster

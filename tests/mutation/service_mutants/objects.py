@@ -86,8 +86,8 @@ MUTANTS: Final = (
         "At-most-once execution: restoring a snapshot loses the stored results of earlier requests",
         Change(
             _STORE,
-            "prepared, decisions.table = tables\n",
-            """prepared, decisions.table = tables
+            "self.renewals = tables[5:]\n",
+            """self.renewals = tables[5:]
         self.results, self.opaque_index = Table(), Table()
 """,
         ),

@@ -9,6 +9,7 @@ increments the version. `next_move` depends only on the map, so every node that 
 
 from __future__ import annotations
 
+import enum
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -45,6 +46,27 @@ class SlotMove(msgspec.Struct, frozen=True, array_like=True, gc=False):
     target: ShardId
     start: int
     end: int
+
+
+class MoveObstacle(enum.IntEnum):
+    """The reason why a slot move is waiting. The source's leader reports it as the statistic `move_obstacle`."""
+
+    NONE = 0
+    NO_LEADER = 1
+    QUOTA = 2
+    DISK_FULL = 3
+    PURGE = 4
+    LOCKS = 5
+
+    def describe(self, source: ShardId, target: ShardId) -> str:
+        reasons = {
+            MoveObstacle.NO_LEADER: f"shard {target} has no leader that responds",
+            MoveObstacle.QUOTA: f"they would exceed the storage quota of shard {target}",
+            MoveObstacle.DISK_FULL: f"a disk of shard {target} is full",
+            MoveObstacle.PURGE: f"shard {target} is still deleting the rows of an earlier move",
+            MoveObstacle.LOCKS: "they are locked by a prepared transaction, or their tasks are being converted",
+        }
+        return f"slots cannot move from shard {source} to shard {target} yet: {reasons[self]}"
 
 
 _START: Final = attrgetter("start")

@@ -50,6 +50,7 @@ from quorate.services.objects.routing.messages import (
     ForwardRequest,
     ForwardResponse,
     LeaderStatus,
+    OfferSlots,
     PeerMessenger,
     PreparePart,
     ReadObjects,
@@ -119,6 +120,7 @@ class ObjectsRouter:
         self.client.register(PreparePart, lambda shard, request: shard.participant.on_prepare(request))
         self.client.register(ResolveAttempts, lambda shard, request: shard.resolver.on_resolve(request))
         self.client.register(AskOutcome, lambda shard, request: shard.resolver.on_ask_outcome(request))
+        self.client.register(OfferSlots, lambda shard, request: shard.mover.on_offer(request))
         self.client.register(RunTask, lambda shard, request: shard.task_delivery.on_run_task(request))
         self.client.register(FindTask, lambda shard, request: shard.task_delivery.on_find_task(request))
 
@@ -319,6 +321,8 @@ class ObjectsRouter:
         self.locator.on_topology_change()
         self._forwarder.on_topology_change()
         self.client.on_topology_change()
+        for shard in self.shards.values():
+            shard.mover.wake()
 
     def tick(self, now_ms: int) -> None:
         self.locator.tick(now_ms)

@@ -36,6 +36,7 @@ from quorate.services.objects.execution.result import (
 )
 from quorate.services.objects.execution.speculative_state import SpeculativeState
 from quorate.services.objects.execution.sweeper import Sweeper
+from quorate.services.objects.resharding.mover import SlotMover
 from quorate.services.objects.routing.leader_forwarder import LeaderForwarder, request_slot
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import CommandOutcome, SubmitCommand
@@ -99,6 +100,7 @@ class ShardFrontend:
         self._sweeper: Final = Sweeper(
             store, group, self.call_queues.is_leader, context.settings.idempotency_retention_s * 1_000
         )
+        self.mover: Final = SlotMover(self, context.host, context.client, context.locator, context.config.scheduler)
         self.has_capacity: Final = asyncio.Event()
         """Cleared while too many commits are waiting, to apply backpressure."""
         self.has_capacity.set()
@@ -268,6 +270,7 @@ class ShardFrontend:
         self.context.detach(self)
         self.read_only_calls.stop()
         self._scheduler.reset()
+        self.mover.stop()
         self._tasks.cancel()
 
     def on_applied(self, results: Sequence[ApplyResult], waiters: Sequence[Waiter] | None) -> None:
@@ -293,6 +296,7 @@ class ShardFrontend:
         self.context.client.on_local_change(self.shard_id)
         # This resends the pending calls, so it must follow the change in the call queues.
         self.context.locator.on_local_change(self.shard_id)
+        self.mover.on_leadership_change()
         self.transactions.on_leadership_change(leadership)
 
     def on_message(self, sender: NodeId, message: bytes) -> None:
@@ -324,7 +328,7 @@ class ShardFrontend:
 
     def is_idle(self) -> bool:
         has_requests = len(self.store.tasks) or self.call_queues.pending_count() or self._forwarded
-        return not has_requests and self.participant.is_idle() and self.resolver.is_idle()
+        return not has_requests and self.participant.is_idle() and self.resolver.is_idle() and not self.mover.is_active
 
     def stats(self) -> dict[str, int]:
         return {
@@ -335,4 +339,5 @@ class ShardFrontend:
             "alarm": int(self.quota.is_exhausted()),
             "calls": self.call_queues.executed_count + self._forwarded_count,
             "size_bytes": self.quota.used_bytes(),
+            **self.mover.stats(),
         }

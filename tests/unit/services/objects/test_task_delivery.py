@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-from collections.abc import Callable
 
 import msgspec
 
@@ -24,27 +22,11 @@ class ThreeShards(Cluster):
     def __init__(self) -> None:
         super().__init__()
         self.sleep(2)
-        self.run(0, self.nodes.nodes[0].shard_operations.reshard(3, 1))
+        self.reshard(3, 1)
         self.wait_until(lambda: sorted(len(self.frontend(node).shards) for node in range(3)) == [1, 1, 1])
         self.node_of = {shard: node for node in range(3) for shard in self.frontend(node).shards}
-        host = self.replica(0).context.host
-        # There are no rows to move, so the slots are reassigned directly.
-        while (move := host.shard_map().next_move()) is not None:
-            self.replica(move.source).store.ownership.set_state(move.start, move.end, SlotState.NOT_OWNED)
-            self.replica(move.target).store.ownership.set_state(move.start, move.end, SlotState.OWNED)
-            self.run(self.node_of[0], host.finish_slot_move(move))
         self.sleep(1)
-        self.keys = {host.shard_map().owner(key_slot(key)): key for key in map(str, range(20))}
-
-    def sleep(self, duration_s: float) -> None:
-        self.run(getattr(self, "node_of", {0: 0})[0], asyncio.sleep(duration_s))
-
-    def wait_until(self, condition: Callable[[], bool], timeout_s: float = 60) -> None:
-        for _ in range(int(timeout_s * 10)):
-            if condition():
-                return
-            self.sleep(0.1)
-        raise TimeoutError
+        self.keys = {self.frontend(0).locator.owner(key_slot(key)): key for key in map(str, range(20))}
 
     def replica(self, shard: int) -> ShardFrontend:
         return self.shard(self.node_of[shard], shard)

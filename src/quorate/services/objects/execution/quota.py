@@ -37,6 +37,9 @@ class Quota:
     def is_exhausted(self) -> bool:
         return self.used_bytes() >= self._quota_bytes
 
+    def has_room_for(self, size_bytes: int) -> bool:
+        return not size_bytes or self.used_bytes() + size_bytes <= self._quota_bytes
+
     def rejects(self, commit: Commit) -> bool:
         """Return whether the quota is exhausted and the commit would add more bytes than it frees."""
         if not self.is_exhausted():

@@ -19,7 +19,7 @@ from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.messages import Call, ObjectName, Problem
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.services.api import RejectReason
-from quorate.services.common.shard_map import FIRST_SHARD, ShardId
+from quorate.services.common.shard_map import FIRST_SHARD, MoveObstacle, ShardId, SlotMove
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
 from quorate.services.objects.store.commands import Attempt, Prepare, Resolve, Slot, Task
 from quorate.services.objects.store.store import Aborted, ApplyResult
@@ -232,6 +232,20 @@ class AskOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=25)
     attempt: Attempt
 
 
+class OfferSlots(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=60):
+    """Asks the target of a move whether it could adopt the slots now. The response is an `OfferOutcome`."""
+
+    move: SlotMove
+    size_bytes: int
+    """How much of the target's quota the rows would use."""
+
+
+class OfferOutcome(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=60):
+    """The response to `OfferSlots`."""
+
+    obstacle: MoveObstacle
+
+
 RequestBody: TypeAlias = (
     ReadObjects
     | ReleaseObjects
@@ -244,8 +258,9 @@ RequestBody: TypeAlias = (
     | SubmitCommand
     | RunTask
     | FindTask
+    | OfferSlots
 )
-ResponseBody: TypeAlias = ObjectRows | Vote | ReadOutcome | ScannedKeys | CommandOutcome | TaskOutcome
+ResponseBody: TypeAlias = ObjectRows | Vote | ReadOutcome | ScannedKeys | CommandOutcome | TaskOutcome | OfferOutcome
 
 
 class ShardRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):

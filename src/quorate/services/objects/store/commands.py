@@ -12,6 +12,8 @@ from quorate.objects.protocol.messages import Call, ObjectName, Problem, TaskSpe
 from quorate.objects.protocol.request_id import request_timestamp_ms
 from quorate.objects.protocol.session_token import SessionToken
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
+from quorate.services.common.shard_map import SlotMove
+from quorate.services.objects.store.table import Rows
 
 CHECKSUM_BYTES: Final = 4
 TIMESTAMP_BYTES: Final = 6
@@ -25,6 +27,7 @@ Until the cluster adopts it, the store rejects or ignores these exactly as an ol
 """
 
 Slot: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=SLOT_COUNT)]
+_Counter: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
 
 def object_key(target: ObjectName) -> bytes:
@@ -223,4 +226,59 @@ class EnableOutbound(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """Lets a restored cluster send outbound HTTP requests again. It does not increment the revision."""
 
 
-Command: TypeAlias = Commit | Postpone | Sweep | EnableOutbound | Prepare | Resolve | Decide | Forget
+class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
+    """Stops granting locks in the slots of a move. It replaces any earlier `Drain`, so an empty range cancels that."""
+
+    move: SlotMove
+
+
+class Release(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=17):
+    """Gives up the slots of a move, which freezes their rows. It fails with `LOCKED` unless `Store.can_release`."""
+
+    move: SlotMove
+
+
+class SourceState(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The `Store` attributes of a move's source that its target must catch up with."""
+
+    revision: _Counter
+    time_ms: _Counter
+    clock_ms: _Counter
+    horizon_ms: _Counter
+    evicted: tuple[tuple[_Counter, _Counter], ...]
+    outbound_paused: bool
+
+
+class Adopt(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
+    """Stores one part of the rows of moving slots on the target. It succeeds without effect once the move is complete.
+
+    It fails with `LOCKED` while the target has released rows of its own to purge.
+    """
+
+    move: SlotMove
+    objects: Rows = []
+    results: Rows = []
+    tasks: Rows = []
+    decisions: Rows = []
+    stored_ms: dict[bytes, _Counter] = {}
+    """For each opaque key in `results`, the time at which its retention began."""
+    source: SourceState | None = None
+    """Marks the last part, with which the target takes ownership. All other parts must have been applied."""
+
+
+class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
+    """Deletes rows of released slots, given their keys, after the target has adopted them."""
+
+    move: SlotMove
+    objects: list[bytes] = []
+    results: list[bytes] = []
+    tasks: list[bytes] = []
+    decisions: list[bytes] = []
+    stored_ms: dict[bytes, _Counter] = {}
+    """For each opaque key in `results`, its time in `Store.opaque_index`."""
+    is_last: bool = False
+    """Whether no row is left, which ends the move on the source."""
+
+
+MoveCommand: TypeAlias = Drain | Release | Adopt | Purge
+Command: TypeAlias = Commit | Postpone | Sweep | EnableOutbound | Prepare | Resolve | Decide | Forget | MoveCommand

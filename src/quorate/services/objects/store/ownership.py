@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from typing import Final, TypeAlias
 
 from quorate.objects.protocol.slots import SLOT_COUNT
+from quorate.services.common.shard_map import SlotMove
 
 
 class SlotState(enum.IntEnum):
@@ -31,12 +32,14 @@ _RUN: Final = re.compile(rb"\x01+|\x02+")
 class Ownership:
     """The state of every slot on one shard."""
 
-    __slots__ = ("_states", "is_sharded", "owns_all", "slot_count", "version")
+    __slots__ = ("_states", "is_sharded", "owns_all", "released", "slot_count", "version")
 
-    def __init__(self, ranges: Iterable[StateRange] = (), version: int = 0) -> None:
+    def __init__(self, ranges: Iterable[StateRange] = (), version: int = 0, released: SlotMove | None = None) -> None:
         self._states = bytearray(SLOT_COUNT)
         self.version = version
         """The map version of the newest slot move that this shard took part in."""
+        self.released = released
+        """The move whose slots this shard has released, until it has purged their rows."""
         self.slot_count = 0
         """The number of slots that are owned, including draining ones."""
         self.owns_all = False
@@ -63,6 +66,12 @@ class Ownership:
         self.slot_count = SLOT_COUNT - self._states.count(SlotState.NOT_OWNED)
         self.owns_all = self.slot_count == SLOT_COUNT
         self.is_sharded = not self.owns_all or SlotState.DRAINING in self._states
+
+    def stop_draining(self) -> None:
+        """Grant locks in all owned slots again."""
+        for start, end, state in self.ranges():
+            if state is SlotState.DRAINING:
+                self.set_state(start, end, SlotState.OWNED)
 
     def ranges(self) -> tuple[StateRange, ...]:
         """Return the owned and the draining slots as sorted ranges."""

@@ -8,12 +8,13 @@ from typing import Final
 
 import msgspec
 
+from quorate.services.common.shard_map import SlotMove
 from quorate.services.common.snapshot_loaders import ChunkLoader
 from quorate.services.objects.store.ownership import StateRange
 from quorate.services.objects.store.table import Rows, Table
 
 FORMAT_VERSION: Final = 3
-TABLE_COUNTS: Final = MappingProxyType({1: 3, 2: 5, 3: 7})
+TABLE_COUNTS: Final = MappingProxyType({1: 3, 2: 5, 3: 8})
 """The number of tables in each format version."""
 _HEADER_FIELD_COUNTS: Final = MappingProxyType({1: 5, 2: 9})
 """The number of header fields in the older format versions, whose readers reject any others."""
@@ -42,6 +43,7 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid
     slots: tuple[StateRange, ...] | None = None
     """`Ownership.ranges`. It is None in older format versions, whose store owns all slots."""
     ownership_version: int = 0
+    released: SlotMove | None = None
 
 
 class RowChunk(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknown_fields=True):

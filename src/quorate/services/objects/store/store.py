@@ -5,7 +5,7 @@ revisions that it read. The store applies the commit only if those revisions are
 cannot overwrite each other. Each commit increments the store's revision, which becomes the revision of the objects that
 it writes.
 
-The state consists of the slots that the shard owns (`Ownership`) and seven tables:
+The state consists of the slots that the shard owns (`Ownership`) and eight tables:
 
 - `objects` maps a class and key to the object's state.
 - `results` maps a request id to its cached result. A result with a timestamped id is kept for a minute, and a request
@@ -14,6 +14,7 @@ The state consists of the slots that the shard owns (`Ownership`) and seven tabl
 - `deletions` lists deleted objects that had too many tasks to remove in one command. Those tasks count as cancelled.
 - `opaque_index` orders the opaque request ids in `results` by commit time. Only a `Sweep` deletes their results.
 - `prepared` and `decisions` hold the state of cross-shard transactions, which `two_phase` describes.
+- `renewals` extends the retention of opaque request ids that two shards have used, which `slot_moves` describes.
 
 The store's time follows the log's timestamps, which never decrease. If a leader with a fast clock has advanced them, a
 later leader sets the store's time back with a `Sweep`. `EvictedRanges` explains why that is safe.
@@ -32,30 +33,38 @@ import msgspec
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.runtime import format_version
 from quorate.runtime.format_version import SHARDING_FORMAT
-from quorate.services.common.shard_map import FIRST_SHARD, ShardId
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId, SlotMove
 from quorate.services.objects.store.commands import (
     CHECKSUM_BYTES,
     OPAQUE_PREFIX,
     SWEEP_FORMAT,
     TIMESTAMP_BYTES,
+    Adopt,
     Attempt,
     Command,
     Commit,
     Decide,
+    Drain,
     EnableOutbound,
     Forget,
+    MoveCommand,
     Postpone,
     Prepare,
+    Purge,
+    Release,
     Resolve,
+    SourceState,
     Sweep,
     Task,
     TaskRole,
     key_timestamp_ms,
+    object_slot,
     time_prefix,
 )
 from quorate.services.objects.store.evicted_ranges import EvictedRanges
 from quorate.services.objects.store.locks import LockTable, locks_of
 from quorate.services.objects.store.ownership import Ownership, SlotState
+from quorate.services.objects.store.slot_moves import cached_result_slot, is_valid, merge_results
 from quorate.services.objects.store.snapshot import (
     FORMAT_VERSION,
     TABLE_COUNTS,
@@ -152,6 +161,8 @@ class Store:
         self.tasks = Table()
         self.deletions = Table()
         self.opaque_index = Table()
+        self.renewals = Table()
+        """Maps the key of an opaque result to a time that replaces an earlier one in `opaque_index`."""
         self.opaque_bytes = 0
         """Total size of the results with opaque ids."""
         self.evicted: EvictedRanges | None = None
@@ -209,6 +220,9 @@ class Store:
                 outcomes.append(self.revision)
             elif self.cluster_format < SHARDING_FORMAT:
                 outcomes.append(Aborted(AbortReason.INVALID_COMMAND))
+            elif isinstance(command, Drain | Release | Adopt | Purge):
+                outcomes.append(self._apply_move(command))
+                future_limit_key = self._future_limit_key()
             else:
                 outcomes.append(self._apply_two_phase(command))
         if self.decisions:
@@ -377,8 +391,7 @@ class Store:
 
     def _sweep(self, command: Sweep) -> ApplyResult:
         """Set the time if requested, and remove one batch each of cancelled tasks and expired results."""
-        if self.evicted is None:
-            self.evicted = EvictedRanges([(0, self.horizon_ms)] if self.revision else [])
+        self.evicted = self._evicted_so_far()
         if command.time_ms is not None:
             self.time_ms = self.next_free_ms(command.time_ms)
             self.horizon_ms = max(command.time_ms - RESULT_RETENTION_MS, 0)
@@ -389,11 +402,7 @@ class Store:
             assert row is not None
             budget -= self._cancel_tasks(owner, row[0], budget)
         for key in self.opaque_index.keys(b"", time_prefix(command.expire_before_ms), SWEEP_BATCH_SIZE):
-            row = self.results.get(key[TIMESTAMP_BYTES:])
-            assert row is not None
-            self.opaque_bytes -= len(row[1])
-            self.results.delete(key[TIMESTAMP_BYTES:])
-            self.opaque_index.delete(key)
+            self._expire_opaque_result(key)
         # Results that were stored under a fast clock would otherwise stay until the correct time has caught up.
         future_key = time_prefix(self.time_ms + MAX_CLOCK_SKEW_MS)
         for key in self.opaque_index.keys(future_key, None, SWEEP_BATCH_SIZE):
@@ -404,6 +413,30 @@ class Store:
         if self.ownership.is_sharded:
             self._add_markers()
         return self.revision
+
+    def _evicted_so_far(self) -> EvictedRanges:
+        """Return `evicted`, or its initial value if evictions are not being recorded yet."""
+        return self.evicted or EvictedRanges([(0, self.horizon_ms)] if self.revision else [])
+
+    def _expire_opaque_result(self, index_key: bytes) -> None:
+        key = index_key[TIMESTAMP_BYTES:]
+        renewal = self.renewals.get(key)
+        if renewal is not None and renewal[1] + key > index_key:
+            self.renewals.delete(key)
+            self.opaque_index.delete(index_key)
+            self.opaque_index.put(renewal[1] + key, self.revision, b"")
+        else:
+            self._delete_opaque_result(index_key)
+
+    def _delete_opaque_result(self, index_key: bytes) -> None:
+        key = index_key[TIMESTAMP_BYTES:]
+        row = self.results.get(key)
+        assert row is not None
+        self.opaque_bytes -= len(row[1])
+        self.results.delete(key)
+        self.opaque_index.delete(index_key)
+        if self.renewals.get(key) is not None:
+            self.renewals.delete(key)
 
     def _add_markers(self) -> None:
         """Give markers to a batch of the tasks that were scheduled before the store was sharded.
@@ -470,10 +503,105 @@ class Store:
         if keys and self.evicted is not None:
             self.evicted.add_keys(keys)
 
-    # --- tasks in slot moves -----------------------------------------------------------------
+    # --- slot moves (see `slot_moves`) -------------------------------------------------------
+
+    def _apply_move(self, command: MoveCommand) -> ApplyResult:
+        if not is_valid(command, self.shard):
+            return Aborted(AbortReason.INVALID_COMMAND)
+        ownership, move = self.ownership, command.move
+        if isinstance(command, Purge):
+            return self._purge(command) if move == ownership.released else self.revision
+        if move.version <= ownership.version:
+            is_repeated = isinstance(command, Adopt) or move == ownership.released
+            return self.revision if is_repeated else Aborted(AbortReason.WRONG_SHARD)
+        if ownership.released is not None:
+            return Aborted(AbortReason.LOCKED)
+        foreign_count = ownership.count(move.start, move.end, SlotState.NOT_OWNED)
+        if foreign_count != (move.end - move.start if isinstance(command, Adopt) else 0):
+            return Aborted(AbortReason.WRONG_SHARD)
+        if isinstance(command, Adopt):
+            return self._adopt(command)
+        if isinstance(command, Release):
+            return self._release(move)
+        ownership.stop_draining()
+        ownership.set_state(move.start, move.end, SlotState.DRAINING)
+        return self.revision
+
+    def _release(self, move: SlotMove) -> ApplyResult:
+        if not self.can_release(move.start, move.end):
+            return Aborted(AbortReason.LOCKED)
+        ownership = self.ownership
+        ownership.stop_draining()
+        ownership.set_state(move.start, move.end, SlotState.NOT_OWNED)
+        ownership.version, ownership.released = move.version, move
+        self.revision += 1
+        return self.revision
+
+    def source_state(self) -> SourceState:
+        """Return the state for the last `Adopt`. It must not be older than any part, because results are evicted."""
+        evicted = tuple(self._evicted_so_far().ranges)
+        return SourceState(self.revision, self.time_ms, self.clock_ms, self.horizon_ms, evicted, self.outbound_paused)
+
+    def _adopt(self, part: Adopt) -> int:
+        self.evicted = evicted = self._evicted_so_far()
+        for row in part.objects:
+            self.objects.put(*row)
+        for key, revision, data in part.results:
+            self._adopt_result(key, revision, data, time_prefix(part.stored_ms.get(key, 0)))
+        self.import_tasks(part.tasks)
+        for _, revision, data in part.decisions:
+            self.decisions.put(msgspec.msgpack.decode(data, type=Decision), revision)
+        if (source := part.source) is not None:
+            self.revision = max(self.revision, source.revision)
+            self.clock_ms = max(self.clock_ms, source.clock_ms)
+            self._raise_horizon(source.horizon_ms)
+            for start_ms, end_ms in source.evicted:
+                evicted.add(start_ms, end_ms)
+            self.time_ms = self.next_free_ms(max(self.time_ms, source.time_ms))
+            self.inherit_outbound_pause(source.outbound_paused)
+            self.ownership.set_state(part.move.start, part.move.end, SlotState.OWNED)
+            self.ownership.version = part.move.version
+        self.revision += 1
+        return self.revision
+
+    def _adopt_result(self, key: bytes, revision: int, data: bytes, stored_at: bytes) -> None:
+        """Add a result, or merge it with the one that has its key. `stored_at` is the time prefix of an opaque one."""
+        old_row = self.results.get(key)
+        if old_row is not None and old_row[1] != data:
+            revision, data = 0, merge_results(old_row[1], data)
+        self.results.put(key, revision, data)
+        if key < OPAQUE_PREFIX:
+            return
+        self.opaque_bytes += len(data) - (0 if old_row is None else len(old_row[1]))
+        if old_row is None:
+            self.opaque_index.put(stored_at + key, revision, b"")
+        elif self.opaque_index.get(stored_at + key) is None:
+            self.renewals.put(key, 0, max(stored_at, (self.renewals.get(key) or (0, b""))[1]))
+
+    def _purge(self, command: Purge) -> int:
+        start, end = command.move.start, command.move.end
+        for key in command.objects:
+            if self.objects.get(key) is not None and start <= object_slot(key) < end:
+                self.objects.delete(key)
+        for key in command.results:
+            row = self.results.get(key)
+            if row is None or (slot := cached_result_slot(row[1])) is None or not start <= slot < end:
+                continue
+            if key < OPAQUE_PREFIX:
+                self.results.delete(key)  # This is no eviction, because the slot can only return with its results.
+            elif self.opaque_index.get(index_key := time_prefix(command.stored_ms.get(key, 0)) + key) is not None:
+                self._delete_opaque_result(index_key)
+        self.purge_tasks(command.tasks, start, end)
+        for key in command.decisions:
+            if (decision := self.decisions.get(key)) is not None and start <= decision.attempt.primary_slot < end:
+                self.decisions.remove(key)
+        if command.is_last:
+            self.ownership.released = None
+        self.revision += 1
+        return self.revision
 
     def can_release(self, start: int, end: int) -> bool:
-        """Return whether the draining slots in [start, end) have no locks, and `Sweep` has added all task markers."""
+        """Return whether the slots in [start, end) have no locks, and `Sweep` has added all task markers."""
         return not len(self._task_index.unmarked) and not self.prepared.touches(start, end)
 
     def export_tasks(self, keys: Iterable[bytes], start: int, end: int) -> Rows:
@@ -578,7 +706,7 @@ class Store:
 
     def _tables(self) -> tuple[Table, ...]:
         two_phase = self.prepared.table, self.decisions.table
-        return self.objects, self.results, self.tasks, self.deletions, self.opaque_index, *two_phase
+        return self.objects, self.results, self.tasks, self.deletions, self.opaque_index, *two_phase, self.renewals
 
     def _snapshot_version(self) -> int:
         if self.cluster_format >= SHARDING_FORMAT or self.shard != FIRST_SHARD:
@@ -609,6 +737,7 @@ class Store:
             self.shard,
             self.ownership.ranges(),
             self.ownership.version,
+            self.ownership.released,
         )
         return SnapshotWriter(header, tables)
 
@@ -620,11 +749,13 @@ class Store:
     def _install(
         self, index: TaskIndex, decisions: Decisions, header: SnapshotHeader, tables: tuple[Table, ...]
     ) -> None:
-        self.objects, self.results, self.tasks, self.deletions, self.opaque_index, prepared, decisions.table = tables
+        self.objects, self.results, self.tasks, self.deletions, self.opaque_index = tables[:5]
+        prepared, decisions.table, self.renewals = tables[5:]
         self.locks.clear()
         self.prepared, self.decisions = PreparedTransactions(self.locks, prepared), decisions
         self.shard = header.shard
-        self.ownership = Ownership(_ALL_SLOTS if header.slots is None else header.slots, header.ownership_version)
+        slots = _ALL_SLOTS if header.slots is None else header.slots
+        self.ownership = Ownership(slots, header.ownership_version, header.released)
         self.log_time_ms = header.time_ms if header.log_time_ms is None else header.log_time_ms
         self.clock_ms = max(header.clock_ms, self.log_time_ms)
         self.evicted = None if header.evicted is None else EvictedRanges(header.evicted)
@@ -660,7 +791,8 @@ class Store:
         table_index, start, end = msgspec.msgpack.decode(part, type=tuple[int, bytes, bytes | None])
         crc = crc32(b"%d %d" % (self.revision, self.time_ms))
         if table_index == _DECISIONS_TABLE_INDEX:
-            crc = crc32(msgspec.msgpack.encode((self.clock_ms, self.ownership.version, self.ownership.ranges())), crc)
+            ownership = self.ownership.version, self.ownership.ranges(), self.ownership.released
+            crc = crc32(msgspec.msgpack.encode((self.clock_ms, *ownership)), crc)
         return self._tables()[table_index].checksum(start, end, crc)
 
     def stats(self) -> dict[str, int]:

@@ -7,7 +7,7 @@ pre-images are written at the end.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, TypeAlias
 from zlib import crc32
 
@@ -29,7 +29,16 @@ SHARD_COUNT: Final = 64
 class Table:
     """A sorted in-memory table of the objects store, from keys to revision and data, with copy-on-write snapshots."""
 
-    __slots__ = ("_keys", "_preimages", "_shards", "_snapshot_cursor", "chunk_rows", "key_bytes", "size_bytes")
+    __slots__ = (
+        "_keys",
+        "_preimages",
+        "_shards",
+        "_snapshot_cursor",
+        "chunk_rows",
+        "key_bytes",
+        "observer",
+        "size_bytes",
+    )
 
     def __init__(self) -> None:
         self._shards: list[dict[bytes, Row]] = [{} for _ in range(SHARD_COUNT)]
@@ -46,6 +55,8 @@ class Table:
         """The total size of the rows' data, excluding keys."""
         self.key_bytes = 0
         """The total size of the keys."""
+        self.observer: Callable[[bytes, bytes | None, bytes | None], None] | None = None
+        """Receives the key, the old data and the new data of each `put` and `delete`. It must not use the table."""
 
     def __len__(self) -> int:
         return len(self._keys)
@@ -69,6 +80,8 @@ class Table:
             self.size_bytes -= len(old_row[1])
         self.size_bytes += len(data)
         shard[key] = (revision, data)
+        if self.observer is not None:
+            self.observer(key, None if old_row is None else old_row[1], data)
 
     def delete(self, key: bytes) -> None:
         """Delete a row, which must exist."""
@@ -78,6 +91,8 @@ class Table:
         self.size_bytes -= len(old_row[1])
         self._keys.remove(key)
         self.key_bytes -= len(key)
+        if self.observer is not None:
+            self.observer(key, old_row[1], None)
 
     def load(self, rows: Rows) -> None:
         """Insert rows in bulk. The keys must be new, and no snapshot may be open."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from typing import Any, TypeVar
 
 import msgspec
@@ -19,9 +19,9 @@ from quorate.services.common.shard_map import SlotMove
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.result import STRONG_READ, ObjectReadOptions, RequestResult
 from quorate.services.objects.http import HttpListener
+from quorate.services.objects.resharding.mover import SlotMover
 from quorate.services.objects.routing.messages import SubmitCommand
 from quorate.services.objects.routing.shard_client import RequestLost
-from quorate.services.objects.shard import ShardFrontend
 from quorate.services.objects.store.commands import (
     Attempt,
     CachedResult,
@@ -43,6 +43,11 @@ CELLS = [ObjectName("cell", f"{number:02}") for number in range(40)]
 EVENTUAL = ObjectReadOptions(ConsistencyLevel.EVENTUAL)
 
 
+@pytest.fixture(autouse=True)
+def disable_mover(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SlotMover, "wake", lambda _: None)
+
+
 class TwoShards(Cluster):
     """Five nodes and two shards with three replicas each. The test itself moves half of the slots to shard 1.
 
@@ -61,24 +66,8 @@ class TwoShards(Cluster):
         self.moving = [cell for cell in CELLS if move.start <= key_slot(cell.key) < move.end]
         self.staying = [cell for cell in CELLS if cell not in self.moving]
 
-    def sleep(self, duration_s: float) -> None:
-        self.simulation.run_until(self.simulation.now_s + duration_s)
-
-    def wait_until(self, condition: Callable[[], bool]) -> None:
-        deadline_s = self.simulation.now_s + 30
-        while not condition():
-            assert self.simulation.now_s < deadline_s
-            self.sleep(0.01)
-
-    def replicas(self, shard: int) -> dict[int, ShardFrontend]:
-        routers = {node: self.frontend(node) for node in NODES if self.nodes.is_up(node)}
-        return {node: router.shards[shard] for node, router in routers.items() if shard in router.shards}
-
     def outsider(self, shard: int) -> int:
         return next(node for node in NODES if self.nodes.is_up(node) and node not in self.replicas(shard))
-
-    def leader_of(self, shard: int) -> int:
-        return next(node for node, replica in self.replicas(shard).items() if replica.call_queues.is_leader())
 
     def release(self) -> None:
         """Freeze the moving slots. Their rows stay in the source's store."""

@@ -1,0 +1,1 @@
+"""Moves slots between shards while they serve requests. `store.slot_moves` describes the protocol."""
