@@ -254,6 +254,15 @@ def cluster_commands(version: int) -> list[bytes]:
         ]
     if version >= 6:
         commands += [cluster.IncrementVersion(12), cluster.IncrementVersion(13)]
+    if version >= 7:
+        commands += [
+            *(cluster.VersionReached(group, 14) for group in (0, 100)),
+            cluster.SetLabels(3, incarnation_of(3), cluster.NodeLabels("host", "zone")),
+            cluster.StartReshard(0, 7, "etcd", 2, 1, {0: (3,), 1: (4,)}),
+            cluster.FinishSlotMove(SlotMove(2, 0, 1, 8192, 8200)),
+            cluster.SetLeaderZone("zone"),
+            cluster.Drain(4),
+        ]
     return [cluster.encode(command) for command in commands]
 
 
@@ -264,6 +273,7 @@ def apply_cluster(store: ClusterStore, commands: Sequence[bytes]) -> object:
 def describe_cluster(store: ClusterStore) -> object:
     return {
         **({"directory": msgspec.to_builtins(store.directory)} if store.directory.version else {}),
+        **({"sharding": msgspec.to_builtins(store.sharding)} if store.sharding.version else {}),
         "cluster_id": store.cluster_id,
         "version": store.version,
         "members": [
