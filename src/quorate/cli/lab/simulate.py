@@ -48,8 +48,10 @@ from quorate.simulation.runtime.plan import (
     MAX_CLIENTS,
     MAX_DURATION_S,
     MAX_OPERATIONS_PER_S,
+    MAX_SHARDS,
     Injection,
     Plan,
+    choose_size,
     find_plan_error,
     read_plan,
     service_names,
@@ -67,7 +69,7 @@ COUNT_HEADERS = ("times", "in runs")
 ALL, NONE = "all", "none"
 DEFAULT_SHRINK_RUNS = 200
 
-PLAN_OPTIONS = ("seed", "seeds", "protocol", "service", "nodes", "clients", "rate", "duration", "faults")
+PLAN_OPTIONS = ("seed", "seeds", "protocol", "service", "nodes", "shards", "clients", "rate", "duration", "faults")
 """The options whose values a plan file already contains, and which therefore conflict with --plan."""
 
 EPILOG = """\b
@@ -76,6 +78,7 @@ Examples:
   quorate simulate --seeds 1000                 a campaign on all cores that stops at the first violation
   quorate simulate --service all --seeds 100    all services together, on one WAL
   quorate simulate --seeds 300 --nodes 5 --keep-going
+  quorate simulate --service objects --nodes 3-9 --shards 2-8 --seeds 100
   quorate simulate --seeds 100000 --scheduler tcp://10.0.0.1:8786 --resume campaign.jsonl
   quorate simulate --seed 17 --trace run.jsonl --diagram run.html
   quorate simulate --faults crash,power-loss --duration 20
@@ -116,6 +119,7 @@ class SimulatorApi:
     services: tuple[str, ...]
     required_coverage: Callable[[Plan, int], tuple[str, ...]]
     """Returns the coverage counters that a campaign must hit, given one of its plans and its number of runs."""
+    sharded_only_faults: tuple[str, ...] = ()
 
 
 def load_simulator() -> SimulatorApi:
@@ -123,7 +127,7 @@ def load_simulator() -> SimulatorApi:
 
     This is done lazily, because `quorate --help` imports every command and should not load the server code.
     """
-    from quorate.simulation.faults import FAULTS
+    from quorate.simulation.faults import FAULTS, SHARDED_ONLY_FAULTS
     from quorate.simulation.faults.limits import find_injection_error
     from quorate.simulation.runner.run import PlanOptions, generate_plan, required_coverage, run
     from quorate.simulation.workloads.registry import SERVICES
@@ -137,6 +141,7 @@ def load_simulator() -> SimulatorApi:
             operations_per_s=settings.operations_per_s,
             duration_s=settings.duration_s,
             faults=settings.faults,
+            shards=settings.shards,
         )
         plan = generate_plan(seed, options)
         # A very short run can end before some of its faults start. Drop those, because a plan may not contain a fault
@@ -145,7 +150,9 @@ def load_simulator() -> SimulatorApi:
         return msgspec.structs.replace(plan, injections=injections)
 
     descriptions = {name: fault.description for name, fault in FAULTS.items()}
-    return SimulatorApi(run, generate, descriptions, find_injection_error, tuple(SERVICES), required_coverage)
+    return SimulatorApi(
+        run, generate, descriptions, find_injection_error, tuple(SERVICES), required_coverage, SHARDED_ONLY_FAULTS
+    )
 
 
 class FiniteRange(click.FloatRange):
@@ -156,6 +163,24 @@ class FiniteRange(click.FloatRange):
         if not math.isfinite(number):
             self.fail(f"{value} is not a finite number.", param, ctx)
         return number
+
+
+class CountRange(click.ParamType[range]):
+    """A count such as `5`, or an inclusive range of counts such as `3-9`."""
+
+    name = "count"
+
+    def __init__(self, maximum: int) -> None:
+        self._count = click.IntRange(1, maximum)
+
+    def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> range:
+        first, dash, last = value.partition("-")
+        low, high = (
+            self._count.convert(text, param, ctx) for text in ((first, last) if first and dash else 2 * [value])
+        )
+        if low > high:
+            self.fail(f"the range {value} is empty; write the smaller number first.", param, ctx)
+        return range(low, high + 1)
 
 
 @click.command(epilog=EPILOG)
@@ -179,7 +204,20 @@ class FiniteRange(click.FloatRange):
     "(quorate.AsyncClient on the etcd service). `all` selects every service.",
 )
 @click.option(
-    "--nodes", type=click.IntRange(1, MAX_MEMBERS), default=3, show_default=True, metavar="N", help="Number of nodes."
+    "--nodes",
+    type=CountRange(MAX_MEMBERS),
+    default="3",
+    show_default=True,
+    metavar="N",
+    help="Number of nodes, or a range such as 3-9 from which each seed chooses.",
+)
+@click.option(
+    "--shards",
+    type=CountRange(MAX_SHARDS),
+    default="1",
+    show_default=True,
+    metavar="N",
+    help="Number of shards of the objects service, or a range. With 1, it is never resharded.",
 )
 @click.option(
     "--clients",
@@ -269,7 +307,8 @@ def simulate(
     seeds: int,
     protocol: str | None,
     service: str,
-    nodes: int,
+    nodes: range,
+    shards: range,
     clients: int,
     rate: float,
     duration: float,
@@ -301,19 +340,27 @@ def simulate(
             seed=seed,
             protocol=protocol,
             service=service,
-            nodes=nodes,
+            nodes=nodes[0],
+            shards=shards[-1],
             clients=clients,
             operations_per_s=rate,
             duration_s=duration,
             faults=_parse_faults(faults, simulator.faults),
         )
-        if problem := _validate_plan(settings, simulator):
-            raise click.UsageError(problem)
+        for node_count in nodes:
+            if problem := _validate_plan(msgspec.structs.replace(settings, nodes=node_count), simulator):
+                raise click.UsageError(problem)
     _check_output_paths(output, plan_file, trace, diagram)
+
+    def generate(number: int) -> Plan:
+        node_count, shard_count = choose_size(number, nodes, shards)
+        return simulator.generate_plan(number, msgspec.structs.replace(settings, nodes=node_count, shards=shard_count))
+
     options = CampaignOptions(
         seeds=range(settings.seed, settings.seed + seeds),
-        plan_for_seed=lambda number: settings if plan_file is not None else simulator.generate_plan(number, settings),
+        plan_for_seed=lambda number: settings if plan_file is not None else generate(number),
         settings=settings,
+        size_ranges={"nodes": nodes, "shards": shards},
         plan_file=plan_file,
         jobs=jobs or os.cpu_count() or 1,
         scheduler=scheduler,
@@ -423,6 +470,8 @@ class CampaignOptions:
     """Returns the plan to run for a seed."""
     settings: Plan
     """The plan from which those of all seeds are derived."""
+    size_ranges: Mapping[str, range]
+    """The fields of `settings` that each seed chooses for itself."""
     plan_file: Path | None
     """The file given with --plan, if any."""
     jobs: int
@@ -543,6 +592,7 @@ class SimulateCommand:
         options = self.options
         settings = msgspec.structs.asdict(options.settings)
         settings |= {"seeds": len(options.seeds), "check_determinism": options.check_determinism}
+        settings |= {name: f"{span[0]}-{span[-1]}" for name, span in options.size_ranges.items() if len(span) > 1}
         journal = stack.enter_context(open_journal(path, msgspec.to_builtins(settings), options.plan_for_seed))
         for summary in journal.finished.values():
             self.totals.add(summary)
@@ -598,7 +648,8 @@ class SimulateCommand:
         is_small = first.nodes < COVERAGE_MIN_NODES or len(seeds) * first.duration_s < COVERAGE_MIN_SIMULATED_S
         if is_small or set(first.faults) != set(self.simulator.faults):
             return []
-        missing_faults = [f"fault {name}" for name in totals.missing_coverage(self.simulator.faults)]
+        impossible = self.simulator.sharded_only_faults if first.shards == 1 else ()
+        missing_faults = [f"fault {name}" for name in totals.missing_coverage(first.faults) if name not in impossible]
         missing = totals.missing_coverage(self.simulator.required_coverage(first, len(seeds)))
         return missing + (missing_faults if len(seeds) >= FULL_COVERAGE_MIN_RUNS else [])
 

@@ -41,6 +41,7 @@ from quorate.simulation.faults.partitions import (
     OneWayPartition,
     TwoWayPartition,
 )
+from quorate.simulation.faults.shards import SHARD_FAULTS
 from quorate.simulation.faults.snapshots import ForcedSnapshot
 
 _ALL: tuple[Fault, ...] = (
@@ -76,6 +77,7 @@ _ALL: tuple[Fault, ...] = (
     WriteBurst(),
     PersistentSlowDisk(),
     GroupChurn(),
+    *SHARD_FAULTS,
 )
 
 FAULTS: Mapping[str, Fault] = MappingProxyType({fault.name: fault for fault in _ALL})
@@ -88,4 +90,14 @@ MEMBERSHIP_CHANGING_FAULTS = frozenset(
 RARE_PATH_ONLY_FAULTS = frozenset({"crash-during-read", "write-burst"})
 """Faults that have little effect on their own, and are generated only by `scenarios.rare_paths`."""
 
-__all__ = ["FAULTS", "MEMBERSHIP_CHANGING_FAULTS", "RARE_PATH_ONLY_FAULTS", "Fault", "FaultContext"]
+SHARDED_ONLY_FAULTS = tuple(fault.name for fault in SHARD_FAULTS)
+"""Faults that are generated only for plans with several shards."""
+
+__all__ = [
+    "FAULTS",
+    "MEMBERSHIP_CHANGING_FAULTS",
+    "RARE_PATH_ONLY_FAULTS",
+    "SHARDED_ONLY_FAULTS",
+    "Fault",
+    "FaultContext",
+]

@@ -32,6 +32,7 @@ class FaultContext:
     """The consensus protocols that the cluster's groups use."""
     clients_can_restart: bool = False
     """Whether clients can be killed and restarted."""
+    is_sharded: bool = False
 
     def random_injection(
         self, random: Random, fault: str, duration_range_s: tuple[float, float], target: str = "", amount: float = 0.0

@@ -6,10 +6,12 @@ effect or the fault ends. Once committed, a change completes on its own, as it d
 
 from __future__ import annotations
 
+from functools import partial
 from random import Random
 
 from quorate.consensus.api.membership import Configuration
 from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.sharding.operations import ShardOperations
 from quorate.services.membership.commands import Add, Promote, Remove
 from quorate.simulation.faults.base import Fault, FaultContext, combine_undos, repeat
 from quorate.simulation.harness.cluster import node_host
@@ -36,9 +38,9 @@ class LeaderTransfer(Fault):
     def inject(self, world: World, injection: Injection) -> Undo | None:
         """Start a transfer about every `amount` seconds."""
         random, operator = world.random_for(injection), world.operator
-        groups = [*world.cluster.service_groups, CLUSTER_GROUP]
 
         def attempt() -> None:
+            groups = [*world.service_groups(), CLUSTER_GROUP]
             for group in random.choice([*([group] for group in groups), groups]):
                 voters = operator.voters(group)
                 target = random.choice([None, voters[0], random.choice(voters)]) if voters else None
@@ -93,7 +95,7 @@ class RemoveMember(Fault):
         return [context.random_injection(random, self.name, CHANGE_DURATION_S, context.random_victim(random), forced)]
 
     def inject(self, world: World, injection: Injection) -> Undo | None:
-        """Remove the targets, with a forced change if `amount` is 1."""
+        """Remove the targets, with a forced change if `amount` is 1. A sharded cluster drains them first."""
         operator = world.operator
         leaving = dict.fromkeys(world.target_nodes(injection))
 
@@ -103,6 +105,8 @@ class RemoveMember(Fault):
                 return
             for node in [*leaving]:
                 if node in latest.members:
+                    if latest.shard_map is not None and node not in latest.sharding.draining:
+                        world.shards.request(partial(ShardOperations.drain, node=node))
                     operator.request_change(Remove(0, node), forced=injection.amount == FORCED)
                 else:
                     del leaving[node]

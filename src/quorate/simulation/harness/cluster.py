@@ -15,7 +15,8 @@ from random import Random
 from quorate.consensus.api.replica import ConsensusProtocol
 from quorate.consensus.registry import PROTOCOLS
 from quorate.node.config.address import Address
-from quorate.node.config.config import LimitsConfig, ListenConfig, NodeConfig, StorageConfig
+from quorate.node.config.config import LimitsConfig, ListenConfig, NodeConfig, PlacementConfig, StorageConfig
+from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.group_manager import HostedService
 from quorate.node.host.environment import ApplyLimits, NodeEnvironment
 from quorate.node.node import Node
@@ -33,6 +34,9 @@ SERVICE_GROUP = 1
 """The group of the first service. Further services get the following group IDs and client ports."""
 LATE_SERVICE_GROUP = FIRST_CREATED_GROUP
 """The group of a service that is enabled during the run. No other group may be created before it."""
+ZONE_COUNTS = (0, 0, 2, 3, 4)
+REBUILD_DELAYS_S = (2, 5, 300)
+"""Each sharded run picks a number of zones and a delay. With a short one, ordinary faults make replicas move."""
 APPLY_BATCH_SIZE = 4
 """Small, so that many other events interleave with the application of one entry."""
 
@@ -79,6 +83,8 @@ class ClusterSettings:
     )
     late_position: int | None = None
     """The position in `services` of one that the cluster is formed without, and that can be enabled later."""
+    shards: int = 1
+    """The number of shards that the objects service will get. With 1, it is never resharded."""
 
 
 class SimulatedCluster:
@@ -106,6 +112,7 @@ class SimulatedCluster:
         """IDs of the initial members, followed by those of the spares."""
         self.service_groups = service_group_ids(len(settings.services), settings.late_position)
         """IDs of the groups of `settings.services`."""
+        self.is_sharded = settings.shards > 1
         self.disks = {node: SimulatedDisk(f"{simulation.seed}/{node}") for node in self.all_node_ids}
         self.on_exit: Callable[[int, BaseException, bool], None] | None = None
         """Called when a node's process exits on its own, with the node, the error and whether it had started serving.
@@ -143,7 +150,16 @@ class SimulatedCluster:
             join=node not in self.initial_members or None,
             limits=self.settings.limits,
             storage=self.settings.storage,
+            placement=self._placement(node),
         )
+
+    def _placement(self, node: int) -> PlacementConfig:
+        """Return the node's zone and the rebuild delay, which the seed chooses in a sharded run."""
+        if not self.is_sharded:
+            return PlacementConfig()
+        random = Random(f"{self.simulation.seed}/placement")
+        zone_count, rebuild_delay_s = random.choice(ZONE_COUNTS), random.choice(REBUILD_DELAYS_S)
+        return PlacementConfig(zone=f"zone-{node % zone_count}" if zone_count else "", rebuild_delay_s=rebuild_delay_s)
 
     def client_addresses(self, group_id: int = SERVICE_GROUP) -> list[str]:
         """Return a service's addresses on all nodes including spares, so that clients survive membership changes."""
@@ -288,6 +304,10 @@ class SimulatedCluster:
         if running is None or node in self.starting:
             return None
         return next((group for group in running.groups() if group.group_id == group_id), None)
+
+    def is_serving(self, node: int) -> bool:
+        """Return whether the node runs as a member. In a sharded cluster, it may hold no replica of any service."""
+        return self.group(node, CLUSTER_GROUP if self.is_sharded else SERVICE_GROUP) is not None
 
     def leader(self, group_id: int = SERVICE_GROUP) -> int | None:
         """Return the group's leader if it is ready and a quorum of voters recognizes it."""

@@ -197,7 +197,7 @@ class GroupOperator:
 
     def _leftover_reason(self, node: int) -> str:
         """Return what a node still has of a group of which it must hold no replica."""
-        if self._cluster.group(node) is None:
+        if not self._cluster.is_serving(node):
             return f"node {node} is not serving"
         disk = self._cluster.disks[node]
         placed = {group for group, record in self._directory.groups.items() if record.replica_id(node) is not None}

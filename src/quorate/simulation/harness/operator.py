@@ -83,7 +83,7 @@ class SimulatedOperator:
     def serving_nodes(self) -> dict[int, Node]:
         """Return the nodes that are running and serving as members."""
         cluster = self._cluster
-        return {node: cluster.nodes[node] for node in sorted(cluster.nodes) if cluster.group(node) is not None}
+        return {node: cluster.nodes[node] for node in sorted(cluster.nodes) if cluster.is_serving(node)}
 
     def latest_members(self) -> ClusterStore | None:
         """Return the most recent membership store on any node, or None if there is none yet."""
@@ -172,7 +172,13 @@ class SimulatedOperator:
         """Return whether every configuration that can still decide keeps a quorum of intact voters without `node`."""
         if not {*self._cluster.service_groups, CLUSTER_GROUP} - {LATE_SERVICE_GROUP} <= self._observer.groups.keys():
             return False
-        return self._is_survivable(self._possible_targets(), without=node)
+        targets = self._possible_targets()
+        # The nodes may place a shard on any three voters at any time, so at most one voter may be without its data.
+        if self._cluster.is_sharded and any(
+            target.voters.keys() - {node, *self._intact_nodes(target)} for target in targets
+        ):
+            return False
+        return self._is_survivable(targets, without=node)
 
     def reserve_replica_set(self, nodes: Collection[int]) -> bool:
         """Return whether a replica set would have a quorum of intact voters. If so, keep it intact until released."""
@@ -207,14 +213,16 @@ class SimulatedOperator:
         return all(self._has_intact_quorum(configuration, without) for configuration in configurations)
 
     def _has_intact_quorum(self, configuration: Configuration, without: int | None) -> bool:
-        intact = [
+        intact = [node for node in self._intact_nodes(configuration) if node != without]
+        return bool(configuration.voters) and configuration.quorum().is_quorum(intact)
+
+    def _intact_nodes(self, configuration: Configuration) -> list[int]:
+        return [
             node
             for node, view in self._observer.groups[CLUSTER_GROUP].views.items()
-            if node != without
-            and node not in self.corrupted
+            if node not in self.corrupted
             and split_identity(configuration.voter_incarnation(node) or "")[0] == view.incarnation
         ]
-        return bool(configuration.voters) and configuration.quorum().is_quorum(intact)
 
     def record_corruption(self, node: int, path: str) -> None:
         self.corrupted.setdefault(node, {})[path] = None
@@ -230,7 +238,7 @@ class SimulatedOperator:
 
         To start serving, the node has read its WAL and its identity file, but only one of its snapshots.
         """
-        if self._cluster.group(node) is None:
+        if not self._cluster.is_serving(node):
             return
         disk = self._cluster.disks[node]
         remaining = [path for path in self.corrupted[node] if path.startswith("snapshots/") and disk.exists(path)]
@@ -337,7 +345,9 @@ class SimulatedOperator:
         return ""
 
     def _runs_all_services(self, node: int) -> bool:
-        return all(self._cluster.group(node, group_id) is not None for group_id in self._cluster.service_groups)
+        placed = self.latest_directory().replica_sets()
+        group_ids = [CLUSTER_GROUP, *(group_id for group_id in self._cluster.service_groups if group_id not in placed)]
+        return all(self._cluster.group(node, group_id) is not None for group_id in group_ids)
 
     def _waiting_reason(self, node: int) -> str:
         running = self._cluster.nodes.get(node)

@@ -26,6 +26,7 @@ from quorate.simulation.harness.cluster import SERVICE_GROUP, SimulatedCluster, 
 from quorate.simulation.harness.fault_state import FaultState, Undo
 from quorate.simulation.harness.group_operator import GroupOperator
 from quorate.simulation.harness.operator import SimulatedOperator, members_of
+from quorate.simulation.harness.shard_operator import ShardOperator
 from quorate.simulation.invariants.observer import InvariantObserver
 from quorate.simulation.runtime.message_faults import MessageFaults
 from quorate.simulation.runtime.plan import RENAMED_FAULTS, Injection
@@ -80,6 +81,7 @@ class World:
         """Nodes that should be running, starting with the initial members."""
         self.operator = SimulatedOperator(cluster, observer, self.coverage, on_violation)
         self.groups = GroupOperator(cluster, self.operator, self.coverage, on_violation)
+        self.shards = ShardOperator(cluster, self.operator, self.groups, self.coverage, on_violation)
         self._on_violation = on_violation
         self._holds: dict[int, dict[int, None]] = {node: {} for node in cluster.all_node_ids}
         """For each node, the IDs of the `hold_down` calls that currently prevent it from starting."""
@@ -106,6 +108,7 @@ class World:
         for node in members_of(self.operator.poll()):
             self.put_into_service(node)
         self.groups.poll()
+        self.shards.poll()
         self.simulation.after(MEMBERSHIP_POLL_INTERVAL_S, self._poll_members)
 
     def schedule(self, injections: Sequence[Injection], faults: Mapping[str, InjectableFault]) -> None:
@@ -159,9 +162,14 @@ class World:
 
     # --- targets ---------------------------------------------------------------------------------------
 
+    def service_groups(self) -> list[int]:
+        """Return the groups of the services, including those of all shards."""
+        self.shards.shard_map()
+        return [*dict.fromkeys([*self.cluster.service_groups, *self.shards.groups().values()])]
+
     def target_group(self, injection: Injection) -> int:
-        """Return the group whose leader an injection means by "leader". With one service, that is always its group."""
-        groups = self.cluster.service_groups
+        """Return the group whose leader an injection means by "leader". With one unsharded service, it is its group."""
+        groups = self.service_groups()
         if len(groups) == 1:
             return groups[0]
         period = injection.at_s // TARGET_GROUP_PERIOD_S

@@ -52,8 +52,15 @@ class StateHashChecker:
         """Like `_batch_checksums`, but for the checksums that the nodes compare themselves, keyed by (state number,
         part).
         """
+        self._shard_checkers: dict[int, StateHashChecker] = {}
         self.checksums_compared = 0
         """The number of times that a partial checksum was compared with another node's."""
+
+    def for_shard(self, shard: int) -> StateHashChecker:
+        """Return the checker of one shard of this checker's service. Shard 0 uses this checker itself."""
+        if shard and shard not in self._shard_checkers:
+            self._shard_checkers[shard] = StateHashChecker(self._on_violation, self.on_changes)
+        return self._shard_checkers.get(shard, self)
 
     def check_batch(self, node: NodeId, state_number: int, checksum: int) -> None:
         """Compare the checksum of the batch that brought the node's store to `state_number`."""

@@ -115,7 +115,7 @@ def summarize_task_failure(plan: Plan, failure: TaskFailure) -> Summary:
 
 def time_limit_s(plan: Plan) -> float:
     """Return the CPU time after which a run counts as hung, which is about 30 times what it should need."""
-    scale = max(1.0, plan.nodes / 3) * max(1.0, plan.operations_per_s / 100)
+    scale = max(1.0, plan.nodes / 3) * max(1.0, plan.shards / 2) * max(1.0, plan.operations_per_s / 100)
     return 240.0 + scale * (plan.duration_s + 60.0)
 
 

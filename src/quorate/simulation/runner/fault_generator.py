@@ -12,7 +12,8 @@ Half of the seeds also get one scenario from `faults.scenarios.rare_paths`, whic
 It uses a separate random generator, so it does not affect the rest of the schedule.
 
 With some seeds, disks are also slow for the entire run, including the healing phase. With some, groups are created,
-moved and dropped during much of the run. Both choices also use separate random generators.
+moved and dropped during much of the run. The faults of sharded runs last as long. All these choices also use separate
+random generators.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from random import Random
 
-from quorate.simulation.faults import FAULTS, RARE_PATH_ONLY_FAULTS
+from quorate.simulation.faults import FAULTS, RARE_PATH_ONLY_FAULTS, SHARDED_ONLY_FAULTS
 from quorate.simulation.faults.base import FaultContext
 from quorate.simulation.faults.disks import PersistentSlowDisk
 from quorate.simulation.faults.groups import GroupChurn
@@ -46,6 +47,8 @@ SLOW_DISKS_PROBABILITY = 0.15
 """The fraction of seeds in which disks are permanently slow."""
 GROUP_CHURN_PROBABILITY = 0.4
 """The fraction of seeds in which the group directory changes."""
+SHARD_FAULT_PROBABILITY = 0.65
+"""The fraction of sharded runs that have each of the faults in `faults.shards`."""
 RARE_SCENARIO_PROBABILITY = 0.5
 """The fraction of seeds that include a rare-path scenario."""
 RARE_SCENARIO_MIN_RUN_S = 20.0
@@ -63,6 +66,8 @@ def generate_injections(seed: int | str, context: FaultContext, names: Sequence[
         *_generate_lasting(Random(f"{seed}/groups"), context, names, GroupChurn.name, GROUP_CHURN_PROBABILITY),
         *_generate_transient(seed, context, names),
     ]
+    for name in SHARDED_ONLY_FAULTS if context.is_sharded else ():
+        injections += _generate_lasting(Random(f"{seed}/{name}"), context, names, name, SHARD_FAULT_PROBABILITY)
     return tuple(sorted(injections, key=lambda injection: injection.at_s))
 
 
@@ -81,7 +86,7 @@ def _generate_transient(seed: int | str, context: FaultContext, names: Sequence[
     These are background faults, bursts and possibly a rare-path scenario.
     """
     random = Random(f"{seed}/faults")
-    excluded = {*RARE_PATH_ONLY_FAULTS, PersistentSlowDisk.name, GroupChurn.name}
+    excluded = {*RARE_PATH_ONLY_FAULTS, *SHARDED_ONLY_FAULTS, PersistentSlowDisk.name, GroupChurn.name}
     enabled = [name for name in FAULTS if name in names and name not in excluded]
     if not enabled:
         return []

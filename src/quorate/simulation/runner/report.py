@@ -125,6 +125,7 @@ def command_for_seed(plan: Plan, all_faults: Sequence[str]) -> str:
         ("--protocol", plan.protocol or "", ""),
         ("--service", plan.service, defaults.service),
         ("--nodes", str(plan.nodes), str(defaults.nodes)),
+        ("--shards", str(plan.shards), str(defaults.shards)),
         ("--clients", str(plan.clients), str(defaults.clients)),
         ("--rate", _format_exact(plan.operations_per_s), _format_exact(defaults.operations_per_s)),
         ("--duration", _format_exact(plan.duration_s), _format_exact(defaults.duration_s)),

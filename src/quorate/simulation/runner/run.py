@@ -25,12 +25,13 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from random import Random
-from typing import Any
+from typing import Any, cast
 
 from quorate.consensus.api.replica import Message, NodeId
 from quorate.consensus.registry import PROTOCOLS
 from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols, parse_protocols, quorum_sizes
 from quorate.node.group_manager import resolve_protocol
+from quorate.node.sharding.operations import SHARDED_SERVICE
 from quorate.services.sharded import AnyService
 from quorate.simulation.faults import FAULTS, MEMBERSHIP_CHANGING_FAULTS, FaultContext
 from quorate.simulation.faults.disks import PersistentSlowDisk
@@ -49,6 +50,7 @@ from quorate.simulation.harness.workload import CheckedStore, SimulatedService, 
 from quorate.simulation.harness.world import World
 from quorate.simulation.invariants.observer import InvariantObserver
 from quorate.simulation.invariants.registry import PROTOCOL_COVERAGE_KEYS
+from quorate.simulation.invariants.shards import OVERLAPS_KEY, RECOVERIES_KEY, ShardInvariants
 from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runner.campaign import FULL_COVERAGE_MIN_RUNS
 from quorate.simulation.runner.fault_generator import generate_injections
@@ -62,6 +64,7 @@ from quorate.simulation.runtime.scheduler import DeadlockError, Simulation
 from quorate.simulation.runtime.violation import Violation
 from quorate.simulation.tracing.labels import TrafficLabeler
 from quorate.simulation.tracing.trace import FAULTS_PLACE, Trace
+from quorate.simulation.workloads.objects.observed_store import ObservedStore
 from quorate.simulation.workloads.registry import SERVICES
 
 SPARE_NODES = 2
@@ -99,6 +102,13 @@ REQUIRED_COVERAGE = (
 
 A check proves nothing if the situation that it checks never occurs.
 """
+SHARDING_COVERAGE = (
+    *(RECOVERIES_KEY, "in-doubt transactions committed", "slot moves", OVERLAPS_KEY, "commands for moved slots"),
+    *("cross-shard commits", "lock conflicts", "shards dropped", "listings", "responses discarded", "opaque ids"),
+)
+"""The coverage counters that a campaign with all faults and several shards must hit too."""
+LATE_SHARDING_PROBABILITY = 0.3
+"""The fraction of sharded runs that are first resharded when they already have data, up to a third into the run."""
 RARE_SCENARIO_COVERAGE = (
     *("elections in joint configuration", "stale term responses", "read responses after restart"),
 )
@@ -129,6 +139,7 @@ class PlanOptions:
     operations_per_s: float = 100.0
     duration_s: float = 60.0
     faults: tuple[str, ...] = tuple(FAULTS)
+    shards: int = 1
 
 
 def required_coverage(plan: Plan, runs: int) -> tuple[str, ...]:
@@ -140,6 +151,8 @@ def required_coverage(plan: Plan, runs: int) -> tuple[str, ...]:
     services = _services_of(plan.service)
     service_keys = dict.fromkeys(name for service in services for name in service.required_coverage)
     required = (*REQUIRED_COVERAGE, *RARE_SCENARIO_COVERAGE, *protocol_keys, *service_keys)
+    if plan.shards > 1:
+        required += SHARDING_COVERAGE
     if len(services) > 1:
         required += (LATE_SERVICE_KEY,)
     if not any(service.supports_write_burst for service in services):
@@ -171,6 +184,7 @@ def generate_plan(seed: int, options: PlanOptions, *, service: SimulatedService 
     setting = FaultContext(
         options.nodes, options.clients, FAULTS_START_S, options.duration_s, base_protocols, clients_can_restart
     )
+    setting = replace(setting, is_sharded=options.shards > 1)
     faults = options.faults
     if any(quorum_sizes(name) is not None for name in protocols):
         faults = tuple(name for name in faults if name not in MEMBERSHIP_CHANGING_FAULTS)
@@ -184,6 +198,7 @@ def generate_plan(seed: int, options: PlanOptions, *, service: SimulatedService 
         duration_s=options.duration_s,
         faults=faults,
         injections=tuple(generate_injections(seed, setting, faults)),
+        shards=options.shards,
     )
 
 
@@ -247,6 +262,8 @@ class _ServiceReplicas:
         self.stores: dict[NodeId, CheckedStore] = {}
         self.starts: dict[str, tuple[NodeId, float, int]] = {}
         """Maps each host to (node, time of its last start, highest state version of any store at that time)."""
+        self.shard_invariants: ShardInvariants | None = None
+        """Set if the service is going to be sharded. `stores` and `starts` then stay empty."""
         self._service = service
         self._simulation = simulation
 
@@ -254,10 +271,15 @@ class _ServiceReplicas:
         service: Any = self._service.create(node, self.checker)
 
         def create_store(*shard: int) -> CheckedStore:
-            max_version = max((store.applied_count for store in self.stores.values()), default=0)
+            store: CheckedStore = service.create_store(*shard)
+            if self.shard_invariants is not None:
+                assert isinstance(store, ObservedStore)
+                store.shard_invariants = self.shard_invariants
+                return store
+            max_version = max((other.applied_count for other in self.stores.values()), default=0)
             self.starts[node_host(node)] = node, self._simulation.now_s, max_version
-            self.stores[node] = service.create_store(*shard)
-            return self.stores[node]
+            self.stores[node] = store
+            return store
 
         observed: AnyService = replace(service, create_store=create_store)
         return observed
@@ -301,7 +323,12 @@ class _Run:
         self._cluster = SimulatedCluster(
             simulation,
             ClusterSettings(
-                plan.nodes, self._create_services(0), cluster_protocol, SPARE_NODES, late_position=late_position
+                plan.nodes,
+                self._create_services(0),
+                cluster_protocol,
+                SPARE_NODES,
+                late_position=late_position,
+                shards=plan.shards,
             ),
             protocols=self._observed_protocols,
             services=self._create_services,
@@ -315,6 +342,9 @@ class _Run:
             message_faults=message_faults,
             coverage=self._fault_coverage,
         )
+        for group_id, service in by_group.items():
+            if plan.shards > 1 and service.name == SHARDED_SERVICE:
+                self._replicas[group_id].shard_invariants = self._world.shards.invariants
         self._workloads = [
             Workload(
                 simulation,
@@ -398,6 +428,10 @@ class _Run:
             self._world.start()
             for workload in workloads:
                 simulation.at(CLIENTS_START_S, workload.start)
+            if plan.shards > 1:
+                random = Random(f"{plan.seed}/first reshard")
+                at_s = random.uniform(0, plan.duration_s / 3) if random.random() < LATE_SHARDING_PROBABILITY else 0.0
+                simulation.at(at_s, self._world.shards.start_sharding, plan.shards)
             self._world.schedule(plan.injections, FAULTS)
             simulation.run_until(plan.duration_s)
             self._world.heal()
@@ -412,6 +446,7 @@ class _Run:
             )
             self._wait_for(self._is_membership_settled, MEMBERSHIP_TIMEOUT_S, "all membership changes to finish")
             self._wait_for(self._are_groups_settled, MEMBERSHIP_TIMEOUT_S, "all changes to groups to finish")
+            self._wait_for(self._are_shards_settled, MEMBERSHIP_TIMEOUT_S, "all slot moves and transactions to finish")
             self._wait_for(self._has_converged, CONVERGENCE_TIMEOUT_S, "all nodes to reach the same state version")
             self._wait_for(
                 self._has_no_pending_reads, PENDING_READS_TIMEOUT_S, "all pending read index requests to finish"
@@ -426,9 +461,10 @@ class _Run:
                 raise violation
 
     def _check_final_state(self) -> None:
+        for stores in self._stores_by_group():
+            for store in stores:
+                store.check_state()
         for node in self._members():
-            for replicas in self._replicas.values():
-                replicas.stores[node].check_state()
             for group in self._cluster.nodes[node].groups():
                 if divergent := group.corruption_checker.divergent_voters():
                     text = f"node {node} reports that the data of nodes {divergent} differs in group {group.group_id}"
@@ -452,7 +488,7 @@ class _Run:
     def _check_elections(self) -> None:
         """Detect an election livelock. The other limits are so generous that a lucky election would hide one."""
         now_s = self.simulation.now_s
-        for group in (CLUSTER_GROUP, *self._replicas):
+        for group in (CLUSTER_GROUP, *self._world.service_groups()):
             if group == LATE_SERVICE_GROUP and self._world.groups.is_service_missing():
                 continue  # A membership change delays its creation.
             if self._cluster.leader(group) is not None:
@@ -462,16 +498,25 @@ class _Run:
                 raise Violation("liveness", f"{text}: {self._describe()}")
 
     def _has_progress(self) -> bool:
-        has_leaders = all(self._cluster.leader(group_id) is not None for group_id in self._replicas)
+        has_leaders = all(self._cluster.leader(group_id) is not None for group_id in self._world.service_groups())
         return has_leaders and all(workload.has_progressed() for workload in self._workloads)
 
     def _has_converged(self) -> bool:
         members = self._members()
         if self._world.operator.unsettled_reason() or not members:
             return False
-        return all(
-            len({replicas.stores[node].applied_count for node in members}) == 1 for replicas in self._replicas.values()
-        )
+        return all(len({store.applied_count for store in stores}) == 1 for stores in self._stores_by_group())
+
+    def _stores_by_group(self) -> list[list[CheckedStore]]:
+        """Return the members' stores for each unsharded service and for each shard."""
+        members = self._members()
+        by_group = [
+            [each.stores[node] for node in members] for each in self._replicas.values() if each.shard_invariants is None
+        ]
+        for group_id in self._world.shards.groups().values():
+            groups = [self._cluster.group(node, group_id) for node in members]
+            by_group.append([cast(CheckedStore, group.store) for group in groups if group is not None])
+        return by_group
 
     def _members(self) -> list[NodeId]:
         return sorted(members_of(self._world.operator.latest_members()))
@@ -482,22 +527,31 @@ class _Run:
     def _are_groups_settled(self) -> bool:
         return not self._world.groups.unsettled_reason()
 
+    def _are_shards_settled(self) -> bool:
+        return not self._world.shards.unsettled_reason()
+
     def _has_no_pending_reads(self) -> bool:
         """Return whether every read has been confirmed or failed.
 
         A client would wait for a pending one until it disconnects.
         """
-        groups = [self._observer.groups[group_id] for group_id in self._replicas]
-        return not any(group.pending_read_ids(node) for node in self._members() for group in groups)
+        return not any(
+            self._observer.groups[group_id].pending_read_ids(node)
+            for group_id in self._world.service_groups()
+            for node in self._members()
+            if self._cluster.group(node, group_id) is not None
+        )
 
     def _describe(self) -> str:
         nodes = "; ".join(
             f"group {group_id} on node {node}: {role} in term {term}, leader {leader}, applied {applied}"
-            for group_id in self._replicas
+            for group_id in self._world.service_groups()
             for node, (role, leader, term, applied) in sorted(self._cluster.describe(group_id).items())
         )
         unsettled = self._world.operator.unsettled_reason() or self._world.groups.unsettled_reason()
         members = f"; members: {unsettled}" if unsettled else ""
+        if unsettled := self._world.shards.unsettled_reason():
+            members += f"; shards: {unsettled}"
         return f"{nodes}{members}; {self._completed()} operations completed in total"
 
     def _completed(self) -> int:

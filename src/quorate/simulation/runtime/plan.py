@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from random import Random
 from types import MappingProxyType
 
 import msgspec
@@ -23,6 +24,7 @@ from quorate.simulation.runtime.violation import Violation
 from quorate.simulation.tracing.trace import Trace
 
 ALL_SERVICES = "all"
+MAX_SHARDS = 64
 MAX_CLIENTS = 250
 """A client's number determines the last part of its address, and the final checks need one more per service."""
 MAX_OPERATIONS_PER_S = 100_000.0
@@ -86,10 +88,18 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     """The clients that take part, or None for all of them."""
     max_operations: int | None = None
     """Each client stops after this many operations."""
+    shards: int = 1
+    """The number of shards to which the objects service is resharded early in the run. With 1, it stays unsharded."""
 
     def active_clients(self) -> tuple[int, ...]:
         """Return the numbers of the clients that take part."""
         return tuple(range(self.clients)) if self.client_numbers is None else self.client_numbers
+
+
+def choose_size(seed: int, nodes: range, shards: range) -> tuple[int, int]:
+    """Return the numbers of nodes and shards for one seed of a campaign that covers several sizes."""
+    random = Random(f"{seed}/size")
+    return random.choice(nodes), random.choice(shards)
 
 
 def service_names(spec: str) -> tuple[str, ...]:
@@ -129,6 +139,12 @@ def _plan_errors(plan: Plan) -> Iterator[str]:
         yield f"protocol: {error}"
     if not 1 <= plan.nodes <= MAX_MEMBERS:
         yield f"nodes is {plan.nodes}; it must be from 1 to {MAX_MEMBERS}"
+    if not 1 <= plan.shards <= MAX_SHARDS:
+        yield f"shards is {plan.shards}; it must be from 1 to {MAX_SHARDS}"
+    if plan.shards > 1 and "objects" not in service_names(plan.service):
+        yield f"shards is {plan.shards}, but only the objects service can be sharded; add it to the services"
+    if plan.shards > 1 and ":" in (plan.protocol or ""):
+        yield f"shards is {plan.shards}, but a cluster with fixed quorum sizes cannot be sharded"
     if not 1 <= plan.clients <= MAX_CLIENTS:
         yield f"clients is {plan.clients}; it must be from 1 to {MAX_CLIENTS}"
     for name, value, maximum in (

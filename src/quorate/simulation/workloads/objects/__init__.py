@@ -5,6 +5,7 @@ Start with `workload`, which connects the service to the simulator.
 - `fixtures` defines the object types and transactions under test.
 - `journals` adds objects with slow, nondeterministic methods and timers, and their checks.
 - `client` sends the requests, through the simple protocol in `frontend`.
+- `sharded_client` adds the requests that matter when the service has several shards.
 - `checker` and `deletion_checker` compare the responses with the final state.
 - `observed_store` checks invariants inside the servers.
 - `worker_process` simulates the processes in which the production worker runs user code.

@@ -29,6 +29,8 @@ class RequestRecord:
     written_versions: dict[str, int] = field(default_factory=dict)
     write_keys: tuple[str, ...] = ()
     """The cells that the request changes if it takes effect."""
+    writes_one_key: bool = False
+    """Whether the request changes only one of `write_keys`, which depends on what it reads."""
     was_rejected: bool = False
     """Whether it is certain that the request has not taken effect and never will."""
     follow_up_id: str = ""
@@ -93,7 +95,10 @@ class ObjectsHistory:
                     "responses",
                     f"{request.id} reported writing versions {request.written_versions} but wrote {writes}",
                 )
-            if writes and writes.keys() != set(request.write_keys):
+            if request.writes_one_key:
+                if len(writes) > 1:
+                    yield "exactly once", f"{request.id} should have changed one cell but wrote versions {writes}"
+            elif writes and writes.keys() != set(request.write_keys):
                 yield (
                     "atomicity",
                     f"{request.id} should have changed cells {request.write_keys} but wrote versions {writes}",

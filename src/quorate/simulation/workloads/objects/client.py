@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -24,7 +24,6 @@ from quorate.simulation.workloads.objects.deletion_checker import ARCHIVE_KEY, S
 from quorate.simulation.workloads.objects.frontend import DELETE, Reply, Request
 from quorate.simulation.workloads.objects.journals import FIRE, JOURNAL, Receipt, journal_keys, running_timer
 
-CELLS: Final = ("a", "b", "c", "d")
 CALL_TIMEOUT_S: Final = 3.0
 """Longer than the frontend's deadline, so that the client normally receives the frontend's own timeout error."""
 MAX_ATTEMPTS: Final = 6
@@ -41,6 +40,9 @@ class WorkloadClient:
     It ends if its process is killed.
     """
 
+    cells: tuple[str, ...] = ("a", "b", "c", "d")
+    max_transaction_cells = 3
+
     def __init__(self, history: ObjectsHistory, world: ClientWorld, clients: Sequence[StateMachineClient]) -> None:
         """Create the session. `clients` are usually connected to different nodes."""
         self._history: Final = history
@@ -51,8 +53,13 @@ class WorkloadClient:
         """The newest version of each cell that this session has read or written."""
         self._clock_offset_ms = 0
         """How far the cluster's clock is ahead of this client's."""
-        self._last_key = CELLS[0]
+        self._last_key = self.cells[0]
         """The cell in the latest recorded response to a method call or transaction."""
+
+    def activities(self) -> list[Callable[[], Awaitable[None]]]:
+        """Return the activities from which the client chooses. The more frequent ones occur twice."""
+        writes = [*2 * [self.call_method], *2 * [self.run_transaction], self.delete_or_recreate]
+        return [*writes, self.use_journals, self.read, self.read]
 
     # --- writes --------------------------------------------------------------------------------
 
@@ -63,14 +70,14 @@ class WorkloadClient:
     async def call_method(self) -> None:
         """Call a random method on a random cell."""
         random = self._world.random
-        key = random.choice(CELLS)
+        key = random.choice(self.cells)
         method = random.choice(["touch", "touch", "touch_even", "look"])
         record = RequestRecord(
             self._new_request_id(), self._world.now_s(), write_keys=() if method == "look" else (key,)
         )
         arguments: dict[str, object] = {} if method == "look" else {"id": record.id}
         if method != "look" and random.random() < 0.2:
-            record.follow_up_id, record.follow_up_key = f"then-{record.id}", random.choice(CELLS)
+            record.follow_up_id, record.follow_up_key = f"then-{record.id}", random.choice(self.cells)
             arguments["then"] = {
                 "id": record.follow_up_id,
                 "key": record.follow_up_key,
@@ -91,11 +98,15 @@ class WorkloadClient:
     async def run_transaction(self) -> None:
         """Run a transaction that reads some cells and writes others."""
         random = self._world.random
-        keys = random.sample(CELLS, random.randrange(1, 4))
-        write_keys = keys[: random.randrange(0, len(keys) + 1)]
+        keys = random.sample(self.cells, random.randrange(1, self.max_transaction_cells + 1))
+        write_count = random.randrange(0, len(keys) + 1)
+        await self._touch_all(keys[write_count:], keys[:write_count])
+
+    async def _touch_all(self, read_keys: Sequence[str], write_keys: Sequence[str]) -> None:
+        random = self._world.random
         record = RequestRecord(self._new_request_id(), self._world.now_s(), write_keys=tuple(write_keys))
         reject_modulus = random.choice([1, 2, 3])
-        arguments = {"id": record.id, "see": keys[len(write_keys) :], "touch": write_keys, "refuse": reject_modulus}
+        arguments = {"id": record.id, "see": read_keys, "touch": write_keys, "refuse": reject_modulus}
         reply = await self._send_with_retries(record, Request("touch_all", msgspec.json.encode(arguments)))
         if reply is not None:
             if reply.problem is None:
@@ -165,6 +176,7 @@ class WorkloadClient:
         if reply is not None:
             receipt = msgspec.json.decode(reply.result, type=Receipt)
             journals.record_write(key, record.id, receipt)
+            journals.created_s.setdefault(key, self._world.now_s())
             self._world.coverage["journal revisions"] += receipt.revision is not None
         self._record_reply(record, reply, "journal writes")
 
@@ -222,9 +234,12 @@ class WorkloadClient:
 
     async def read(self) -> None:
         """Read a cell at a random consistency level, and check that the result is as fresh as the level guarantees."""
-        random, world, history = self._world.random, self._world, self._history
+        random = self._world.random
         level = random.choice([*ConsistencyLevel])
-        key = self._last_key if level is ConsistencyLevel.SESSION else random.choice(CELLS)
+        await self._read_cell(self._last_key if level is ConsistencyLevel.SESSION else random.choice(self.cells), level)
+
+    async def _read_cell(self, key: str, level: ConsistencyLevel) -> None:
+        random, world, history = self._world.random, self._world, self._history
         max_age_ms = random.choice([0, 50, 500, 5000])
         started_s = world.now_s()
         request = Request("look", b"{}", key, level=level.value, max_age_ms=max_age_ms, token=self._session_token)
@@ -257,34 +272,31 @@ class WorkloadClient:
             )
         self._seen_versions[key] = max(self._seen_versions.get(key, 0), version)
         history.record_versions(world.now_s(), {key: version})
+        if level is ConsistencyLevel.STRONG:
+            history.requests.append(
+                RequestRecord(f"read-{len(history.requests)}", started_s, world.now_s(), {key: version})
+            )
         world.coverage[f"{level.value} reads"] += 1
         world.progress()
 
 
-async def run_client(pause_s: float, world: ClientWorld) -> None:
+async def run_client(client_type: type[WorkloadClient], pause_s: float, world: ClientWorld) -> None:
     """Run random activities until the workload stops. `pause_s` is the average delay between them."""
     history = get_history(world)
     async with (
         StateMachineClient(world.servers, world.random, CALL_TIMEOUT_S) as first,
         StateMachineClient(world.servers, world.random, CALL_TIMEOUT_S) as second,
     ):
-        client = WorkloadClient(history, world, (first, second))
+        client = client_type(history, world, (first, second))
         while not world.stopping:
-            writes = [
-                client.call_method,
-                client.call_method,
-                client.run_transaction,
-                client.run_transaction,
-                client.delete_or_recreate,
-            ]
-            await world.random.choice([*writes, client.use_journals, client.read, client.read])()
+            await world.random.choice(client.activities())()
             if world.random.random() < 0.5:
                 # Pause only half of the time, so that the next request can reach a node that has not applied this
                 # client's last write yet.
                 await asyncio.sleep(world.random.uniform(0, 4 * pause_s))
 
 
-async def check_final_state(world: ClientWorld) -> None:
+async def check_final_state(cells: Sequence[str], world: ClientWorld) -> None:
     """Wait for all scheduled tasks after the faults have ended, then check the stored state against all responses."""
     history = get_history(world)
     # The leader's clock determines when tasks are due. A reboot resets it, so it may be behind by the length of the
@@ -292,7 +304,7 @@ async def check_final_state(world: ClientWorld) -> None:
     deadline_s = 2 * world.now_s() + TASK_TIMEOUT_S
     async with StateMachineClient(world.servers, world.random, CALL_TIMEOUT_S) as client:
         while True:
-            logs = {key: await _read_log(client, key) for key in CELLS}
+            logs = {key: await _read_log(client, key) for key in cells}
             journals = {key: await _read_object(client, JOURNAL, key) for key in history.journals.keys}
             timers = [running_timer(_decode_log(read_reply)) for read_reply in journals.values()]
             pending = [*history.pending_follow_ups(logs), *[f"the timer of {request}" for request in timers if request]]

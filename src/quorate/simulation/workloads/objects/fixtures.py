@@ -20,7 +20,7 @@ from quorate.errors import ObjectError
 from quorate.objects.model.object import Object
 from quorate.objects.model.transaction import Transaction, transaction
 from quorate.simulation.workloads.objects.deletion_checker import ARCHIVE_KEY, SOURCE_KEY
-from quorate.simulation.workloads.objects.journals import Journal, append_in_transaction
+from quorate.simulation.workloads.objects.journals import Journal, append_in_transaction, recreate, set_timer
 
 
 class Refusal(ObjectError):
@@ -74,6 +74,17 @@ async def touch_all(t: Transaction, id: str, see: list[str], touch: list[str], r
 
 
 @transaction
+async def touch_one(t: Transaction, id: str, selector: str, keys: list[str]) -> dict[str, int]:
+    """Touch the cell in `keys` that the version of `selector` chooses, so that a retry may touch another shard.
+
+    Return the versions that both cells had before.
+    """
+    version = (await t.get(Cell, selector)).look()
+    key = keys[version % len(keys)]
+    return {selector: version, key: (await t.get(Cell, key)).touch(id) - 1}
+
+
+@transaction
 async def bury(t: Transaction, id: str) -> int:
     """Archive the source cell's log, delete the cell and return its last version (see `deletion_checker`)."""
     archive, source = await t.get(Cell, ARCHIVE_KEY), await t.get(Cell, SOURCE_KEY)
@@ -82,4 +93,4 @@ async def bury(t: Transaction, id: str) -> int:
     return len(source.log)
 
 
-DEFINITIONS: Final = (Cell, touch_all, bury, Journal, append_in_transaction)
+DEFINITIONS: Final = (Cell, touch_all, touch_one, bury, Journal, append_in_transaction, set_timer, recreate)

@@ -21,6 +21,8 @@ from quorate.simulation.harness.framed_wire import REQUEST_HEADER, ReplyStatus, 
 DEADLINE_S: Final = 2.0
 DELETE: Final = "delete"
 """The value of `Request.name` that deletes the object instead of calling a method."""
+LIST: Final = "list"
+"""The value of `Request.name` that lists keys. It takes [after key, limit] and returns [keys, has more]."""
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
@@ -78,7 +80,12 @@ class FramedServer:
     async def handle_request(self, body: bytes) -> bytes:
         """Execute an encoded `Request` and return the encoded `Reply`."""
         request = msgspec.msgpack.decode(body, type=Request)
-        if not request.key:
+        if request.name == LIST:
+            after_key, limit = msgspec.json.decode(request.arguments, type=tuple[str, int])
+            options = ObjectReadOptions(ConsistencyLevel(request.level), request.max_age_ms, request.token)
+            page = await self.frontend.list(request.kind, after_key, limit, options, DEADLINE_S)
+            result = msgspec.structs.replace(page.result, value=msgspec.json.encode((page.keys, page.has_more)))
+        elif not request.key:
             result = await self.frontend.run(
                 request.name,
                 request.arguments,
@@ -88,7 +95,9 @@ class FramedServer:
             )
         elif request.name == DELETE:
             target = ObjectName(request.kind, request.key)
-            result = await self.frontend.delete(target, request_id=request.request, timeout_s=DEADLINE_S)
+            result = await self.frontend.delete(
+                target, request_id=request.request, is_retry=request.again, timeout_s=DEADLINE_S
+            )
         else:
             read_options = (
                 ObjectReadOptions(ConsistencyLevel(request.level), request.max_age_ms, request.token)

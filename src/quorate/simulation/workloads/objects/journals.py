@@ -72,6 +72,10 @@ class Journal(Object):
         """Record that the timer which request `id` started has fired."""
         self._write(FIRE, id, read_revision=False)
 
+    def note(self, action: str, id: str) -> Receipt:
+        """Record what a transaction has done with its timer."""
+        return self._write(action, id, read_revision=False)
+
     def _write(self, action: str, id: str, read_revision: bool) -> Receipt:
         process = current_process()
         self.log.append(f"{action} {id} {process.random.getrandbits(32)}")
@@ -89,6 +93,26 @@ async def append_in_transaction(t: Transaction, key: str, id: str, read_revision
     return (await t.get(Journal, key)).append(id, read_revision)
 
 
+@transaction
+async def set_timer(t: Transaction, key: str, id: str, delay_s: float | None) -> Receipt:
+    """Start or, without a delay, cancel a named timer that calls the journal. Its name is in another slot."""
+    timer = t.later(delay_s or 0.0, name=f"timer of {key}")
+    if delay_s is None:
+        timer.cancel()
+    else:
+        timer.call(Journal.fire, key, id)
+    return (await t.get(Journal, key)).note(CANCEL if delay_s is None else START, id)
+
+
+@transaction
+async def recreate(t: Transaction, key: str, id: str) -> Receipt:
+    """Cancel a journal's timer by deleting the journal, and create it again with the same log."""
+    journal = await t.get(Journal, key)
+    log = [*journal.log]
+    t.delete(journal)
+    return (await t.create(Journal, key, log=log)).note(CANCEL, id)
+
+
 def running_timer(log: Sequence[str]) -> str | None:
     """Return the id of the request whose timer has yet to fire after these entries, if there is one."""
     for entry in reversed(log):
@@ -104,6 +128,8 @@ class JournalHistory:
     def __init__(self) -> None:
         self.keys: dict[str, None] = {}
         """All journals to which a request was sent."""
+        self.created_s: dict[str, float] = {}
+        """For each journal, when a client first learned that it exists."""
         self._states: list[tuple[str, str, int, int]] = []
         """Each item is (key, request id, length, checksum). The id is that of the last entry's writer, or "" for a
         read.

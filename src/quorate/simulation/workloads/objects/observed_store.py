@@ -7,11 +7,13 @@ from typing import Final
 
 from quorate.consensus.api.replica import NodeId
 from quorate.services.api import SnapshotChunks, SnapshotLoader
+from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.store.snapshot import SnapshotHeader
 from quorate.services.objects.store.store import ApplyResult, Store
 from quorate.services.objects.store.table import Table
 from quorate.services.objects.store.task_index import QUEUE_COUNT, TaskIndex
 from quorate.services.objects.store.two_phase import Decisions
+from quorate.simulation.invariants.shards import ShardInvariants
 from quorate.simulation.invariants.state_hash import StateHashChecker, checksum_of
 from quorate.simulation.workloads.etcd.observed_store import COMMAND_COUNT, CountedChunks, CountedLoader
 
@@ -22,11 +24,13 @@ ROWS_PER_CHUNK: Final = 4
 class ObservedStore(Store):
     """An objects store for simulations that checks invariants and reports results and state to compare replicas."""
 
-    def __init__(self, checker: StateHashChecker, node: NodeId) -> None:
-        super().__init__()
+    def __init__(self, checker: StateHashChecker, node: NodeId, shard: ShardId) -> None:
+        super().__init__(shard)
+        self.shard_invariants: ShardInvariants | None = None
+        """Set in a run with several shards."""
         self.applied_count = 0
         """The number of commands applied so far."""
-        self._checker = checker
+        self._checker = checker.for_shard(shard)
         self._node = node
 
     def apply(self, commands: Sequence[bytes], time_ms: int) -> list[ApplyResult]:
@@ -35,6 +39,8 @@ class ObservedStore(Store):
         self.applied_count += len(commands)
         self._checker.check_batch(self._node, self.applied_count, checksum_of(commands, time_ms, results))
         self._check_order(before)
+        if self.shard_invariants is not None:
+            self.shard_invariants.on_applied(self._node, self, self.applied_count, commands, results)
         return results
 
     def _check_order(self, before: tuple[int, int]) -> None:
@@ -74,4 +80,5 @@ class ObservedStore(Store):
         due = [self.due_tasks(1 << 47, len(self.tasks), queue) for queue in range(QUEUE_COUNT)]
         expired_ranges = None if self.evicted is None else self.evicted.ranges
         state = (self.revision, self.time_ms, self.horizon_ms, rows, due, expired_ranges, self.opaque_bytes)
-        self._checker.check_state(self._node, self.applied_count, checksum_of(state))
+        slots = self.ownership.version, self.ownership.ranges()
+        self._checker.check_state(self._node, self.applied_count, checksum_of(state, slots))

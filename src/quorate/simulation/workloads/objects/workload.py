@@ -13,10 +13,11 @@ from quorate.services.sharded import ShardedService
 from quorate.simulation.harness.framed_wire import describe
 from quorate.simulation.harness.workload import Scenario, SimulatedService, Workload
 from quorate.simulation.invariants.state_hash import StateHashChecker
-from quorate.simulation.workloads.objects.client import check_final_state, run_client
+from quorate.simulation.workloads.objects.client import WorkloadClient, check_final_state, run_client
 from quorate.simulation.workloads.objects.fixtures import DEFINITIONS
 from quorate.simulation.workloads.objects.frontend import FramedServer
 from quorate.simulation.workloads.objects.observed_store import ObservedStore
+from quorate.simulation.workloads.objects.sharded_client import ShardedClient
 from quorate.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
 
 PROCESS_BEHAVIOR: Final = ProcessBehavior(max_step_s=0.002, restart_probability=0.002)
@@ -30,11 +31,14 @@ def _load_code() -> UserCode:
 def _make_observed_objects(node: NodeId, checker: StateHashChecker) -> ShardedService:
     """Return the objects frontend and store, with the production worker in simulated processes."""
     service = make_service(lambda: simulated_worker(_load_code(), PROCESS_BEHAVIOR), FramedServer)
-    return replace(service, create_store=lambda shard: ObservedStore(checker, node))
+    return replace(service, create_store=lambda shard: ObservedStore(checker, node, shard))
 
 
 def _create_scenario(workload: Workload) -> Scenario:
-    return Scenario(partial(run_client, workload.plan.clients / workload.plan.operations_per_s), check_final_state)
+    plan = workload.plan
+    client_type = ShardedClient if plan.shards > 1 else WorkloadClient
+    client = partial(run_client, client_type, plan.clients / plan.operations_per_s)
+    return Scenario(client, partial(check_final_state, client_type.cells))
 
 
 OBJECTS: Final = SimulatedService(

@@ -1,0 +1,191 @@
+"""Faults that reshard, move replicas, drain nodes, and interrupt two-phase commit and slot moves at their steps.
+
+They occur only in runs with several shards, where each lasts through many bursts of the other faults.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections import Counter
+from functools import partial
+from random import Random
+
+from quorate.services.common.shard_map import ShardId
+from quorate.services.objects.store.commands import Command, Commit, Prepare, Sweep
+from quorate.simulation.faults.base import Fault, FaultContext, repeat
+from quorate.simulation.harness.cluster import node_host
+from quorate.simulation.harness.fault_state import Undo
+from quorate.simulation.harness.world import World
+from quorate.simulation.runtime.plan import Injection
+
+DURATION_S = (15.0, 60.0)
+MAX_EXTRA_SHARDS = 2
+"""A reshard creates at most this many shards beyond the plan's number, because each one slows the simulation down."""
+INTERRUPTION_S = (0.05, 3.0)
+STEP_DELAYS_S = (0.0, 0.0, 0.001, 0.005)
+"""The choices for the time between a step and its interruption."""
+STEP_WAIT_S = 3.0
+"""If the chosen step has not occurred for this long, another one is chosen."""
+
+
+class _RepeatedRequest(Fault):
+    """A simulator fault that makes an operator's request about every `amount` seconds."""
+
+    intervals_s: tuple[float, ...]
+
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return [context.random_injection(random, self.name, DURATION_S, "", random.choice(self.intervals_s))]
+
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        random = world.random_for(injection)
+
+        def attempt() -> None:
+            if world.shards.shard_map() is not None and world.shards.placement():
+                self.request(world, injection, random)
+
+        return repeat(world, random, injection.amount, attempt)
+
+    @abstractmethod
+    def request(self, world: World, injection: Injection, random: Random) -> None:
+        """Make one request of a sharded cluster."""
+
+
+class Reshard(_RepeatedRequest):
+    """A simulator fault that keeps changing the number of shards."""
+
+    name = "reshard"
+    description = "the number of shards goes up and down, which moves slots (needs --shards)"
+    intervals_s = (0.5, 2.0, 5.0)
+
+    def request(self, world: World, injection: Injection, random: Random) -> None:
+        count = random.randint(1, world.cluster.settings.shards + MAX_EXTRA_SHARDS)
+        on_success = partial(world.record_fault, injection, f"to {count} shards")
+        world.shards.request(lambda operations: operations.reshard(count), on_success)
+
+
+class MoveReplica(_RepeatedRequest):
+    """A simulator fault that keeps moving the replicas of shards, mostly of the first two, so that they soon return."""
+
+    name = "move-replica"
+    description = "replicas of shards move to other nodes and back, and are rebalanced (needs --shards)"
+    intervals_s = (0.3, 1.0, 3.0)
+
+    def request(self, world: World, injection: Injection, random: Random) -> None:
+        placement, latest = world.shards.placement(), world.operator.latest_members()
+        shard = random.choice([*placement][: random.choice([2, None])])
+        targets = [] if latest is None else [node for node in latest.voters if node not in placement[shard]]
+        if random.random() < 0.05:
+            zone = random.choice(["", world.cluster.config(random.choice(placement[shard])).placement.zone])
+            world.shards.request(lambda operations: operations.set_leader_zone(zone))
+        if not targets or random.random() < 0.1:
+            world.shards.request(lambda operations: operations.rebalance())
+            return
+        source, target = random.choice(placement[shard]), random.choice(targets)
+        on_success = partial(world.record_fault, injection, f"shard {shard} from node-{source} to node-{target}")
+        world.shards.request(lambda operations: operations.move(shard, source, target), on_success)
+
+
+class DrainNode(_RepeatedRequest):
+    """A simulator fault that keeps draining nodes, and cancelling that."""
+
+    name = "drain-node"
+    description = "a node gives up all its replicas of shards, and later gets its share again (needs --shards)"
+    intervals_s = (1.0, 4.0)
+
+    def request(self, world: World, injection: Injection, random: Random) -> None:
+        latest = world.operator.latest_members()
+        if latest is None:
+            return
+        cancel = bool(latest.sharding.draining) and random.random() < 0.7
+        node = random.choice(latest.sharding.draining if cancel else latest.voters)
+        on_success = partial(world.record_fault, injection, f"node-{node}{' is cancelled' if cancel else ''}")
+        world.shards.request(lambda operations: operations.drain(node, cancel=cancel), on_success)
+
+
+class InterruptShardStep(Fault):
+    """A simulator fault that kills, pauses or isolates a leader right after a step of two-phase commit or a slot move.
+
+    These steps are milliseconds apart, so faults whose times are fixed before the run would rarely separate them.
+    """
+
+    name = "interrupt-shard-step"
+    description = "a leader is killed, paused or isolated between two steps of a commit or slot move (needs --shards)"
+
+    def generate(self, random: Random, context: FaultContext) -> list[Injection]:
+        return [context.random_injection(random, self.name, DURATION_S, "", random.choice([1.0, 2.5, 5.0]))]
+
+    def inject(self, world: World, injection: Injection) -> Undo | None:
+        """Interrupt a step, and wait about `amount` seconds before the next. Each type of step is equally likely."""
+        random, listeners = world.random_for(injection), world.shards.invariants.on_command
+        simulation = world.simulation
+        seen_steps: Counter[str] = Counter()
+        active: dict[Undo, None] = {}
+        chosen_step, armed_s = Prepare.__name__, simulation.now_s
+
+        def on_command(node: int, shard: ShardId, command: Command) -> None:
+            nonlocal chosen_step, armed_s
+            if isinstance(command, Sweep) or (isinstance(command, Commit) and command.attempt is None):
+                return
+            step = type(command).__name__
+            seen_steps[step] += 1
+            if simulation.now_s >= armed_s + (0.0 if step == chosen_step else STEP_WAIT_S):
+                armed_s = simulation.now_s + injection.amount * random.uniform(0.5, 1.5)
+                chosen_step = random.choice([*seen_steps, Prepare.__name__])
+                simulation.after(random.choice(STEP_DELAYS_S), interrupt, node, shard, command)
+
+        def interrupt(node: int, shard: ShardId, command: Command) -> None:
+            other = _other_leader(world, command, random)
+            victim = node if other is None or random.random() < 0.5 else other
+            if on_command not in listeners or not world.cluster.is_up(victim):
+                return
+            action, undo = _interrupt(world, victim, node if victim != node else other, random)
+            if undo is not None:
+                world.record_fault(injection, f"node-{victim} {action} after {type(command).__name__} on shard {shard}")
+                active[undo] = None
+                simulation.after(random.uniform(*INTERRUPTION_S), end, undo)
+
+        def end(undo: Undo) -> None:
+            if undo in active:
+                del active[undo]
+                undo()
+
+        def end_all() -> None:
+            listeners.remove(on_command)
+            for undo in [*active]:
+                end(undo)
+
+        listeners.append(on_command)
+        return end_all
+
+
+def _other_leader(world: World, command: Command, random: Random) -> int | None:
+    """Return the leader of a shard that takes the next step after `command`, if there is one."""
+    shard_map = world.shards.shard_map()
+    if shard_map is None:
+        return None
+    move = shard_map.next_move()
+    if isinstance(command, Prepare):
+        shards = [shard_map.owner(command.attempt.primary_slot)]
+    elif isinstance(command, Commit):
+        shards = [*command.participants]
+    else:
+        shards = [] if move is None else [move.source, move.target]
+    groups = [shard_map.groups[shard] for shard in shards if shard in shard_map.groups]
+    return world.leader(random.choice(groups)) if groups else None
+
+
+def _interrupt(world: World, victim: int, partner: int | None, random: Random) -> tuple[str, Undo | None]:
+    """Start a random fault of `victim`, and return its description. `partner` is the node that it works with."""
+    host, roll = node_host(victim), random.random()
+    if roll < 0.35:
+        return "is killed", world.crash(victim, power_loss=random.random() < 0.5)
+    if roll < 0.5:
+        return "is paused", world.fault_state.pause(host)
+    if roll < 0.75 and partner is not None and partner != victim:
+        action, others = f"is cut off from node-{partner}", [node_host(partner)]
+    else:
+        action, others = "is isolated", [other for other in world.node_hosts() if other != host]
+    return action, world.fault_state.cut([link for other in others for link in ((host, other), (other, host))])
+
+
+SHARD_FAULTS = (Reshard(), MoveReplica(), DrainNode(), InterruptShardStep())
