@@ -131,6 +131,7 @@ nav:
       - operations/upgrade.md
       - operations/members.md
       - operations/services.md
+      - operations/sharding.md
       - operations/tuning.md
       - operations/migrate-from-etcd.md
       - operations/migrate-from-zookeeper.md
@@ -150,6 +151,7 @@ nav:
       - concepts/state-machines.md
       - concepts/failure-detection.md
       - concepts/leases.md
+      - concepts/sharding.md
       - concepts/choosing.md
   - Reference:
       - reference/index.md
@@ -206,4 +208,5 @@ nav:
           - zh/concepts/state-machines.md
           - zh/concepts/failure-detection.md
           - zh/concepts/leases.md
+          - zh/concepts/sharding.md
           - zh/concepts/choosing.md
