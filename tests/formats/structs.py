@@ -246,6 +246,13 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     replication_messages.NodeHeartbeat(),
     replication_messages.Sleep(term=1, index=2),
     replication_messages.WakeUp(),
+    replication_messages.BackupRequest(cut_id=1, group=2, step=replication_messages.BackupStep.READ, offset=3),
+    replication_messages.BackupResponse(
+        request=replication_messages.BackupRequest(cut_id=1, group=2, step=replication_messages.BackupStep.DESCRIBE),
+        problem="s3",
+        should_retry=True,
+        data=b"b4",
+    ),
     replication_messages.ServiceQuery(query_id=1, check="s2"),
     replication_messages.LedShard(group=1, term=2, stats={"s3": 4}),
     replication_messages.ServiceReport(

@@ -25,6 +25,9 @@ soon as it becomes leader.
 A Paxos log may have gaps where only the lost members held an entry. Recovery fills them with no-op entries, as a new
 leader would. This voids the entries that the previous leader wrote after a gap, because their predecessors are lost.
 
+The node keeps every shard, and placement spreads them as members join. A source that lacks a shard is refused, and so
+is a survivor whose shards may not fit together (see `backup.shard_recovery`).
+
 The node also gets a new incarnation, so that it cannot be mistaken for a member of the old cluster, and no former
 member can be mistaken for a member of the new one.
 """
@@ -48,6 +51,7 @@ from quorate.consensus.api.membership import (
 from quorate.consensus.api.records import CompactedThrough, Entry, InvalidStateError, RecoveredState
 from quorate.consensus.api.replica import ConsensusProtocol, NodeId
 from quorate.consensus.registry import PROTOCOLS
+from quorate.node.backup.shard_recovery import describe_missing_shards, find_slot_problem, revision_bumps, shards_of
 from quorate.node.config.config import DEFAULT_REVISION_BUMP
 from quorate.node.config.protocols import (
     CLUSTER_GROUP,
@@ -62,6 +66,7 @@ from quorate.node.replication.messages import Batch, Payload, PayloadCodec
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header
 from quorate.runtime import format_version
 from quorate.services.api import RestorableStore, Store
+from quorate.services.common.shard_map import FIRST_SHARD
 from quorate.services.membership.commands import Member, Recover, encode
 from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.store import ClusterStore
@@ -78,6 +83,11 @@ from quorate.storage.rebuild import (
 )
 from quorate.storage.snapshots import SnapshotInfo, SnapshotStore
 from quorate.storage.wal.recovery import read_wal_contents
+
+PARTIAL_TRANSACTIONS_WARNING = (
+    "the logs of the shards may end at different moments, so a recent transaction may be applied on only some of its "
+    "shards, which cannot be detected"
+)
 
 
 class RecoveryError(Exception):
@@ -98,6 +108,8 @@ class RecoveryOptions:
     """The cluster's name."""
     revision_bump: int = DEFAULT_REVISION_BUMP
     """How far revisions, zxids and log indexes are advanced. It must exceed the number of lost writes."""
+    accepts_partial_transactions: bool = False
+    """Whether to recover a survivor for which `RecoverySource.may_have_partial_transactions` is true."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,6 +187,10 @@ class RecoverySource:
             voters |= {*group.configuration.voters, *group.configuration.old_voters}
         return sorted(voters - {self.node})
 
+    def may_have_partial_transactions(self) -> bool:
+        """Return whether the logs of several shards may end at different moments."""
+        return self.node is not None and len(shards_of(self.members)) > 1 and bool(self.other_voters())
+
     def data_loss_warnings(self) -> list[str]:
         """Return human-readable reasons why another survivor may have more recent data."""
         warnings = [
@@ -182,6 +198,8 @@ class RecoverySource:
             for group, record in self.members.directory.groups.items()
             if group not in self.groups
         ]
+        if self.may_have_partial_transactions():
+            warnings.append(PARTIAL_TRANSACTIONS_WARNING)
         for group_id, group in self.groups.items():
             if self.node is not None and not group.configuration.is_voter(self.node):
                 warnings.append(
@@ -223,13 +241,15 @@ def inspect_data_dir(disk: Disk) -> RecoverySource:
     `CorruptIdentityError`, `IdentityMismatchError`, `OSError`.
     """
     source = inspect_wal(disk)
-    snapshots = SnapshotStore(disk)
+    if missing := describe_missing_shards(source.members, source.groups):
+        raise RecoveryError(f"recovery needs a node with all shards, but node {source.node} has no data of {missing}")
+    snapshots, shards = SnapshotStore(disk), shards_of(source.members)
     stores = {}
     for group, record in source.records().items():
         service = record.service
         if service not in SERVICES or group not in (*source.groups, *source.members.groups):
             continue
-        store, time_ms = SERVICES[service].create_store(), 0
+        store, time_ms = SERVICES[service].create_store(shards.get(group, FIRST_SHARD)), 0
         recovered, protocol = source.recovered.get(group, RecoveredState()), _protocol_of(source.records(), group)
         check_log(service, recovered, protocol, store)
         if (info := _base_snapshot(snapshots, group, recovered)) is not None:
@@ -237,6 +257,9 @@ def inspect_data_dir(disk: Disk) -> RecoverySource:
                 time_ms = load_snapshot(info.path, chunks, store).time_ms
         time_ms = apply_entries(store, _effective_entries(recovered, protocol), time_ms)
         stores[group] = LoadedStore(service, store, time_ms)
+    # The logs of a sole voter fit together, as after any crash.
+    if source.other_voters() and (problem := find_slot_problem(source.members, _stores_of(stores))):
+        raise RecoveryError(problem)
     return replace(source, stores=stores)
 
 
@@ -253,7 +276,9 @@ def inspect_backup(path: Path) -> RecoverySource:
         header = info.header
         _require_cluster_group([backup_group.group for backup_group in info.groups])
         members_header = load_snapshot(f"the snapshot of cluster in {path}", read_chunks(CLUSTER_GROUP), members)
-        records = group_records(members, header.protocol)
+        if missing := describe_missing_shards(members, [backup_group.group for backup_group in info.groups]):
+            raise RecoveryError(f"the backup lacks {missing}")
+        records, shards = group_records(members, header.protocol), shards_of(members)
         for backup_group in info.groups:
             group, description = backup_group.group, f"the snapshot of {backup_group.service} in {path}"
             if members.directory.is_dropped(group):
@@ -262,7 +287,7 @@ def inspect_backup(path: Path) -> RecoverySource:
             if group == CLUSTER_GROUP:
                 snapshot_header = members_header
             elif backup_group.service in SERVICES:
-                store = SERVICES[backup_group.service].create_store()
+                store = SERVICES[backup_group.service].create_store(shards.get(group, FIRST_SHARD))
                 snapshot_header = load_snapshot(description, read_chunks(group), store)
                 stores[group] = LoadedStore(backup_group.service, store, snapshot_header.time_ms)
             else:
@@ -288,6 +313,8 @@ async def recover(disk: Disk, source: RecoverySource, options: RecoveryOptions, 
     assert source.node is not None, "use restore_backup for a backup"
     if options.node not in (None, source.node):
         raise RecoveryError(f"the data directory belongs to node {source.node}, not to node {options.node}")
+    if source.may_have_partial_transactions() and not options.accepts_partial_transactions:
+        raise RecoveryError(f"{PARTIAL_TRANSACTIONS_WARNING}; pass --accept-partial-transactions to recover anyway")
     discard_staged(disk)
     # The staged snapshots replace all old ones, so unchanged snapshots must be copied.
     snapshots, staged = SnapshotStore(disk), []
@@ -416,6 +443,10 @@ def inspect_wal(disk: Disk) -> RecoverySource:
     )
 
 
+def _stores_of(loaded: Mapping[int, LoadedStore]) -> dict[int, RestorableStore]:
+    return {group: loaded_store.store for group, loaded_store in loaded.items()}
+
+
 def _require_cluster_group(groups: Collection[int]) -> None:
     if CLUSTER_GROUP not in groups:
         raise RecoveryError("the membership is missing: there is no data for the cluster group")
@@ -462,13 +493,14 @@ async def _stage_stores(
 ) -> tuple[RecoverySource, list[SnapshotInfo]]:
     """Prepare and stage each loaded store. Return `source` with those logs replaced, and the new snapshots."""
     groups, recovered, staged = dict(source.groups), dict(source.recovered), []
+    bumps = revision_bumps(_stores_of(source.stores), revision_bump)
     for group_id, loaded in source.stores.items():
         protocol = _protocol_of(source.records(), group_id)
         old = groups.get(group_id) or _summarize_group(group_id, RecoveredState(), NO_CONFIGURATION, protocol)
         index, term = max(old.last_index, 1) + revision_bump, max(old.term, 1)
         configuration = old.configuration.encode() if old.configuration.voters else b""
         loaded.store.cluster_format = format_version.NEWEST
-        loaded.store.prepare_restore(revision_bump)
+        loaded.store.prepare_restore(bumps[group_id])
         chunks = _snapshot_chunks(loaded.store, loaded.time_ms, configuration)
         staged.append(await _stage_snapshot(disk, group_id, index, term, loaded.service, chunks))
         recovered[group_id] = RecoveredState(None, CompactedThrough(index, term, configuration))

@@ -44,6 +44,8 @@ from quorate.node.admin.server import AdminListener, AdminRouter, CachedResponse
 from quorate.node.admin.services import ServiceOperations
 from quorate.node.admin.shards import ShardRoutes
 from quorate.node.admin.status_stream import StatusStream
+from quorate.node.backup.coordinator import BackupCoordinator
+from quorate.node.backup.participant import BackupParticipant
 from quorate.node.config.address import NO_ADDRESS, Address
 from quorate.node.config.config import NodeConfig, listener_protections, redacted_settings
 from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, commit_quorums
@@ -62,6 +64,8 @@ from quorate.node.replication.leader_transfer import LeaderTransfer
 from quorate.node.replication.messages import (
     NODE_MESSAGES,
     AppliedIndexes,
+    BackupRequest,
+    BackupResponse,
     BalanceLeader,
     BootstrapPeers,
     DiskStatus,
@@ -196,6 +200,8 @@ class Node:
             self._host, self._links, self._on_leadership_transferred, max_election_timeout_ms
         )
         self.snapshotter = self._build_snapshotter()
+        self.backup_coordinator = BackupCoordinator(self.members, environment.random, self._send_for_backup)
+        self._backup_participant = BackupParticipant(self._groups, self.snapshotter, self.spawn, self._send_for_backup)
         manager = self._group_manager = self._build_group_manager(seeds, find_service, protocols, outbox)
         transfers = SnapshotTransferHandler(
             self._snapshots, self._service_of, self.snapshotter.on_snapshot_received, self._admission.is_member
@@ -650,6 +656,11 @@ class Node:
             self.spawn(self._service_operations.on_message(peer, message), "service-query")
         elif isinstance(message, ShardReport | BalanceLeader):
             self._placement.on_message(peer, message)
+        elif isinstance(message, BackupRequest):
+            if self._admission.is_member(peer):
+                self._backup_participant.on_request(peer, message)
+        elif isinstance(message, BackupResponse):
+            self.backup_coordinator.on_response(peer, message)
         elif group is None:
             return
         elif isinstance(message, Sleep):
@@ -710,6 +721,14 @@ class Node:
 
     def _send_snapshot(self, group_id: int, effect: SendSnapshot) -> None:
         self.spawn(self.snapshotter.send(group_id, effect), f"snapshot-to-{effect.to}")
+
+    def _send_for_backup(self, node: int, message: BackupRequest | BackupResponse) -> bool:
+        """Send a message to a member, which may be this node. Return False if it is not connected."""
+        if node == self.config.node:
+            self._loop.call_soon(self._handle_node_message, node, "", None, message)
+            return True
+        self._driver.schedule()
+        return self._host.send(CLUSTER_GROUP, node, message)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Run a background task. If it raises an exception, the node fails."""

@@ -150,10 +150,7 @@ class BackupEncoder:
             ValueError: The file is shorter than `info` states. The caller must abort the backup.
             OSError: The file could not be read.
         """
-        assert info.group not in self._groups, f"two snapshots of group {info.group}"
-        group = BackupGroup(info.group, info.service, info.index, info.term, info.size_bytes)
-        self._groups[info.group] = group
-        yield self._encode_frame(_GROUP_FRAME, msgspec.msgpack.encode(group))
+        yield self.begin_snapshot(BackupGroup(info.group, info.service, info.index, info.term, info.size_bytes))
         for offset in range(0, info.size_bytes, CHUNK_BYTES):
             expected_bytes = min(CHUNK_BYTES, info.size_bytes - offset)
             chunk = file.read_at(offset, expected_bytes)
@@ -161,8 +158,18 @@ class BackupEncoder:
                 raise ValueError(
                     f"{info.path} is truncated: expected {info.size_bytes} bytes, found {offset + len(chunk)}"
                 )
-            self._snapshot_bytes += len(chunk)
-            yield self._encode_frame(_CHUNK_FRAME, chunk)
+            yield self.chunk(chunk)
+
+    def begin_snapshot(self, group: BackupGroup) -> bytes:
+        """Return the frame that announces a snapshot whose file is not local. Calls of `chunk` must follow."""
+        assert group.group not in self._groups, f"two snapshots of group {group.group}"
+        self._groups[group.group] = group
+        return self._encode_frame(_GROUP_FRAME, msgspec.msgpack.encode(group))
+
+    def chunk(self, data: bytes) -> bytes:
+        """Return the frame for the next `CHUNK_BYTES` of the announced snapshot, or for its remainder."""
+        self._snapshot_bytes += len(data)
+        return self._encode_frame(_CHUNK_FRAME, data)
 
     def finish(self) -> bytes:
         """Return the end frame, which holds the totals of the backup."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -20,6 +21,7 @@ from quorate.cli.ops.snapshot import (
     describe_backup,
     describe_resumed_recovery,
     format_next_steps,
+    group_names,
     load_backup,
     run_restore,
 )
@@ -81,6 +83,11 @@ use `quorate member replace`, which loses no data.
     metavar="FILE",
     help="Restore the data from a backup. DIR must be empty.",
 )
+@click.option(
+    "--accept-partial-transactions",
+    is_flag=True,
+    help="Recover a sharded cluster although a recent transaction may be applied on only some of its shards.",
+)
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @revision_bump_options
 def recover(
@@ -89,6 +96,7 @@ def recover(
     node_id: int | None,
     peer: Address | None,
     backup: Path | None,
+    accept_partial_transactions: bool,
     yes: bool,
     revision_bump: int,
 ) -> None:
@@ -105,6 +113,7 @@ def recover(
             "pass the surviving node's data directory with --data DIR, or its configuration with --config FILE"
         )
     options = create_recovery_options(node_id, peer, revision_bump)
+    options = replace(options, accepts_partial_transactions=accept_partial_transactions)
     if backup is not None:
         _recover_from_backup(backup, data, options, yes, template)
     else:
@@ -202,10 +211,10 @@ def _open_disk(directory: Path) -> Iterator[PosixDisk]:
 
 def describe_source(source: RecoverySource, directory: Path) -> str:
     """Summarize a survivor's data, so that the operator can choose which node to recover."""
-    records = source.records()
+    names = group_names(source.members, {group: record.service for group, record in source.records().items()})
     rows = [
         [
-            records[group].service,
+            names[group],
             f"{state.last_index:,}",
             state.protocol.describe_term(state.term),
             state.protocol.describe_term(state.hard_state_term),

@@ -33,6 +33,7 @@ from quorate.storage.disk.fsync import restore_ownership, sync_directory
 if TYPE_CHECKING:
     from quorate.node.disaster_recovery import RecoveryOptions, RecoveryResult, RecoverySource
     from quorate.services.api import RestorableStore
+    from quorate.services.membership.store import ClusterStore
     from quorate.storage.backup import BackupInfo, BackupReceiver
 
 BACKUP_IDLE_TIMEOUT_S = 30.0
@@ -45,7 +46,8 @@ Examples:
   quorate snapshot restore backup-2026-11-21.quorate --data /var/lib/quorate --node 0 --peer 10.0.0.1:3181
 
 A backup is a single checksummed file with a snapshot of every group. It is taken from one node while the cluster is
-running, and contains the state that the node had applied at that time.
+running, and contains the state that the node had applied at that time. In a sharded cluster, the node collects all
+shards, as of one instant.
 """
 
 skip_hash_check_option = click.option(
@@ -204,7 +206,9 @@ def load_backup(file: Path) -> tuple[BackupInfo, RecoverySource]:
 
 def backup_to_dict(info: BackupInfo) -> dict[str, object]:
     """Return the output of `quorate snapshot inspect --json`."""
-    header = info.header
+    from quorate.node.backup.shard_recovery import shards_of
+
+    header, shards = info.header, shards_of(_members_of(info))
     return {
         "cluster": header.cluster,
         "cluster_id": header.cluster_id,
@@ -219,17 +223,38 @@ def backup_to_dict(info: BackupInfo) -> dict[str, object]:
                 "index": group.index,
                 "term": group.term,
                 "size_bytes": group.size_bytes,
+                **({"shard": shards[group.group]} if group.group in shards else {}),
             }
             for group in info.groups
         ],
     }
 
 
+def _members_of(info: BackupInfo) -> ClusterStore:
+    """Return the cluster group's state in the header. It only labels the output, so it is empty if unreadable."""
+    from quorate.runtime.format_version import UnknownFormatError
+    from quorate.services.membership.store import ClusterStore
+
+    try:
+        return ClusterStore.deserialize(info.header.members)
+    except (ValueError, UnknownFormatError):
+        return ClusterStore()
+
+
+def group_names(members: ClusterStore, services: dict[int, str]) -> dict[int, str]:
+    """Return the name to show for each group, given its service: `etcd`, or `objects/3` for a shard."""
+    from quorate.node.backup.shard_recovery import shards_of
+
+    shards = shards_of(members)
+    return {group: f"{name}/{shards[group]}" if group in shards else name for group, name in services.items()}
+
+
 def describe_backup(info: BackupInfo) -> str:
     header = info.header
+    names = group_names(_members_of(info), {group.group: group.service for group in info.groups})
     created = datetime.fromtimestamp(header.created_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
     rows = [
-        [g.service, f"{g.index:,}", str(g.term), format_bytes(g.size_bytes)]
+        [names[g.group], f"{g.index:,}", str(g.term), format_bytes(g.size_bytes)]
         for g in sorted(info.groups, key=lambda g: (g.group == 0, g.group))
     ]
     numeric_columns = frozenset({"index", "term", "size"})

@@ -7,6 +7,7 @@ from collections.abc import Coroutine
 from typing import Any, Protocol
 
 from quorate.net.peer.handshake import Handshake, LocalIdentity
+from quorate.node.backup.coordinator import BackupCoordinator
 from quorate.node.config.config import NodeConfig
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.replication.group import ReplicatedGroup
@@ -28,6 +29,7 @@ class AdministeredNode(Protocol):
     peer_status: PeerTracker
     leader_transfer: LeaderTransfer
     snapshotter: Snapshotter
+    backup_coordinator: BackupCoordinator
 
     @property
     def shard_operations(self) -> ShardOperations:

@@ -3,7 +3,7 @@
     POST /members    {"change": "add" | "promote" | "remove" | "replace", "node": 3, "address": "host:port",
                       "new_node": 4, "dry_run": false, "force": false, "expected": 0}
     POST /transfer   {"service": "zookeeper" | "etcd" | "cluster" | null, "node": 2 | null, "dry_run": false}
-    GET  /backup     stream a backup of all groups (see `storage.backup`)
+    GET  /backup     stream a backup of all groups (see `storage.backup` and `node.backup`)
     POST /snapshot   start a snapshot of every group
     POST /outbound/enable   let a restored cluster send the outbound requests of its objects
     POST /reset-max-stall   reset the longest recorded event loop stall
@@ -33,10 +33,12 @@ from quorate.net.peer.handshake_messages import HandshakeError, NodeInfo
 from quorate.net.peer.probe import probe
 from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.server import Body, Handler, Route
+from quorate.node.backup.coordinator import Cut
 from quorate.node.config.address import parse_address, unreachable_reason
 from quorate.node.config.protocols import fixed_membership_reason
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.snapshotter import SnapshotError
+from quorate.runtime.format_version import SHARDING_FORMAT
 from quorate.services.api import ClusterChangeError, OutboundResumer
 from quorate.services.membership.commands import NO_NODE, Add, Promote, Remove
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
@@ -293,27 +295,47 @@ class AdminOperations:
 
     async def backup(self, body: Body) -> Response | StreamingResponse:
         """Handle `GET /backup`: stream a backup that contains every write acknowledged before the request."""
-        groups = self._node.groups()
-        if not groups:
+        if not self._node.groups():
             return _rejection_response("this node is not a member of a cluster yet", HTTPStatus.SERVICE_UNAVAILABLE)
-        for group in groups:
-            if not await wait_until_caught_up(group):
-                return _rejection_response(
-                    f"this node cannot confirm that it is up to date: no leader of {group.service_name} responded (if "
-                    "the quorum is permanently lost, use `quorate recover`)",
-                    HTTPStatus.SERVICE_UNAVAILABLE,
-                )
-        # The directory is current now. A group that is missing here would be restored as empty.
-        if missing := self._node.members.directory.groups.keys() - {group.group_id for group in groups}:
-            return _rejection_response(
-                f"this node does not run group {min(missing)} yet; try again", HTTPStatus.SERVICE_UNAVAILABLE
-            )
         try:
-            async with asyncio.timeout(SNAPSHOT_TIMEOUT_S):
-                snapshots = [await self._fresh_snapshot(group) for group in groups]
+            if not self._needs_cut():
+                snapshots = await self._snapshot_local_groups(None)
+                if self._node.local_identity().format >= SHARDING_FORMAT:
+                    # If the first reshard has begun meanwhile, slots may have left before their snapshot was taken.
+                    await _catch_up(self._node.groups()[-1])
+                if not self._needs_cut():
+                    return StreamingResponse("application/octet-stream", self._stream_backup(snapshots, None))
+            cut = await self._node.backup_coordinator.take_cut()
+            try:
+                snapshots = await self._snapshot_local_groups(cut)
+            except BaseException:
+                cut.close()
+                raise
         except SnapshotError as error:
             return _rejection_response(str(error), HTTPStatus.SERVICE_UNAVAILABLE)
-        return StreamingResponse("application/octet-stream", self._stream_backup(snapshots))
+        return StreamingResponse("application/octet-stream", self._stream_backup(snapshots, cut), on_close=cut.close)
+
+    def _needs_cut(self) -> bool:
+        """Return whether the cluster has shards, or other groups that do not run on all members."""
+        node = self._node
+        return node.local_identity().format >= SHARDING_FORMAT and bool(node.members.directory.replica_sets())
+
+    async def _snapshot_local_groups(self, cut: Cut | None) -> list[SnapshotInfo]:
+        """Return current snapshots of the groups that are not part of `cut`. Raises `SnapshotError`."""
+        node = self._node
+        groups = node.groups()
+        if cut is not None:
+            wanted = cut.members.directory.groups.keys() - cut.leaders.keys()
+            groups = [group for group in groups if group.group_id in wanted]
+        for group in groups:
+            await _catch_up(group)
+        if cut is None:
+            wanted = {*node.members.directory.groups}  # The directory is current now.
+        # A group that is missing here would be restored as empty.
+        if missing := wanted - {group.group_id for group in groups}:
+            raise SnapshotError(f"this node does not run group {min(missing)} yet; try again")
+        async with asyncio.timeout(SNAPSHOT_TIMEOUT_S):
+            return [await self._fresh_snapshot(group) for group in groups]
 
     async def _fresh_snapshot(self, group: ReplicatedGroup) -> SnapshotInfo:
         """Return a snapshot that includes everything the group has applied so far. Raises `SnapshotError`."""
@@ -330,13 +352,12 @@ class AdminOperations:
             has_started |= snapshotter.start(group)
             await asyncio.sleep(0.02)
 
-    async def _stream_backup(self, snapshots: list[SnapshotInfo]) -> AsyncIterator[bytes]:
+    async def _stream_backup(self, snapshots: list[SnapshotInfo], cut: Cut | None) -> AsyncIterator[bytes]:
         node = self._node
         local = node.local_identity()
         encoder = BackupEncoder(local.format)
-        header = BackupHeader(
-            node.wall_ms(), __version__, local.cluster, local.cluster_id, local.protocol, node.members.serialize()
-        )
+        members = (node.members if cut is None else cut.members).serialize()
+        header = BackupHeader(node.wall_ms(), __version__, local.cluster, local.cluster_id, local.protocol, members)
         yield encoder.begin(header)
         for info in snapshots:
             file = node.snapshotter.open(info)
@@ -345,7 +366,18 @@ class AdminOperations:
                     yield chunk
             finally:
                 file.close()
+        if cut is not None:
+            async for chunk in cut.stream(encoder):
+                yield chunk
         yield encoder.finish()
+
+
+async def _catch_up(group: ReplicatedGroup) -> None:
+    if not await wait_until_caught_up(group):
+        raise SnapshotError(
+            f"this node cannot confirm that it is up to date: no leader of {group.service_name} responded (if the "
+            "quorum is permanently lost, use `quorate recover`)"
+        )
 
 
 async def wait_until_caught_up(group: ReplicatedGroup) -> bool:

@@ -126,6 +126,8 @@ class ReplicatedGroup:
         )
         self._checksum_index = 0
         """The index at which `corruption_checker` must compute a checksum of the store."""
+        self.index_callback: tuple[int, Callable[[], None]] | None = None
+        """An index, and a function to call while the store holds exactly the entries up to it."""
         self._host = host
         self._codec = host.payload_codec
         self.proposals = ProposalQueue(
@@ -551,6 +553,8 @@ class ReplicatedGroup:
             self.check_apply_lag()
         if entry.index == self._checksum_index:
             self.corruption_checker.compute_checksum()
+        if self.index_callback is not None and entry.index == self.index_callback[0]:
+            self.index_callback[1]()
 
     def _holds_partial_entry(self) -> bool:
         return self._current_entry is not None or self._entry_abandoned

@@ -9,6 +9,7 @@ which a node expected its own.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
+from enum import IntEnum
 from functools import reduce
 from operator import or_
 from typing import Annotated, Any, Final, TypeAlias, get_args
@@ -22,6 +23,7 @@ from quorate.node.monitoring.event_log import ClusterEvent
 from quorate.runtime import format_version
 from quorate.runtime.format_version import NEWEST, UNVERSIONED, UnknownFormatError
 from quorate.runtime.framing import FrameError
+from quorate.storage.backup import BackupGroup
 
 MAX_CACHED_PAYLOADS: Final = 16
 """The number of decoded payloads to cache between their arrival and their application. Older ones are decoded again."""
@@ -256,6 +258,41 @@ class BalanceLeader(Message, frozen=True, array_like=True, tag="BalanceLeader", 
     target: int
 
 
+class BackupStep(IntEnum):
+    """The requests of a backup's coordinator to a group's leader (see `node.backup.coordinator`)."""
+
+    RESERVE = 1
+    FREEZE = 2
+    RESUME = 3
+    DESCRIBE = 4
+    READ = 5
+    KEEP_ALIVE = 6
+    RELEASE = 7
+
+
+class BackupRequest(Message, frozen=True, array_like=True, tag="BackupRequest", gc=False):
+    """Asks a group's leader for one step of a consistent cut. It is sent only in format 7 or later."""
+
+    cut_id: int
+    group: int
+    step: BackupStep
+    offset: BoundedInt = 0
+    """For `READ`, the position in the snapshot file."""
+
+
+class BackupResponse(Message, frozen=True, array_like=True, tag="BackupResponse", gc=False):
+    """The response to a `BackupRequest`."""
+
+    request: BackupRequest
+    problem: str = ""
+    should_retry: bool = False
+    """For `RESERVE`, whether the node made no reservation, so that the coordinator must ask elsewhere or later."""
+    snapshot: BackupGroup | None = None
+    """For `DESCRIBE`, the snapshot, once it has been written."""
+    data: bytes = b""
+    """For `READ`, a chunk of the snapshot file. For `RESUME` of the cluster group, its state in the cut."""
+
+
 NodeMessage: TypeAlias = (
     Forward
     | ForwardRejected
@@ -277,6 +314,8 @@ NodeMessage: TypeAlias = (
     | ServiceReport
     | ShardReport
     | BalanceLeader
+    | BackupRequest
+    | BackupResponse
 )
 
 

@@ -160,6 +160,7 @@ class ProposalQueue:
         self._leaderless_since_ms: int | None = None
         """The time since which commands have been pending with no reachable leader."""
         self._pause: _TransferPause | None = None
+        self._is_frozen = False
         self._callbacks: FrontendCallbacks | None = None
 
     def attach(self, callbacks: FrontendCallbacks) -> None:
@@ -220,6 +221,9 @@ class ProposalQueue:
         is_paused = self._pause is not None
         has_leader = leadership.role is Role.LEADER
         if has_leader:
+            if self._is_frozen:
+                self._leaderless_since_ms = None
+                return
             # A leader proposes nothing until its no-op entry is committed. Becoming ready triggers another flush.
             while leadership.ready and (self._forwarded or (self._pending and not is_paused)):
                 in_flight_bytes = uncommitted_bytes()
@@ -421,6 +425,16 @@ class ProposalQueue:
     def reject_forward(self, sender: NodeId, forward: Forward) -> None:
         batch = forward.batch
         self._host.send(self._group_id, sender, ForwardRejected(batch.boot_id, batch.sequence, False))
+        self._host.schedule()
+
+    # --- freezing for a backup ---------------------------------------------------------------
+
+    def freeze(self) -> None:
+        """Propose nothing until `unfreeze`. Unlike `pause`, this also holds back forwarded batches."""
+        self._is_frozen = True
+
+    def unfreeze(self) -> None:
+        self._is_frozen = False
         self._host.schedule()
 
     # --- pausing for a leadership transfer ---------------------------------------------------

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import closing, suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from contextlib import asynccontextmanager, closing, suppress
+from typing import Any
 
 import msgspec
 
@@ -24,7 +25,7 @@ from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header, read_header
 from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.runtime.steps import Steps
-from quorate.services.api import SnapshotLoader, Store
+from quorate.services.api import SnapshotChunks, SnapshotLoader, Store
 from quorate.storage.disk.api import DiskFullError, File
 from quorate.storage.snapshots import CorruptSnapshotError, SnapshotInfo, SnapshotStore
 from quorate.storage.wal.log import WriteAheadLog
@@ -45,8 +46,31 @@ class SnapshotError(Exception):
     """A snapshot could not be taken. The message gives the cause."""
 
 
+class PinnedSnapshot:
+    """A group's state at its applied index, which the store retains until `close` while it applies later entries."""
+
+    def __init__(self, group: ReplicatedGroup) -> None:
+        self.index = group.applied_index
+        self.term = group.applied_term
+        self.log_bytes = group.bytes_since_snapshot
+        configuration = group.replica.configuration_at(self.index)
+        encoded_configuration = configuration.encode() if configuration.voters else b""
+        self.header = SnapshotHeader(group.time_ms, encoded_configuration, group.store.cluster_format)
+        chunks = group.store.snapshot()
+        self.chunks: Iterable[bytes] = chunks
+        self._open_chunks: SnapshotChunks | None = chunks
+
+    def close(self) -> None:
+        if self._open_chunks is not None:
+            self._open_chunks.close()
+            self._open_chunks = None
+
+
 class Snapshotter:
-    """Takes, loads and sends the snapshots of a node's groups. It takes only one snapshot at a time."""
+    """Takes, loads and sends the snapshots of a node's groups.
+
+    It takes only one snapshot at a time, and writes at most one more for a backup.
+    """
 
     def __init__(
         self,
@@ -75,6 +99,9 @@ class Snapshotter:
         self._snapshot_task: asyncio.Task[None] | None = None
         self._snapshot_group = 0
         """The ID of the group that `_snapshot_task` reads."""
+        self._reserved: dict[int, asyncio.Task[Any]] = {}
+        """The task that has reserved each group for a backup."""
+        self._pinned_write_lock = asyncio.Lock()
         self._install_targets: dict[int, int] = {}
         """The index of the newest snapshot to install, for each group with an installation in progress."""
         self._install_tasks: dict[int, asyncio.Task[None]] = {}
@@ -119,6 +146,8 @@ class Snapshotter:
         tasks = [self._install_tasks[group_id]] if group_id in self._install_tasks else []
         if self._snapshot_task is not None and self._snapshot_group == group_id:
             tasks.append(self._snapshot_task)
+        if group_id in self._reserved:
+            tasks.append(self._reserved[group_id])
         for task in tasks:
             task.cancel()
         return tasks
@@ -160,7 +189,7 @@ class Snapshotter:
 
     def start(self, group: ReplicatedGroup) -> bool:
         """Start a snapshot of the group. Return False if one is already in progress or it would contain nothing new."""
-        if self._snapshot_task is not None or not self._is_snapshot_useful(group):
+        if self._snapshot_task is not None or group.group_id in self._reserved or not self._is_snapshot_useful(group):
             return False
         self.last_error, self._snapshot_group = None, group.group_id
         self._snapshot_task = asyncio.get_running_loop().create_task(self._take_snapshot(group), name="snapshot")
@@ -214,6 +243,8 @@ class Snapshotter:
         if self._install_tasks:
             await asyncio.wait(self._install_tasks.values())
         await self._cancel_snapshot()
+        for group_id in [*self._reserved]:
+            await self._cancel_reservation(group_id)
 
     async def _cancel_snapshot(self) -> None:
         if self._snapshot_task is not None:
@@ -242,29 +273,26 @@ class Snapshotter:
             self._host.schedule()
         if group.is_installing():
             return
-        index = group.applied_index
-        term = group.applied_term
+        with closing(PinnedSnapshot(group)) as pinned:
+            await self._write(group, pinned)
+
+    async def _write(self, group: ReplicatedGroup, pinned: PinnedSnapshot) -> SnapshotInfo:
+        index = pinned.index
         start_ms = self._host.now_ms()
-        writer = self._snapshots.create(group.group_id, index, term, group.service_name)
-        group.bytes_since_snapshot = 0
+        writer = self._snapshots.create(group.group_id, index, pinned.term, group.service_name)
+        group.bytes_since_snapshot -= pinned.log_bytes
         try:
-            with closing(group.store.snapshot()) as chunks:
-                configuration = group.replica.configuration_at(index)
-                encoded_configuration = configuration.encode() if configuration.voters else b""
-                await writer.write(
-                    msgspec.msgpack.encode(
-                        SnapshotHeader(group.time_ms, encoded_configuration, group.store.cluster_format)
-                    )
-                )
-                clock = self._host.clock
+            await writer.write(msgspec.msgpack.encode(pinned.header))
+            clock = self._host.clock
+            chunk_start_s = clock()
+            for chunk in pinned.chunks:
+                await writer.write(chunk)
+                elapsed_s = clock() - chunk_start_s
+                if elapsed_s > SLOW_CHUNK_S:
+                    await asyncio.sleep(elapsed_s)
+                await self._scheduler.turn(Priority.BACKGROUND)
                 chunk_start_s = clock()
-                for chunk in chunks:
-                    await writer.write(chunk)
-                    elapsed_s = clock() - chunk_start_s
-                    if elapsed_s > SLOW_CHUNK_S:
-                        await asyncio.sleep(elapsed_s)
-                    await self._scheduler.turn(Priority.BACKGROUND)
-                    chunk_start_s = clock()
+            pinned.close()
             info = await writer.finish()
         except BaseException:
             writer.abort()
@@ -281,6 +309,7 @@ class Snapshotter:
             info.size_bytes,
             (self._host.now_ms() - start_ms) / 1000,
         )
+        return info
 
     def _clear_corruption(self, info: SnapshotInfo) -> None:
         """Clear the group's corruption marker if the new snapshot supersedes the corrupt one."""
@@ -295,6 +324,61 @@ class Snapshotter:
             # An old file only wastes space, and the cleanup after the next snapshot tries again.
             _log.warning("cannot remove older snapshots of group %d: %s", group_id, error)
         self._wal.release_segments()
+
+    # --- snapshots for a backup --------------------------------------------------------------
+
+    @asynccontextmanager
+    async def reserve(self, group: ReplicatedGroup) -> AsyncIterator[None]:
+        """Give the current task the exclusive right to pin the group's store, which allows only one open snapshot.
+
+        A snapshot of the group that is in progress is abandoned, because the backup's will supersede it. The task is
+        cancelled if the store is replaced, the replica is removed or the node stops.
+
+        Raises:
+            SnapshotError: The group is already reserved, or cannot take a snapshot.
+        """
+        group_id, task = group.group_id, asyncio.current_task()
+        assert task is not None
+        if group_id in self._reserved:
+            raise SnapshotError("another backup is in progress")
+        if self._stopped or group.is_installing() or not self._is_running(group):
+            raise SnapshotError("the replica is stopping or loading a snapshot")
+        self._reserved[group_id] = task
+        try:
+            if self._snapshot_group == group_id:
+                await self._cancel_snapshot()
+            yield
+        finally:
+            del self._reserved[group_id]
+
+    async def _cancel_reservation(self, group_id: int) -> None:
+        if (task := self._reserved.get(group_id)) is not None:
+            task.cancel()
+            await asyncio.wait([task])
+
+    async def pin_end_of_log(self, group: ReplicatedGroup) -> PinnedSnapshot:
+        """Pin a reserved group when it has applied the index at which its log ends now. The caller must close it."""
+        index = group.replica.status().last_index
+        if group.applied_index == index:
+            return PinnedSnapshot(group)
+        pinned: asyncio.Future[PinnedSnapshot] = asyncio.get_running_loop().create_future()
+        group.index_callback = index, lambda: pinned.set_result(PinnedSnapshot(group))
+        try:
+            return await asyncio.shield(pinned)
+        except asyncio.CancelledError:
+            if pinned.done():
+                pinned.result().close()
+            raise
+        finally:
+            group.index_callback = None
+
+    async def write_pinned(self, group: ReplicatedGroup, pinned: PinnedSnapshot) -> SnapshotInfo:
+        """Make `pinned` the newest snapshot of a reserved group, unless it already is. Raises `OSError`."""
+        info = self.newest(group.group_id)
+        if info is not None and info.index == pinned.index:
+            return info
+        async with self._pinned_write_lock:
+            return await self._write(group, pinned)
 
     # --- loading -----------------------------------------------------------------------------
 
@@ -336,6 +420,7 @@ class Snapshotter:
     async def _install(self, group: ReplicatedGroup) -> None:
         # Cancel any local snapshot in progress, because the state that it reads may be about to be replaced.
         await self._cancel_snapshot()
+        await self._cancel_reservation(group.group_id)
         while True:
             info = self._find(group.group_id, self._install_targets[group.group_id])
             with decoding(info.path):

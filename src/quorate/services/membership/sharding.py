@@ -286,6 +286,11 @@ class ShardingCommands:
             balanced=tuple(node for node in state.balanced if node in members),
         )
 
+    def on_recovered(self) -> None:
+        """Forget what was decided about the former nodes, so that all shards spread over the nodes that join."""
+        labels = {node: labels for node, labels in self._cluster.sharding.labels.items() if node in self._cluster.members}
+        self._update(labels=labels, draining=(), balanced=(), pinned=())
+
     def on_service_dropped(self) -> None:
         """Forget everything but the labels, because the groups of all shards have been dropped."""
         state = self._cluster.sharding

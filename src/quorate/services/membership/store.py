@@ -707,7 +707,7 @@ class ClusterStore:
         groups = [group for group in command.groups if not directory.version or group in directory.groups]
         self._reset_members(command.cluster_id, [survivor], groups, version)
         self.removed |= removed
-        self._shards.on_members_left()
+        self._shards.on_recovered()
         if directory.version:
             # The survivor has a new incarnation, so its replica IDs can start again.
             alone = ReplicaSet((survivor.node,), {survivor.node: 0})

@@ -1,0 +1,81 @@
+"""Checks that the shards in a surviving data directory fit together, and gives them a common revision.
+
+A backup is a consistent cut. A survivor's logs are not: as a follower, the node may have received more of one shard's
+log than of another's. Such a difference can leave a slot with no owner or with two, which is detected and refused. It
+can also leave a transaction applied on one shard only. That cannot be detected, because the primary forgets its
+decision once all participants have resolved, so the operator has to accept the risk explicitly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Protocol, runtime_checkable
+
+from quorate.node.sharding.topology import shards_by_group
+from quorate.services.api import RestorableStore
+from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap
+from quorate.services.membership.store import ClusterStore
+
+
+class _Ownership(Protocol):
+    """The slots that a shard's own log says it owns."""
+
+    version: int
+
+    def ranges(self) -> Sequence[tuple[int, int, int]]: ...
+
+
+@runtime_checkable
+class _ShardStore(Protocol):
+    """The parts of a sharded service's store that recovery compares between shards."""
+
+    revision: int
+
+    @property
+    def ownership(self) -> _Ownership: ...
+
+
+def shards_of(members: ClusterStore) -> dict[int, ShardId]:
+    """Return the shard ID of each group that has not been dropped. The result is empty before the first reshard."""
+    return {group: shard for group, shard in shards_by_group(members).items() if group in members.directory.groups}
+
+
+def describe_missing_shards(members: ClusterStore, groups: Collection[int]) -> str | None:
+    """Name the shards that are not among `groups`, and the nodes that hold them. Return None if there are none."""
+    replica_sets = members.directory.replica_sets()
+    missing = [
+        f"shard {shard} (on nodes {', '.join(map(str, replica_sets[group].nodes))})"
+        for group, shard in shards_of(members).items()
+        if group not in groups
+    ]
+    return ", ".join(missing) or None
+
+
+def find_slot_problem(members: ClusterStore, stores: Mapping[int, RestorableStore]) -> str | None:
+    """Return why logs that end at different moments may lose or duplicate slots, or None if they cannot."""
+    shard_map, shards = members.shard_map or ShardMap({}), shards_of(members)
+    if shard_map.target:
+        return "a reshard was in progress, so a slot move may be half applied on this node"
+    for group, store in stores.items():
+        if isinstance(store, _ShardStore):
+            shard = shards.get(group, FIRST_SHARD)
+            expected = [(slots.start, slots.end) for slots in shard_map.ranges if slots.shard == shard]
+            owned = [(start, end) for start, end, _ in store.ownership.ranges()]
+            if owned != expected or store.ownership.version > shard_map.version:
+                return (
+                    f"the slots of shard {shard} differ from the slot map: this node missed part of a reshard"
+                )
+    return None
+
+
+def revision_bumps(stores: Mapping[int, RestorableStore], revision_bump: int) -> dict[int, int]:
+    """Return the amount by which to advance each group's revision.
+
+    All shards advance past the highest revision of any, because a lost slot move may have taken an object there.
+    """
+    bumps = dict.fromkeys(stores, revision_bump)
+    revisions = {group: store.revision for group, store in stores.items() if isinstance(store, _ShardStore)}
+    if revision_bump:
+        for group, revision in revisions.items():
+            bumps[group] += max(revisions.values()) - revision
+    return bumps

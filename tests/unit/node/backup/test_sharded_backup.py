@@ -1,0 +1,255 @@
+"""Tests backups, restores and disaster recovery of a simulated sharded cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from quorate.cli.ops.snapshot import describe_backup
+from quorate.net.http1.messages import StreamingResponse
+from quorate.node.disaster_recovery import (
+    RecoveryError,
+    RecoveryOptions,
+    inspect_backup,
+    inspect_data_dir,
+    recover,
+    restore_backup,
+)
+from quorate.node.replication.messages import BackupRequest, BackupStep
+from quorate.objects.protocol.messages import ObjectName
+from quorate.objects.protocol.slots import key_slot
+from quorate.services.common.shard_map import ShardMap
+from quorate.services.membership.commands import Add
+from quorate.services.objects.store.commands import object_key
+from quorate.services.objects.store.ownership import SlotState
+from quorate.services.objects.store.store import Store
+from quorate.storage.backup import inspect
+from tests.support.objects_cluster import Cluster
+
+OPTIONS = RecoveryOptions("e" * 32, "f" * 32, node=0)
+SHARDS = range(3)
+
+
+class ShardedCluster(Cluster):
+    """Three shards with three replicas each, and a client that increments one cell in each shard in turn.
+
+    Each increment starts after the previous one has finished, so the counts show whether a cut existed at one instant.
+    """
+
+    def __init__(self, node_count: int = 5, seed: int = 0) -> None:
+        super().__init__(seed, node_count=node_count)
+        self.sleep(1.5)
+        self.run(0, self.nodes.nodes[0].shard_operations.reshard(len(SHARDS), 3))
+        self.wait_until(lambda: [len(self.holders(shard)) for shard in SHARDS] == [3, 3, 3])
+        self.sleep(1)
+        # There are no rows to move, so the slots are reassigned directly.
+        while (move := self.shard_map().next_move()) is not None:
+            for shard, state in ((move.source, SlotState.NOT_OWNED), (move.target, SlotState.OWNED)):
+                for node in self.holders(shard):
+                    self.shard(node, shard).store.ownership.set_state(move.start, move.end, state)
+            node = self.holders(0)[0]
+            self.run(node, self.shard(node).context.host.finish_slot_move(move))
+            self.sleep(0.1)
+        for running in self.nodes.nodes.values():
+            self.run(running.config.node, _call(running.start_snapshots))
+        self.sleep(1)
+        keys = {self.shard_map().owner(key_slot(key)): key for key in map(str, range(20))}
+        self.cells = [ObjectName("cell", keys[shard]) for shard in SHARDS]
+        self.increments = 0
+
+    def sleep(self, duration_s: float) -> None:
+        self.simulation.run_until(self.simulation.now_s + duration_s)
+
+    def wait_until(self, condition: Callable[[], bool]) -> None:
+        deadline_s = self.simulation.now_s + 60
+        while not condition():
+            assert self.simulation.now_s < deadline_s
+            self.sleep(0.02)
+
+    def shard_map(self) -> ShardMap:
+        return self.frontend(0).locator.map
+
+    def holders(self, shard: int) -> list[int]:
+        routers = [node for node, running in self.nodes.nodes.items() if running.routers()]
+        return [node for node in routers if shard in self.frontend(node).shards]
+
+    def start_client(self) -> None:
+        async def increment() -> None:
+            while True:
+                result = await self.frontend(0).call(self.cells[self.increments % len(SHARDS)], "add", b'{"n": 1}')
+                assert json.loads(result.value) == self.increments // len(SHARDS) + 1
+                self.increments += 1
+                await asyncio.sleep(0.01)
+
+        self.client = self.simulation.start(self.nodes.machine(0), increment())
+        self.wait_until(lambda: self.increments > len(SHARDS))
+
+    def intercept_resume(self, shard: int, action: Callable[[Callable[[], object]], object]) -> None:
+        """Pass node 0's sending of each `RESUME` for a shard to `action`."""
+        coordinator, group = self.nodes.nodes[0].backup_coordinator, self.shard_map().groups[shard]
+        send = coordinator.send
+
+        def intercept(node: int, request: BackupRequest) -> bool:
+            if (request.group, request.step) != (group, BackupStep.RESUME):
+                return send(node, request)
+            action(lambda: send(node, request))
+            return True
+
+        coordinator.send = intercept
+
+    def delay_resume(self, shard: int, delay_s: float) -> None:
+        self.intercept_resume(shard, lambda send: asyncio.get_running_loop().call_later(delay_s, send))
+
+    def save(self, path: Path, node: int = 0) -> str | None:
+        """Save a backup, and return the problem if that fails."""
+
+        async def download() -> bytes | str:
+            response = await self.nodes.nodes[node].operations.backup(None)
+            if not isinstance(response, StreamingResponse):
+                return str(json.loads(response.body)["problem"])
+            try:
+                return b"".join([chunk async for chunk in response.chunks])
+            finally:
+                response.on_close()
+
+        result = self.run(node, download())
+        if isinstance(result, str):
+            return result
+        path.write_bytes(result)
+        return None
+
+    def counts_in(self, path: Path) -> list[int]:
+        stores, counts = inspect_backup(path).stores, []
+        for shard, cell in enumerate(self.cells):
+            store = stores[self.shard_map().groups[shard]].store
+            assert isinstance(store, Store)
+            row = store.objects.get(object_key(cell))
+            assert row is not None
+            counts.append(msgspec.msgpack.decode(row[1])[1]["n"])
+        return counts
+
+    def kill_all(self) -> None:
+        for node in [*self.nodes.nodes]:
+            self.nodes.kill(node)
+
+    def start_alone(self) -> list[int]:
+        """Start node 0 as a recovered cluster, and return the counts that it serves."""
+        self.nodes.start(0)
+        self.wait_until(lambda: 0 not in self.nodes.starting and all(map(self.holders, SHARDS)))
+        self.sleep(2)
+        return [json.loads(self.add(0, cell, 0).value) for cell in self.cells]
+
+
+async def _call(function: Callable[[], object]) -> None:
+    function()
+
+
+def is_consistent(counts: list[int]) -> bool:
+    return counts[0] >= counts[1] >= counts[2] >= counts[0] - 1
+
+
+def test_cut_is_consistent_although_one_leader_pins_late(tmp_path: Path) -> None:
+    cluster = ShardedCluster()
+    cluster.start_client()
+    cluster.delay_resume(2, 0.3)
+    acknowledged = cluster.increments
+    assert cluster.save(tmp_path / "backup") is None
+    counts = cluster.counts_in(tmp_path / "backup")
+    assert sum(counts) >= acknowledged and is_consistent(counts), counts
+
+
+@pytest.mark.thorough
+def test_expired_freeze_fails_the_backup_and_writes_resume(tmp_path: Path) -> None:
+    cluster = ShardedCluster()
+    cluster.start_client()
+    cluster.delay_resume(1, 0.8)
+    problem = cluster.save(tmp_path / "backup")
+    assert problem is not None and "shard 1 on node" in problem and "freeze of its writes expired" in problem
+    increments = cluster.increments
+    cluster.wait_until(lambda: cluster.increments > increments + len(SHARDS))
+
+
+@pytest.mark.thorough
+def test_cut_is_retried_after_a_leader_dies_and_fails_without_a_quorum(tmp_path: Path) -> None:
+    cluster = ShardedCluster()
+    cluster.start_client()
+    leaders = {shard: cluster.nodes.leader(cluster.shard_map().groups[shard]) for shard in SHARDS}
+    shard, victim = next((shard, node) for shard, node in leaders.items() if node)
+
+    def kill_leader(send: Callable[[], object]) -> None:
+        if cluster.nodes.is_up(victim):
+            cluster.simulation.after(0.0, lambda: cluster.nodes.kill(victim))
+        else:
+            send()
+
+    cluster.intercept_resume(shard, kill_leader)
+    assert cluster.save(tmp_path / "backup") is None
+    assert not cluster.nodes.is_up(victim) and is_consistent(cluster.counts_in(tmp_path / "backup"))
+    cluster.client.cancel()
+    cluster.nodes.kill(max(cluster.holders(shard)))
+    problem = cluster.save(tmp_path / "second")
+    assert problem is not None and "shard " in problem, problem
+
+
+def test_restored_shards_serve_on_one_node_and_spread_as_members_join(tmp_path: Path) -> None:
+    cluster, path = ShardedCluster(), tmp_path / "backup"
+    for count, cell in enumerate(cluster.cells, 1):
+        cluster.add(0, cell, count)
+    for _ in range(4):  # The snapshot then has several chunks.
+        cluster.run(0, cluster.frontend(0).call(cluster.cells[1], "grow", b'{"bytes": 300000}'))
+    cluster.sleep(5)  # The shards fall asleep.
+    for node in (*{*cluster.nodes.nodes} - {*cluster.holders(1)}, 0):
+        assert cluster.save(path, node) is None
+    assert all(f"objects/{shard} " in describe_backup(inspect(path)) for shard in SHARDS)
+    shard_map = cluster.shard_map()
+    cluster.kill_all()
+    for node in range(5):
+        cluster.nodes.wipe(node)
+    asyncio.run(restore_backup(cluster.nodes.disks[0], path, inspect_backup(path), OPTIONS))
+    assert cluster.start_alone() == [1, 2, 3]
+    assert cluster.shard_map() == shard_map
+    assert max(revisions := [cluster.shard(0, shard).store.revision for shard in SHARDS]) - min(revisions) <= 1
+
+    cluster.nodes.initial_members = range(1)
+    members = cluster.nodes.nodes[0].members
+    for node in (1, 2, 3):
+        cluster.nodes.start(node)
+        change = Add(0, node, cluster.nodes.peer_address(node), auto_promote=True)
+        assert cluster.run(0, cluster.nodes.nodes[0].operations.change_membership(change)).rejection is None
+        cluster.wait_until(lambda: node in members.voters and not members.pending_groups())  # noqa: B023
+    cluster.wait_until(
+        lambda: all(len(s.nodes) == 3 and not s.is_changing for s in members.directory.replica_sets().values())
+    )
+    assert [json.loads(cluster.add(3, cell, 0).value) for cell in cluster.cells] == [1, 2, 3]
+
+
+def test_recovery_refuses_a_node_that_lacks_a_shard() -> None:
+    cluster = ShardedCluster()
+    outsider = next(node for node in range(5) if node not in cluster.holders(1))
+    cluster.kill_all()
+    with pytest.raises(RecoveryError, match=r"no data of .*shard 1 \(on nodes \d, \d, \d\)"):
+        inspect_data_dir(cluster.nodes.disks[outsider])
+
+
+def test_recovery_of_all_shards_needs_consent_and_is_refused_during_a_reshard() -> None:
+    cluster = ShardedCluster(3)
+    for count, cell in enumerate(cluster.cells, 1):
+        cluster.add(0, cell, count)
+    cluster.sleep(0.2)
+    cluster.nodes.kill(0)
+    cluster.sleep(3)
+    cluster.run(1, cluster.nodes.nodes[1].shard_operations.reshard(2, 3))
+    cluster.kill_all()
+    with pytest.raises(RecoveryError, match="a reshard was in progress"):
+        inspect_data_dir(cluster.nodes.disks[1])
+    disk = cluster.nodes.disks[0]
+    with pytest.raises(RecoveryError, match="--accept-partial-transactions"):
+        asyncio.run(recover(disk, inspect_data_dir(disk), OPTIONS, "test"))
+    asyncio.run(recover(disk, inspect_data_dir(disk), replace(OPTIONS, accepts_partial_transactions=True), "test"))
+    assert cluster.start_alone() == [1, 2, 3]
