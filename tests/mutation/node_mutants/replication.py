@@ -124,8 +124,8 @@ MUTANTS: Final = (
         (
             Change(
                 _SNAPSHOTTER,
-                "                    chunk_start_s = clock()\n",
-                """                    chunk_start_s = clock()
+                "            pinned.close()\n",
+                """            pinned.close()
             self._snapshots.remove_older(group.group_id, index)
 """,
             ),

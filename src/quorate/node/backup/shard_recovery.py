@@ -62,9 +62,7 @@ def find_slot_problem(members: ClusterStore, stores: Mapping[int, RestorableStor
             expected = [(slots.start, slots.end) for slots in shard_map.ranges if slots.shard == shard]
             owned = [(start, end) for start, end, _ in store.ownership.ranges()]
             if owned != expected or store.ownership.version > shard_map.version:
-                return (
-                    f"the slots of shard {shard} differ from the slot map: this node missed part of a reshard"
-                )
+                return f"the slots of shard {shard} differ from the slot map: this node missed part of a reshard"
     return None
 
 

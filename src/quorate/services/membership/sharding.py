@@ -288,7 +288,9 @@ class ShardingCommands:
 
     def on_recovered(self) -> None:
         """Forget what was decided about the former nodes, so that all shards spread over the nodes that join."""
-        labels = {node: labels for node, labels in self._cluster.sharding.labels.items() if node in self._cluster.members}
+        labels = {
+            node: labels for node, labels in self._cluster.sharding.labels.items() if node in self._cluster.members
+        }
         self._update(labels=labels, draining=(), balanced=(), pinned=())
 
     def on_service_dropped(self) -> None:

@@ -7,6 +7,7 @@ import json
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 
 import msgspec
 import pytest
@@ -197,6 +198,7 @@ def test_cut_is_retried_after_a_leader_dies_and_fails_without_a_quorum(tmp_path:
     assert problem is not None and "shard " in problem, problem
 
 
+@pytest.mark.thorough
 def test_restored_shards_serve_on_one_node_and_spread_as_members_join(tmp_path: Path) -> None:
     cluster, path = ShardedCluster(), tmp_path / "backup"
     for count, cell in enumerate(cluster.cells, 1):
@@ -227,6 +229,47 @@ def test_restored_shards_serve_on_one_node_and_spread_as_members_join(tmp_path: 
         lambda: all(len(s.nodes) == 3 and not s.is_changing for s in members.directory.replica_sets().values())
     )
     assert [json.loads(cluster.add(3, cell, 0).value) for cell in cluster.cells] == [1, 2, 3]
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(1, 6))])
+def test_backup_during_transfers_a_crash_and_a_reshard_restores_the_same_total(seed: int, tmp_path: Path) -> None:
+    cluster, path = ShardedCluster(seed=seed), tmp_path / "backup"
+    for cell in cluster.cells:
+        cluster.add(0, cell, 1_000)
+
+    async def transfer(random: Random) -> None:
+        while True:
+            source, target = random.sample(cluster.cells, 2)
+            arguments = {"source": source.key, "to": target.key, "n": random.randrange(1, 10)}
+            await cluster.frontend(0).run("move", json.dumps(arguments).encode())
+
+    def has_prepared_transaction() -> bool:
+        stores = [loaded.store for loaded in inspect_backup(path).stores.values()]
+        return any(isinstance(store, Store) and store.prepared for store in stores)
+
+    for number in range(2):
+        cluster.simulation.start(cluster.nodes.machine(0), transfer(Random(2 * seed + number)))
+    cluster.delay_resume(seed % len(SHARDS), 0.1)
+    if seed % 2:
+        cluster.nodes.kill(next(filter(None, map(cluster.nodes.leader, cluster.shard_map().groups.values()))))
+    else:
+        cluster.simulation.start(cluster.nodes.machine(0), cluster.nodes.nodes[0].shard_operations.reshard(4, 3))
+    for _ in range(50):
+        assert cluster.save(path) is None
+        if has_prepared_transaction():
+            break
+        cluster.sleep(0.03)
+    assert has_prepared_transaction()
+    shard_map = inspect_backup(path).members.shard_map
+    cluster.kill_all()
+    cluster.nodes.wipe(0)
+    asyncio.run(restore_backup(cluster.nodes.disks[0], path, inspect_backup(path), OPTIONS))
+    assert sum(cluster.start_alone()) == 3_000
+    restored_map = cluster.shard_map()
+    assert shard_map is not None and (restored_map.target or restored_map.ranges) == (
+        shard_map.target or shard_map.ranges
+    )
+    cluster.wait_until(lambda: not any(shard.store.prepared for shard in cluster.frontend(0).shards.values()))
 
 
 def test_recovery_refuses_a_node_that_lacks_a_shard() -> None:
