@@ -225,6 +225,9 @@ class GroupManager:
             # Disaster recovery leaves logs without records, and so does a crash just after the directory was seeded.
             # These entries may be uncommitted, but a group that has a log was certainly created.
             self._shards = shards_by_group(latest) | self._shards
+            if unsaved and not self._version:
+                # After `quorate recover`, the log may list shards that the cluster group's snapshot does not.
+                self._topology = topology_of(latest)
             known = [latest.directory.groups[group] for group in unsaved if group in latest.directory.groups]
             records = [*self._saved.values(), *(record for record in known if record.replica_id(self._node_id) == 0)]
             return sorted(records, key=lambda record: record.group)
