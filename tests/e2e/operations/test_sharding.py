@@ -176,6 +176,30 @@ def test_total_never_changes_through_crashes_membership_changes_and_resharding(
         assert len(balances) > 100 and sum(balances.values()) == 0
 
 
+def test_backup_from_a_node_without_all_shards_restores_the_same_total(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    cluster, backup = start_cluster(make_cluster, 4), tmp_path / "backup"
+    change(cluster, "shard", "reshard", "--shards", "4")
+    transfers = Transfers(cluster)
+
+    def save_while_resharding() -> None:
+        change(cluster, "shard", "reshard", "--shards", "6", "--no-wait")
+        change(cluster, "snapshot", "save", str(backup))
+
+    with running(transfers.run):
+        transfers.during("steady", lambda: None)
+        transfers.during("backup", save_while_resharding)
+    transfers.check(cluster)
+    cluster.close()
+    groups = json.loads(succeed(run_quorate("snapshot", "inspect", str(backup), "--json")))["groups"]
+    assert [group["shard"] for group in groups if "shard" in group] == [*range(6)]
+    restored = restore(make_cluster, cluster.name, backup)
+    change(restored, "shard", "reshard", "--shards", "6")
+    balances = read_balances(restored)
+    assert len(balances) > 100 and sum(balances.values()) == 0
+
+
 def test_other_shards_keep_serving_when_one_loses_its_quorum(make_cluster: MakeCluster) -> None:
     cluster = start_cluster(make_cluster, 6)
     change(cluster, "shard", "reshard", "--shards", "2")

@@ -76,7 +76,7 @@ class BackupCoordinator:
             SnapshotError: Every attempt failed. The message names the group that failed the last one.
         """
         for attempt in range(1, MAX_ATTEMPTS + 1):
-            cut = Cut(self, self._random.getrandbits(63))
+            cut = Cut(self, self._random.randrange(0, 1 << 63))
             try:
                 await cut.take()
             except SnapshotError as error:

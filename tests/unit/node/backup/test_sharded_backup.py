@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -28,8 +29,8 @@ from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.shard_map import ShardMap
 from quorate.services.membership.commands import Add
 from quorate.services.objects.store.commands import object_key
-from quorate.services.objects.store.ownership import SlotState
 from quorate.services.objects.store.store import Store
+from quorate.simulation.runtime.gc_control import isolated_run
 from quorate.storage.backup import inspect
 from tests.support.objects_cluster import Cluster
 
@@ -47,18 +48,8 @@ class ShardedCluster(Cluster):
         super().__init__(seed, node_count=node_count)
         self.sleep(1.5)
         self.run(0, self.nodes.nodes[0].shard_operations.reshard(len(SHARDS), 3))
+        self.wait_until(lambda: self.shard_map().version > 0 and not self.shard_map().target)
         self.wait_until(lambda: [len(self.holders(shard)) for shard in SHARDS] == [3, 3, 3])
-        self.sleep(1)
-        # There are no rows to move, so the slots are reassigned directly.
-        while (move := self.shard_map().next_move()) is not None:
-            for shard, state in ((move.source, SlotState.NOT_OWNED), (move.target, SlotState.OWNED)):
-                for node in self.holders(shard):
-                    self.shard(node, shard).store.ownership.set_state(move.start, move.end, state)
-            node = self.holders(0)[0]
-            self.run(node, self.shard(node).context.host.finish_slot_move(move))
-            self.sleep(0.1)
-        for running in self.nodes.nodes.values():
-            self.run(running.config.node, _call(running.start_snapshots))
         self.sleep(1)
         keys = {self.shard_map().owner(key_slot(key)): key for key in map(str, range(20))}
         self.cells = [ObjectName("cell", keys[shard]) for shard in SHARDS]
@@ -147,8 +138,11 @@ class ShardedCluster(Cluster):
         return [json.loads(self.add(0, cell, 0).value) for cell in self.cells]
 
 
-async def _call(function: Callable[[], object]) -> None:
-    function()
+@pytest.fixture(autouse=True)
+def collect_dead_machines() -> Iterator[None]:
+    with isolated_run():
+        yield
+        gc.collect()
 
 
 def is_consistent(counts: list[int]) -> bool:
@@ -183,9 +177,12 @@ def test_cut_is_retried_after_a_leader_dies_and_fails_without_a_quorum(tmp_path:
     leaders = {shard: cluster.nodes.leader(cluster.shard_map().groups[shard]) for shard in SHARDS}
     shard, victim = next((shard, node) for shard, node in leaders.items() if node)
 
+    def kill() -> None:
+        cluster.nodes.kill(victim)
+
     def kill_leader(send: Callable[[], object]) -> None:
         if cluster.nodes.is_up(victim):
-            cluster.simulation.after(0.0, lambda: cluster.nodes.kill(victim))
+            cluster.simulation.after(0.0, kill)
         else:
             send()
 
@@ -231,8 +228,8 @@ def test_restored_shards_serve_on_one_node_and_spread_as_members_join(tmp_path: 
     assert [json.loads(cluster.add(3, cell, 0).value) for cell in cluster.cells] == [1, 2, 3]
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(1, 6))])
-def test_backup_during_transfers_a_crash_and_a_reshard_restores_the_same_total(seed: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(2, 8))])
+def test_backup_during_transfers_and_a_crash_or_a_reshard_restores_the_same_total(seed: int, tmp_path: Path) -> None:
     cluster, path = ShardedCluster(seed=seed), tmp_path / "backup"
     for cell in cluster.cells:
         cluster.add(0, cell, 1_000)
@@ -249,26 +246,29 @@ def test_backup_during_transfers_a_crash_and_a_reshard_restores_the_same_total(s
 
     for number in range(2):
         cluster.simulation.start(cluster.nodes.machine(0), transfer(Random(2 * seed + number)))
-    cluster.delay_resume(seed % len(SHARDS), 0.1)
-    if seed % 2:
+    cluster.delay_resume(seed % len(SHARDS), 0.05)
+    cluster.sleep(0.05)
+    is_resharding = seed % 2 == 0
+    if not is_resharding:
         cluster.nodes.kill(next(filter(None, map(cluster.nodes.leader, cluster.shard_map().groups.values()))))
-    else:
-        cluster.simulation.start(cluster.nodes.machine(0), cluster.nodes.nodes[0].shard_operations.reshard(4, 3))
-    for _ in range(50):
+    for attempt in range(50):
+        if is_resharding and not cluster.shard_map().target:
+            cluster.run(0, cluster.nodes.nodes[0].shard_operations.reshard(8 + attempt, 3))
+        cluster.sleep(0.01 * seed)
         assert cluster.save(path) is None
-        if has_prepared_transaction():
+        shard_map = inspect_backup(path).members.shard_map
+        assert shard_map is not None
+        if shard_map.target if is_resharding else has_prepared_transaction():
             break
-        cluster.sleep(0.03)
-    assert has_prepared_transaction()
-    shard_map = inspect_backup(path).members.shard_map
+    else:
+        pytest.fail("no backup caught a reshard or a transaction in progress")
     cluster.kill_all()
     cluster.nodes.wipe(0)
     asyncio.run(restore_backup(cluster.nodes.disks[0], path, inspect_backup(path), OPTIONS))
     assert sum(cluster.start_alone()) == 3_000
-    restored_map = cluster.shard_map()
-    assert shard_map is not None and (restored_map.target or restored_map.ranges) == (
-        shard_map.target or shard_map.ranges
-    )
+    final_ranges = shard_map.target or shard_map.ranges
+    cluster.wait_until(lambda: cluster.shard_map().ranges == final_ranges)
+    assert sum(json.loads(cluster.add(0, cell, 0).value) for cell in cluster.cells) == 3_000
     cluster.wait_until(lambda: not any(shard.store.prepared for shard in cluster.frontend(0).shards.values()))
 
 
