@@ -15,6 +15,7 @@ import pytest
 
 from quorate.cli.ops.snapshot import describe_backup
 from quorate.net.http1.messages import StreamingResponse
+from quorate.node.backup.shard_recovery import find_slot_problem
 from quorate.node.disaster_recovery import (
     RecoveryError,
     RecoveryOptions,
@@ -54,15 +55,6 @@ class ShardedCluster(Cluster):
         keys = {self.shard_map().owner(key_slot(key)): key for key in map(str, range(20))}
         self.cells = [ObjectName("cell", keys[shard]) for shard in SHARDS]
         self.increments = 0
-
-    def sleep(self, duration_s: float) -> None:
-        self.simulation.run_until(self.simulation.now_s + duration_s)
-
-    def wait_until(self, condition: Callable[[], bool]) -> None:
-        deadline_s = self.simulation.now_s + 60
-        while not condition():
-            assert self.simulation.now_s < deadline_s
-            self.sleep(0.02)
 
     def shard_map(self) -> ShardMap:
         return self.frontend(0).locator.map
@@ -292,6 +284,11 @@ def test_recovery_of_all_shards_needs_consent_and_is_refused_during_a_reshard() 
     with pytest.raises(RecoveryError, match="a reshard was in progress"):
         inspect_data_dir(cluster.nodes.disks[1])
     disk = cluster.nodes.disks[0]
+    source = inspect_data_dir(disk)
+    stores = {group: loaded.store for group, loaded in source.stores.items()}
+    assert source.members.shard_map is not None
+    stores[source.members.shard_map.groups[2]] = Store(2)  # A replica that has not received its slots.
+    assert "the slots of shard 2 differ" in str(find_slot_problem(source.members, stores))
     with pytest.raises(RecoveryError, match="--accept-partial-transactions"):
         asyncio.run(recover(disk, inspect_data_dir(disk), OPTIONS, "test"))
     asyncio.run(recover(disk, inspect_data_dir(disk), replace(OPTIONS, accepts_partial_transactions=True), "test"))
