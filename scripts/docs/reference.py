@@ -198,14 +198,15 @@ def node_metrics() -> Iterator[str]:
     """Describe the metrics of an imaginary leader whose status produces a sample, and so the labels, of each one."""
     group: dict[str, Any] = defaultdict(int, match_indexes={1: 0})
     group |= {"service": "objects", "name": "objects/0", "role": "leader"}
-    group["store"] = {"objects": 0, "oldest_prepared_deadline_s": 0}
+    group["store"] = dict.fromkeys(("revision", "objects", "slots", "prepared", "oldest_prepared_deadline_s"), 0)
     group |= dict.fromkeys(("voters", "learners", "old_voters", "divergent_voters"), ())
     group["frontend"] = dict.fromkeys(("connections", "in_flight", "sessions", "watches", "requests", "events"), 0)
-    group["frontend"] |= dict.fromkeys(("soft_quota_violations", "hard_quota_violations"), 0)
+    group["frontend"] |= dict.fromkeys(("soft_quota_violations", "hard_quota_violations", "size_bytes", "calls"), 0)
+    group["frontend"] |= dict.fromkeys(("cross_shard_transactions", "recovered_transactions", "moved_slots"), 0)
     status: dict[str, Any] = defaultdict(int)
     status |= {"version": "", "protocol": "", "members": [], "groups": [group], "certificate_expiry_s": {"etcd": 0}}
     status["membership"] = {"version": 0, "pending_groups": {}}
-    status["routers"] = [{"service": "objects", "map_version": 1, "shards": {"0": 3}}]
+    status["routers"] = [{"service": "objects", "map_version": 1, "shards": {"0": 3}, "remaining_slots": 0}]
     memory = MemoryBudget()
     memory.child("etcd").for_use(READS)
     exporter = PrometheusExporter(

@@ -57,6 +57,7 @@ def test_prometheus_configuration_is_valid(tmp_path: Path, name: str) -> None:
 @needs_promtool
 def test_dashboard_queries_are_valid_promql(tmp_path: Path) -> None:
     panels = json.loads((DEPLOY / "grafana.json").read_text())["panels"]
+    panels = [panel for entry in panels for panel in (entry["panels"] if entry["type"] == "row" else [entry])]
     queries = [target["expr"] for panel in panels for target in panel["targets"]]
     assert len(queries) > 10
     expanded_queries = [

@@ -20,7 +20,7 @@ from quorate.runtime.memory import MemoryBudget
 from quorate.runtime.scheduler import Priority, Scheduler
 
 if TYPE_CHECKING:
-    from prometheus_client.metrics_core import Metric
+    from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
     from prometheus_client.registry import Collector
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
@@ -186,6 +186,29 @@ _SUMMARY_COUNTERS: Final = MappingProxyType(
         ),
     }
 )
+# Statistics that have their own metrics in a shard. Any other group exports them as `quorate_service_value`.
+_SHARD_GAUGES: Final = MappingProxyType(
+    {
+        "slots": ("shard_slots", "Slots that the shard owns."),
+        "objects": ("shard_objects", "Objects in the shard."),
+        "size_bytes": ("shard_size_bytes", "Size of the shard's data."),
+        "prepared": ("shard_prepared_transactions", "Cross-shard transactions that hold locks in the shard."),
+    }
+)
+_SHARD_COUNTERS: Final = MappingProxyType(
+    {
+        "calls": ("shard_calls", "Calls that this node executed for the shard."),
+        "cross_shard_transactions": (
+            "shard_cross_shard_transactions",
+            "Cross-shard transactions that this node committed as their coordinator.",
+        ),
+        "recovered_transactions": (
+            "shard_recovered_transactions",
+            "Prepared transactions whose outcome this node had to request from their primary shard.",
+        ),
+        "moved_slots": ("shard_moved_slots", "Slots that this node moved out of the shard."),
+    }
+)
 
 
 class PrometheusExporter:
@@ -235,7 +258,7 @@ def _create_collector(
             yield from _group_metrics([*oldest.values()])
             routers = [router for router in document.get("routers", ()) if router["map_version"]]
             yield from _service_metrics([*oldest.values(), *routers])
-            yield _known_shards(routers)
+            yield from _slot_map_metrics(routers)
             yield from _counter_metrics(metrics)
             yield from _flow_control_metrics(scheduler, memory)
 
@@ -357,16 +380,26 @@ def _group_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
     yield from (has_leader, is_leader, lag, peer_lag, group_members, divergent, corruption_checks, *gauges.values())
 
 
-def _service_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
+def _statistic_families(
+    gauges: Mapping[str, tuple[str, str]], counters: Mapping[str, tuple[str, str]]
+) -> dict[str, CounterMetricFamily | GaugeMetricFamily]:
+    """Return an empty metric family for each statistic, by its key in the status."""
     from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily
 
-    labels = _GROUP_LABELS
     families: dict[str, CounterMetricFamily | GaugeMetricFamily] = {
-        key: GaugeMetricFamily(f"quorate_{name}", help_text, labels=labels)
-        for key, (name, help_text) in _SUMMARY_GAUGES.items()
+        key: GaugeMetricFamily(f"quorate_{name}", help_text, labels=_GROUP_LABELS)
+        for key, (name, help_text) in gauges.items()
     }
-    for key, (name, help_text) in _SUMMARY_COUNTERS.items():
-        families[key] = CounterMetricFamily(f"quorate_{name}", help_text, labels=labels)
+    for key, (name, help_text) in counters.items():
+        families[key] = CounterMetricFamily(f"quorate_{name}", help_text, labels=_GROUP_LABELS)
+    return families
+
+
+def _service_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
+    from prometheus_client.metrics_core import GaugeMetricFamily
+
+    common_families = _statistic_families(_SUMMARY_GAUGES, _SUMMARY_COUNTERS)
+    shard_families = common_families | _statistic_families(_SHARD_GAUGES, _SHARD_COUNTERS)
     service_values = GaugeMetricFamily(
         "quorate_service_value",
         "Service-specific statistics about the replicated data (store) and this node's clients (frontend).",
@@ -374,24 +407,29 @@ def _service_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
     )
     for group in groups:
         values = _label_values(group.get("name", group["service"]))
+        families = shard_families if len(values) == len(_GROUP_LABELS) else common_families
         for part in ("store", "frontend"):
             for key, value in group.get(part, {}).items():
                 if key in families:
                     families[key].add_metric(values, float(value))
                 else:
                     service_values.add_metric([part, key, *values], float(value))
-    yield from (*families.values(), service_values)
+    yield from (*shard_families.values(), service_values)
 
 
-def _known_shards(routers: Sequence[Mapping[str, Any]]) -> Metric:
-    """List every shard, so that an alert can name one whose replicas are all down and export nothing."""
+def _slot_map_metrics(routers: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
     from prometheus_client.metrics_core import GaugeMetricFamily
 
+    # Every shard is listed, so that an alert can name one whose replicas are all down and export nothing.
     known = GaugeMetricFamily("quorate_shard_known", "1 for each shard in this node's slot map.", labels=_GROUP_LABELS)
+    remaining = GaugeMetricFamily(
+        "quorate_reshard_remaining_slots", "Slots that a reshard has yet to move, or 0.", labels=["service"]
+    )
     for router in routers:
+        remaining.add_metric([router["service"]], router["remaining_slots"])
         for shard in router["shards"]:
             known.add_metric([router["service"], shard], 1)
-    return known
+    yield from (known, remaining)
 
 
 def _counter_metrics(metrics: NodeMetrics) -> Iterator[Metric]:

@@ -28,6 +28,7 @@ from quorate.services.api import Frontend, FrontendConfig
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, ShardMap, SlotMove
 from quorate.services.membership.commands import FinishSlotMove
 from quorate.services.membership.frontend import ChangeRejectedError, ClusterFrontend, OutcomeUnknownError
+from quorate.services.membership.sharding import remaining_slot_count
 from quorate.services.sharded import ShardedService
 
 _log = logging.getLogger(__name__)
@@ -158,6 +159,7 @@ class HostedRouter:
             "serving": self.is_open,
             "map_version": self._shard_map.version,
             "shards": {str(shard): group for shard, group in self._shard_map.groups.items()},
+            "remaining_slots": remaining_slot_count(self._shard_map),
             "frontend": self.router.stats(),
         }
 

@@ -191,6 +191,21 @@ def test_store_stats_produce_no_duplicate_samples() -> None:
             seen.add(key)
 
 
+def test_only_shards_export_the_shard_metrics() -> None:
+    unsharded = group("objects", store={"objects": 2}, frontend={"calls": 5})
+    assert (
+        MetricsPage(status(groups=[unsharded]))(
+            "quorate_service_value", service="objects", part="store", name="objects"
+        )
+        == 2
+    )
+    router = {"service": "objects", "map_version": 1, "shards": {"4": 100}, "remaining_slots": 512}
+    page = MetricsPage(status(groups=[{**unsharded, "name": "objects/4"}], routers=[router]))
+    assert page("quorate_shard_objects", service="objects", shard="4") == 2
+    assert page("quorate_shard_calls_total", service="objects", shard="4") == 5
+    assert page("quorate_reshard_remaining_slots", service="objects") == 512
+
+
 def test_exporter_does_not_use_the_global_registry() -> None:
     before = {family.name for family in REGISTRY.collect()}
     MetricsPage()
@@ -214,8 +229,10 @@ def exported_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
     counts = {"connections": 2, "requests": 900, "watches": 5, "events": 11, "in_flight": 1}
     busy_group = group(frontend={**counts, "soft_quota_violations": 3, "hard_quota_violations": 4})
     shard = {**busy_group, "service": "objects", "name": "objects/0"}
-    shard["store"] = {**shard["store"], "oldest_prepared_deadline_s": 0}
-    router = {"service": "objects", "map_version": 1, "shards": {"0": 3}}
+    shard["store"] = {**shard["store"], "oldest_prepared_deadline_s": 0, "slots": 1, "objects": 2, "prepared": 0}
+    shard["frontend"] = {**shard["frontend"], "size_bytes": 9, "calls": 5, "moved_slots": 3}
+    shard["frontend"] |= {"cross_shard_transactions": 2, "recovered_transactions": 1}
+    router = {"service": "objects", "map_version": 1, "shards": {"0": 3}, "remaining_slots": 0}
     page = MetricsPage(status(groups=[busy_group, shard], routers=[router]), NodeMetrics(["objects/0"]), process=True)
     for family in page.families:
         assert family.samples, f"{family.name} has no sample here, so its labels cannot be compared"
