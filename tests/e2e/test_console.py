@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import re
 import shutil
 import signal
+import subprocess
 import threading
 from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 import quorate
+from quorate.node.config.config import render_config
+from quorate.services.common.shard_map import MoveObstacle
+from tests.support.e2e import bank
+from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually, running, succeed
 from tests.support.e2e.up_command import UpCommand
 from tests.support.etcd.servers import require_etcd, running_etcdctl
+from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
@@ -94,6 +103,8 @@ def test_all_views_render_and_escape_html_in_both_languages(
             open_view(operator, "cluster")
             operator.get_by_role("heading", name=translations["well"]).wait_for()
             assert operator.locator(".machine").count() == 3
+            open_view(operator, "shards")
+            operator.get_by_text(translations["shards.unserved"]).wait_for()
             open_view(operator, "locks")
             operator.locator(".line").get_by_text(XSS_PAYLOAD).wait_for()
             operator.get_by_text(translations["kind.lock"], exact=True).first.wait_for()
@@ -237,6 +248,90 @@ def test_data_view_forgets_a_disabled_service(up: UpCommand, operator: Page, cli
     tree = operator.get_by_role("tree", name="zookeeper")
     tree.get_by_role("treeitem").first.wait_for()
     assert "twin" not in tree.inner_text()
+
+
+def start_cluster_in_zones(make_cluster: MakeCluster, directory: Path) -> Cluster:
+    """Start six nodes in three zones. Each token file in `directory` holds its own name, repeated."""
+    for name in ("operators", "observers"):
+        (directory / name).touch(0o600)
+        (directory / name).write_text(name * 4)
+    admin = {"operator_token_file": str(directory / "operators"), "observer_token_file": str(directory / "observers")}
+    cluster = make_cluster(6, {"objects": {"code": bank.__file__}, "admin": admin}, services=["objects"])
+    for node in cluster.nodes:
+        placement = replace(node.config.placement, zone="abc"[node.node % 3])
+        node.config_path.write_text(render_config(replace(node.config, placement=placement)))
+        cluster.start_node(node)
+    return cluster
+
+
+@pytest.mark.thorough
+def test_observer_follows_a_reshard_and_a_failure(make_cluster: MakeCluster, browser: Browser, tmp_path: Path) -> None:
+    cluster, expect = start_cluster_in_zones(make_cluster, tmp_path), playwright.expect
+    expect.set_options(timeout=30_000)
+    shard_command = ("--token-file", str(tmp_path / "operators"))
+    eventually(lambda: cluster.command("shard", "list", *shard_command).returncode == 0, "the cluster has formed")
+    page, errors = browser.new_context(locale="en-GB").new_page(), list[object]()
+    page.on("pageerror", lambda error: errors.append(error))
+    page.goto(f"http://{cluster.node(0).config.listen.admin}/")
+    page.get_by_label("Or enter an operator").fill("observers" * 4)
+    page.get_by_role("button", name="Log in").click()
+    page.get_by_role("link", name="Shards").click()
+    page.get_by_text("This cluster is not sharded").wait_for()
+
+    def reshard(*arguments: str) -> subprocess.CompletedProcess[str]:
+        return cluster.command("shard", "reshard", "--shards", *arguments, *shard_command, within_s=180)
+
+    eventually(lambda: reshard("16", "--no-wait").returncode == 0, "the reshard has started")
+    succeed(reshard("16"))
+    grid = page.get_by_role("region", name="Replicas and load")
+    expect(grid.locator("tbody").get_by_role("cell", name="1,024")).to_have_count(16)
+    expect(grid.get_by_role("cell", name="Leader", exact=True)).to_have_count(16)
+    expect(grid.get_by_role("cell", name="Replica", exact=True)).to_have_count(32)
+    expect(grid.locator(".zones th")).to_have_text(["Zone a", "Zone b", "Zone c"])
+
+    def transfer(stopping: threading.Event) -> None:
+        with quorate.Objects(f"http://{cluster.node(0).config.listen['objects']}", timeout=READY_TIMEOUT_S) as objects:
+            for number in itertools.takewhile(lambda _: not stopping.wait(0.02), itertools.count()):
+                objects.run(bank.transfer, f"a{number % 20}", f"b{number % 20}", 1)
+
+    with running(transfer):
+        totals = grid.locator("tfoot .figure")
+        expect(totals).to_have_text(["16,384", "40", re.compile("B$"), re.compile("^[1-9]"), re.compile(r"^\d")])
+    grid.get_by_role("link", name="Shard 0").press("Enter")
+    expect(page.get_by_role("status")).to_have_text("Slots of shard 0: 0\N{EN DASH}1023")
+
+    cluster.node(5).kill()
+    page.get_by_role("heading", name="Node 5 is unreachable").wait_for()
+    expect(grid.get_by_role("cell", name="Replica, Unreachable").first).to_be_visible()
+    listing = json.loads(succeed(cluster.command("shard", "list", "--json", *shard_command)))
+    cluster.start_node(cluster.node(5))
+    page.get_by_role("heading", name="Every shard has a leader").wait_for()
+    # The reshard cannot finish while shard 1 has no quorum.
+    stopped = [cluster.node(node) for node in listing["shards"][1]["replicas"] if node != 0][:2]
+    for node in stopped:
+        node.kill()
+    eventually(lambda: reshard("20", "--no-wait").returncode == 0, "the second reshard has started")
+    page.get_by_role("progressbar", name="Resharding to 20 shards").wait_for()
+    expect(grid.get_by_role("rowheader", name="Shard 1 no leader")).to_be_visible()
+
+    # These states are too brief to be observed reliably.
+    listing = json.loads(succeed(cluster.command("shard", "list", "--json", *shard_command)))
+    listing["shards"][0] |= {"leader": 1, "replicas": [0, 2, 3], "adding": [3], "removing": [1]}
+    listing["shards"][0]["stats"] |= {"move_obstacle": MoveObstacle.DISK_FULL.value, "move_obstacle_shard": 16}
+    page.route("**/shards", lambda route: route.fulfill(json=listing))
+    for name in ("Incoming replica", "Leader, Outgoing replica"):
+        expect(grid.locator("tr[data-key='0']").get_by_role("cell", name=name)).to_be_visible()
+    page.get_by_text("Slots cannot leave shard 0 yet: a disk of shard 16 is full.").wait_for()
+    page.unroute("**/shards")
+
+    page.locator("header select").select_option("zh")
+    translations = json.loads((TRANSLATIONS_DIR / "words.zh.json").read_text(encoding="utf-8"))
+    page.get_by_role("progressbar", name=translations["reshard"].format(count=20)).wait_for()
+    for node in stopped:
+        cluster.start_node(node)
+    page.get_by_role("progressbar").wait_for(state="detached", timeout=180_000)
+    assert not errors
+    page.context.close()
 
 
 def test_page_reports_unreachable_node(up: UpCommand, operator: Page, errors: list[object]) -> None:

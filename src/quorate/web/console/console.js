@@ -1,4 +1,4 @@
-// Console entry point: renders the header, the connection alert and one of four views whenever `state` changes.
+// Console entry point: renders the header, the connection alert and one of five views whenever `state` changes.
 
 import { $, make, update } from "./base.js";
 import { showCluster } from "./cluster.js";
@@ -6,10 +6,11 @@ import { showData } from "./data.js";
 import { showLocks } from "./locks.js";
 import { addressOf, followStream, logIn, logOut } from "./node.js";
 import { showSessions } from "./sessions.js";
+import { showShards } from "./shards.js";
 import { scheduleRender, canModify, localReport, setRenderer, state } from "./state.js";
 import { LANGUAGES, language, preferredLanguage, loadLanguage, t } from "./words.js";
 
-const VIEWS = { cluster: showCluster, data: showData, locks: showLocks, sessions: showSessions };
+const VIEWS = { cluster: showCluster, shards: showShards, data: showData, locks: showLocks, sessions: showSessions };
 const LOGIN_LINK = /^#[\w-]{40}$/;
 const SCHEMES = ["auto", "light", "dark"];
 

@@ -1,0 +1,227 @@
+// The shards view: which shard owns each slot, which nodes hold each shard, and the progress of a reshard.
+//
+// The event stream does not carry the placement, so the view polls `GET /shards` once per report while it is open.
+
+import { make } from "./base.js";
+import { nodeName } from "./cluster.js";
+import { request } from "./node.js";
+import { scheduleRender, localReport, shardedRouter, state } from "./state.js";
+import { bytes, list, number, t } from "./words.js";
+
+const SERVICE = "objects";
+const SLOT_COUNT = 16_384;
+const MAX_SAMPLE_MS = 10_000; // an older listing is from an earlier visit, and says nothing about the current load
+const MIN_LABELED_SLOTS = 400; // a narrower range has no room for its shard's number
+const HUE_STEP = 137.5; // the golden angle, which gives consecutive shards very different colors
+const OBSTACLES = [null, "leader", "quota", "disk", "purge", "locks"]; // by the value of `MoveObstacle`
+const SYMBOLS = { leader: "★", replica: "●", incoming: "+", outgoing: "−" };
+
+const poll = { listing: null, problem: "", sentAt: 0, reportAt: -1, isLoading: false };
+
+async function refresh() {
+  if (poll.isLoading || poll.reportAt === state.at) return;
+  Object.assign(poll, { isLoading: true, reportAt: state.at });
+  // Leaders read their counters when the request arrives. The response is later if it waits for an unreachable node.
+  const sentAt = performance.now();
+  try {
+    const listing = await request("/shards");
+    addCallRates(listing, poll.listing, sentAt - poll.sentAt);
+    Object.assign(poll, { listing, sentAt, problem: "" });
+  } catch (error) {
+    poll.problem = error.message;
+  }
+  poll.isLoading = false;
+  scheduleRender();
+}
+
+/** Set `rate` for each shard with the same leader in both listings. Each node counts only the calls that it executed. */
+function addCallRates(listing, previous, elapsedMs) {
+  if (!previous || elapsedMs > MAX_SAMPLE_MS) return;
+  for (const shard of listing.shards) {
+    const before = previous.shards.find((other) => other.shard === shard.shard && other.leader === shard.leader);
+    if (before && shard.leader !== null) shard.rate = Math.round((Math.max(shard.stats.calls - before.stats.calls, 0) * 1000) / elapsedMs);
+  }
+}
+
+const colorOf = (shard) => `--hue: ${(250 + shard.shard * HUE_STEP) % 360}`;
+const isSelected = (shard) => state.subpath === String(shard.shard);
+const screenReaderText = (text) => make("span", { className: "unseen" }, text);
+const sum = (values) => values.reduce((total, value) => total + value, 0);
+
+// --- summary and reshard ---------------------------------------------------------------------------
+
+function findProblems({ shards, nodes }) {
+  const problems = [];
+  const leaderless = shards.filter((shard) => shard.leader === null).map((shard) => String(shard.shard));
+  if (leaderless.length) problems.push(["bad", t("shards.leaderless", { count: leaderless.length, shards: list(leaderless) })]);
+  for (const { node } of nodes.filter((member) => !member.is_reachable)) problems.push(["warn", t("trouble.gone", { node })]);
+  const unreachable = new Set(nodes.filter((member) => !member.is_reachable).map((member) => member.node));
+  const degraded = shards.filter((shard) => shard.replicas.some((node) => unreachable.has(node)));
+  if (degraded.length) problems.push(["warn", t("shards.degraded", { count: degraded.length })]);
+  return problems;
+}
+
+function summary(listing) {
+  const problems = findProblems(listing);
+  const movingCount = listing.shards.filter((shard) => shard.adding.length || shard.removing.length).length;
+  const notes = [
+    ...problems.slice(1).map(([, text]) => text),
+    t("figure.shards", { count: listing.shards.length }),
+    t("shards.replicas", { count: listing.replica_count }),
+    movingCount > 0 && t("shards.moving", { count: movingCount }),
+    listing.leader_zone && t("shards.leader-zone", { zone: listing.leader_zone }),
+  ];
+  return make(
+    "section",
+    { className: `summary ${problems[0]?.[0] ?? "good"}`, "data-key": "summary", "aria-live": "polite" },
+    make("i", { className: "light", "aria-hidden": "true" }),
+    make("div", {}, make("h1", {}, problems[0]?.[1] ?? t("shards.well")), make("p", { className: "quiet" }, notes.filter(Boolean).join(" · "))),
+  );
+}
+
+/** Say why the slots of a shard are waiting to move, if its leader reports a reason. */
+function obstacleOf({ shard, stats }) {
+  const obstacle = OBSTACLES[stats.move_obstacle];
+  return obstacle && make("p", { className: "warn" }, t("reshard.waiting", { shard, reason: t(`obstacle.${obstacle}`, { shard: stats.move_obstacle_shard }) }));
+}
+
+function reshardProgress({ reshard, shards }) {
+  const { shard_count: count, moved_slots: moved, total_slots: total } = reshard;
+  return make(
+    "section",
+    { className: "card wide reshard", "data-key": "reshard" },
+    make("h2", { id: "reshard-title" }, t("reshard", { count })),
+    make("progress", { max: total, value: moved, "aria-labelledby": "reshard-title" }),
+    make("p", { className: "quiet" }, t("reshard.progress", { moved, total })),
+    shards.map(obstacleOf),
+  );
+}
+
+// --- slots -----------------------------------------------------------------------------------------
+
+function slotBar({ shards }) {
+  const selected = shards.find(isSelected);
+  const segment = (shard, [first, last]) => {
+    const count = last - first + 1;
+    const style = `${colorOf(shard)}; left: ${(first / SLOT_COUNT) * 100}%; width: ${(count / SLOT_COUNT) * 100}%`;
+    const title = t("slots.owned", { shard: shard.shard, ranges: `${first}–${last}` });
+    return make("i", { className: selected && shard !== selected ? "dimmed" : "", style, title }, count >= MIN_LABELED_SLOTS && String(shard.shard));
+  };
+  const ranges = selected?.slots.map(([first, last]) => `${first}–${last}`).join(", ") || t("nothing");
+  return make(
+    "section",
+    { className: "card wide", "data-key": "slots" },
+    make("h2", {}, t("column.slots")),
+    make("div", { className: "slots", role: "img", "aria-label": t("slots.label", { count: SLOT_COUNT }) }, shards.map((shard) => shard.slots.map((range) => segment(shard, range)))),
+    make(
+      "div",
+      { className: "slot-scale quiet" },
+      make("span", { "aria-hidden": "true" }, "0"),
+      make("span", { role: "status" }, selected ? t("slots.owned", { shard: selected.shard, ranges }) : t("slots.choose")),
+      make("span", { "aria-hidden": "true" }, String(SLOT_COUNT - 1)),
+    ),
+  );
+}
+
+// --- shards and nodes ------------------------------------------------------------------------------
+
+/** The numeric columns, each with its value for a shard and its format. A shard without a leader has no statistics. */
+const FIGURES = [
+  ["slots", (shard) => shard.slot_count, number],
+  ["objects", (shard) => shard.stats.objects, number],
+  ["size", (shard) => shard.stats.size_bytes, bytes],
+  ["calls", (shard) => shard.rate, number],
+  ["prepared", (shard) => shard.stats.prepared, number],
+];
+
+/** Return one cell for each figure, summed over `shards`. A sum that would be incomplete is not shown. */
+const figureCells = (shards) => FIGURES.map(([, valueOf, format]) => make("td", { className: "figure" }, shards.some((shard) => valueOf(shard) === undefined) ? "–" : format(sum(shards.map(valueOf)))));
+
+const symbol = (role) => make("i", { className: `role ${role}`, "aria-hidden": "true" }, SYMBOLS[role]);
+
+function rolesOf(shard, node) {
+  const roles = [shard.leader === node && "leader", shard.adding.includes(node) && "incoming", shard.removing.includes(node) && "outgoing"].filter(Boolean);
+  return !roles.length && shard.replicas.includes(node) ? ["replica"] : roles;
+}
+
+const columnClass = (member) => `holder ${member.startsZone ? "first" : ""} ${member.is_reachable ? "" : "down"}`;
+
+function replicaCell(shard, member) {
+  const roles = rolesOf(shard, member.node);
+  const text = [...roles.map((role) => t(`role.${role}`)), ...(roles.length && !member.is_reachable ? [t("silent")] : [])].join(", ");
+  return make("td", { className: columnClass(member), title: text }, roles.map(symbol), text && screenReaderText(text));
+}
+
+function shardRow(shard, members) {
+  const link = { href: isSelected(shard) ? "#/shards" : `#/shards/${shard.shard}`, "aria-current": isSelected(shard) ? "true" : null };
+  return make(
+    "tr",
+    { className: isSelected(shard) ? "selected" : "", "data-key": shard.shard },
+    make("th", { scope: "row" }, make("a", link, make("i", { className: "swatch", style: colorOf(shard) }), t("shard", { shard: shard.shard })), shard.leader === null && [" ", make("span", { className: "bad" }, t("shards.no-leader"))]),
+    members.map((member) => replicaCell(shard, member)),
+    figureCells([shard]),
+  );
+}
+
+function nodeHeader(member) {
+  const notes = [!member.is_reachable && make("small", { className: "bad" }, t("silent")), member.is_draining && make("small", {}, t(member.replica_count ? "shards.draining" : "shards.drained"))];
+  return make("th", { scope: "col", className: columnClass(member), title: member.host }, nodeName(member.node), notes);
+}
+
+function totalRow(shards, members) {
+  const nodeTotal = (member) => {
+    const counts = { leaders: shards.filter((shard) => shard.leader === member.node).length, replicas: member.replica_count };
+    return make("td", { className: columnClass(member), title: t("shards.held", counts) }, make("span", { "aria-hidden": "true" }, `${counts.leaders} / ${counts.replicas}`), screenReaderText(t("shards.held", counts)));
+  };
+  return make("tr", {}, make("th", { scope: "row" }, t("shards.total")), members.map(nodeTotal), figureCells(shards));
+}
+
+function placement({ shards, nodes }) {
+  const zones = [...new Set(nodes.map((member) => member.zone))].sort().map((zone) => [zone, nodes.filter((member) => member.zone === zone)]);
+  const members = zones.flatMap(([, inZone]) => inZone.map((member, index) => ({ ...member, startsZone: index === 0 })));
+  const zoneHeader = ([zone, inZone]) => make("th", { scope: "colgroup", colSpan: inZone.length, className: "holder first" }, zone ? t("zone", { zone }) : t("zone.none"));
+  const figureHeader = ([name], index) => make("th", { scope: "col", className: index ? "figure" : "figure first" }, t(`column.${name}`));
+  return make(
+    "section",
+    { className: "card wide placement", "data-key": "placement" },
+    make("header", {}, make("h2", { id: "placement-title" }, t("shards.placement")), Object.keys(SYMBOLS).map((role) => make("span", { className: "quiet", "aria-hidden": "true" }, symbol(role), t(`role.${role}`)))),
+    make(
+      "div",
+      { className: "scrolls", role: "region", tabIndex: 0, "aria-labelledby": "placement-title" },
+      make(
+        "table",
+        {},
+        [1, ...zones.map(([, inZone]) => inZone.length), FIGURES.length].map((span) => make("colgroup", { span })),
+        make(
+          "thead",
+          {},
+          nodes.some((member) => member.zone) && make("tr", { className: "zones" }, make("td", {}), zones.map(zoneHeader), make("td", { colSpan: FIGURES.length, className: "first" })),
+          make("tr", {}, make("th", { scope: "col" }, t("column.shard")), members.map(nodeHeader), FIGURES.map(figureHeader)),
+        ),
+        make("tbody", {}, shards.map((shard) => shardRow(shard, members))),
+        make("tfoot", {}, totalRow(shards, members)),
+      ),
+    ),
+    make("p", { className: "quiet" }, t("shards.notes")),
+  );
+}
+
+function explainUnsharded() {
+  const isServed = localReport().routers?.some((router) => router.service === SERVICE);
+  return make(
+    "section",
+    { className: "unsharded" },
+    make("h1", {}, t("view.shards")),
+    make("div", { className: "card hint" }, make("p", {}, t("shards.purpose")), make("p", {}, t(isServed ? "shards.unsharded" : "shards.unserved")), isServed && make("pre", { className: "command" }, "quorate shard reshard --shards 16")),
+  );
+}
+
+export function showShards() {
+  if (!shardedRouter(localReport(), SERVICE)) return explainUnsharded();
+  refresh();
+  const { listing, problem } = poll;
+  return [
+    problem && !state.isDisconnected ? make("p", { className: "bad", role: "alert", "data-key": "problem" }, t("shards.failed", { problem })) : null,
+    listing ? [summary(listing), listing.reshard && reshardProgress(listing), slotBar(listing), placement(listing)] : make("p", { className: "quiet waiting" }, t("waiting")),
+  ];
+}
