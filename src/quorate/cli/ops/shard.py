@@ -25,7 +25,7 @@ from quorate.cli.common.errors import CommandError, CommandInterruptedError
 from quorate.cli.common.progress import ProgressDisplay
 from quorate.cli.common.tables import format_bytes, render_table
 from quorate.cli.ops.member_change import check_change_response, submit_change
-from quorate.services.common.shard_map import MAX_SHARDS
+from quorate.services.common.shard_map import MAX_SHARDS, MoveObstacle
 
 DEFAULT_TIMEOUT_S = 3600.0
 LIST_TIMEOUT_S = 5.0
@@ -175,6 +175,10 @@ def _obstacles(listing: ShardList) -> list[str]:
     obstacles = [f"node {node.node} does not respond" for node in listing.nodes if not node.is_reachable]
     if leaderless := [shard for shard in listing.shards if shard.leader is None]:
         obstacles.append(f"no leader for {_name_shards(leaderless)}")
+    for shard in listing.shards:
+        for obstacle in MoveObstacle:
+            if obstacle and obstacle == shard.stats.get("move_obstacle"):
+                obstacles.append(obstacle.describe(shard.shard, shard.stats["move_obstacle_shard"]))
     return obstacles
 
 

@@ -321,8 +321,10 @@ class ObjectsRouter:
         self.locator.on_topology_change()
         self._forwarder.on_topology_change()
         self.client.on_topology_change()
-        for shard in self.shards.values():
-            shard.mover.wake()
+        move = self.locator.map.next_move()
+        for shard_id, shard in self.shards.items():
+            if shard.mover.is_active or (move is not None and move.source == shard_id):
+                shard.mover.wake()
 
     def tick(self, now_ms: int) -> None:
         self.locator.tick(now_ms)

@@ -109,7 +109,7 @@ class SlotMover:
 
     def stop(self) -> None:
         self._tasks.cancel()
-        self._task, self._obstacle = None, MoveObstacle.NONE
+        self._task, self._obstacle, self._blocked_target = None, MoveObstacle.NONE, 0
         self._close_index()
 
     def stats(self) -> dict[str, int]:
@@ -220,6 +220,11 @@ class SlotMover:
                 break
             if obstacle := _obstacle_of(outcome.result or outcome.rejection):
                 self._report(obstacle, part.move)
+            elif isinstance(outcome.result, Aborted):
+                _log.error(
+                    "shard %d refused the rows of %s: %s", part.move.target, part.move, outcome.result.reason.value
+                )
+                await asyncio.sleep(PATIENCE_S)
             await asyncio.sleep(RETRY_DELAY_S)
         self._report(MoveObstacle.NONE, part.move)
         self._counts.update(moved_rows=request.rows, moved_bytes=len(request.command))
@@ -235,7 +240,7 @@ class SlotMover:
     def _report(self, obstacle: MoveObstacle, move: SlotMove) -> None:
         if obstacle is self._obstacle:
             return
-        self._obstacle, self._blocked_target = obstacle, move.target
+        self._obstacle, self._blocked_target = obstacle, move.target if obstacle else 0
         if obstacle is MoveObstacle.NONE:
             _log.info("slots are moving from shard %d to shard %d again", move.source, move.target)
         else:

@@ -98,7 +98,9 @@ class _TableIndex:
         while entries := self.entries.take(cursor, end, PAGE_ROWS):
             cursor = entries[-1] + b"\0"
             for entry in entries:
-                if (row := self.scan.table.get(key := entry[_SLOT_BYTES:])) is not None:
+                row = self.scan.table.get(key := entry[_SLOT_BYTES:])
+                # A result may have expired, and its opaque key may have been used again in another slot.
+                if row is not None and self._slot_of(key, row[1]) == int.from_bytes(entry[:_SLOT_BYTES], "big"):
                     yield key, *row
 
 

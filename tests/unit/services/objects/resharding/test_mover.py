@@ -1,21 +1,231 @@
-"""Tests resharding in simulated clusters."""
+"""Tests resharding in simulated clusters: under load, with failing leaders, and while a move has to wait."""
 
 from __future__ import annotations
 
-from quorate.objects.protocol.messages import ObjectName
-from tests.support.objects_cluster import sharded_cluster
+import asyncio
+import dataclasses
+import json
+from functools import partial
 
-CELLS = [ObjectName("cell", f"{number:02}") for number in range(40)]
+import msgspec
+import pytest
+
+from quorate.node.membership.peer_admission import PeerAdmission
+from quorate.objects.protocol.messages import ObjectName, TaskSpec
+from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
+from quorate.services.common.shard_map import MoveObstacle
+from quorate.services.objects.resharding import slot_index
+from quorate.services.objects.store.commands import (
+    Attempt,
+    Command,
+    Commit,
+    Prepare,
+    Resolve,
+    Task,
+    make_result_key,
+    object_key,
+)
+from quorate.services.objects.store.slot_moves import cached_result_slot
+from quorate.services.objects.store.store import Store
+from tests.support.objects_cluster import Cluster, sharded_cluster
+
+CELLS = [ObjectName("cell", f"{number:02}") for number in range(24)]
+MOVING = [cell for cell in CELLS if key_slot(cell.key) >= SLOT_COUNT // 2]
+"""The cells that move to the second shard."""
 
 
-def test_objects_survive_growing_and_shrinking() -> None:
-    cluster = sharded_cluster(4, 2)
-    for round_number, shard_count in enumerate((4, 1, 3)):
-        for cell in CELLS:
-            assert cluster.add(0, cell, 1, f"{cell.key}-{round_number}").value == b"%d" % (round_number + 1)
+@pytest.fixture
+def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slot_index, "PART_BYTES", 1_500)
+    monkeypatch.setattr(slot_index, "BATCH_BYTES", 4_000)
+
+
+def new_cluster(node_count: int = 3, **options: int) -> Cluster:
+    cluster = Cluster(node_count=node_count, seed=options.get("seed", 0), quota_bytes=options.get("quota", 1 << 30))
+    cluster.sleep(1.5)
+    return cluster
+
+
+def stores(cluster: Cluster) -> list[Store]:
+    shards = next(iter(cluster.routers().values())).locator.map.groups
+    return [cluster.shard(cluster.leader_of(shard), shard).store for shard in shards]
+
+
+def source_stat(cluster: Cluster, name: str) -> int:
+    return max(replica.stats()[name] for replica in cluster.replicas(0).values())
+
+
+def submit(cluster: Cluster, command: Command) -> None:
+    node = cluster.leader_of(0)
+    assert isinstance(cluster.run(node, cluster.shard(node).submit(msgspec.msgpack.encode(command))), int)
+
+
+def counts(cluster: Cluster, cells: list[ObjectName]) -> list[int]:
+    node = min(cluster.routers())
+    return [int(cluster.run(node, cluster.frontend(node).call(cell, "count", b"{}")).value) for cell in cells]
+
+
+def test_empty_cluster_moves_each_range_in_one_batch() -> None:
+    cluster = sharded_cluster(3, 4)
+    assert cluster.frontend(0).locator.map.version == 1 + 3
+    assert [store.ownership.slot_count for store in stores(cluster)] == 4 * [SLOT_COUNT // 4]
+    assert all(shard.is_idle() for router in cluster.routers().values() for shard in router.shards.values())
+
+
+@pytest.mark.parametrize("is_opaque", [False, True])
+def test_new_owner_does_not_repeat_a_request_whose_response_was_lost(is_opaque: bool) -> None:
+    cluster = new_cluster()
+    prefix = "key" if is_opaque else str(cluster.time_ms())
+    source, target = (f"{{{MOVING[0].key}}}{name}" for name in "ab")
+
+    def send_requests() -> list[bytes]:
+        call = cluster.add(0, ObjectName("cell", source), 5, f"{prefix}-the-call")
+        return [call.value, cluster.move(1, source, target, 2, request_id=f"{prefix}-the-transaction").value]
+
+    assert send_requests() == [b"5", b"[3,2]"]
+    for shard_count in (2, 1):
         cluster.reshard(shard_count)
-        assert [cluster.add(1, cell, 1, f"{cell.key}-0").value for cell in CELLS] == [b"1"] * len(CELLS)
-        stores = [
-            cluster.shard(cluster.leader_of(shard), shard).store for shard in cluster.frontend(0).locator.map.groups
-        ]
-        assert sum(len(store.objects) for store in stores) == len(CELLS)
+        assert send_requests() == [b"5", b"[3,2]"]
+        assert [len(store.results) for store in stores(cluster)] == [0, 2][-shard_count:]
+
+
+@pytest.mark.usefixtures("small_batches")
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(1, 8))])
+def test_growing_and_shrinking_under_load_with_failing_leaders(seed: int) -> None:
+    cluster = new_cluster(4, seed=seed)
+    router, expected, is_running = cluster.frontend(0), dict.fromkeys(CELLS, 100), True
+    for cell in CELLS:
+        cluster.add(0, cell, 100)
+
+    async def run_client(client: int) -> None:
+        number = 0
+        while is_running:
+            number += 1
+            cell, other = CELLS[(number + 7 * client) % len(CELLS)], CELLS[(number + 7 * client + 5) % len(CELLS)]
+            request_id = f"key-{client}-{number}"
+            if number % 3:
+                later = [{"at_ms": 0, "url": f"/cell/{other.key}/add", "body": {"n": 1}}]
+                arguments = json.dumps({"n": 1, "later": later}).encode()
+                send = partial(router.call, cell, "add", arguments, request_id=request_id)
+            else:
+                arguments = json.dumps({"source": cell.key, "to": other.key, "n": 1}).encode()
+                send = partial(router.run, "move", arguments, request_id=request_id)
+            while (await send(is_retry=True)).problem is not None:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            expected[cell] += 1 if number % 3 else -1
+            expected[other] += 1
+            await asyncio.sleep(0.1)
+
+    async def start_clients() -> asyncio.Future[list[None]]:
+        return asyncio.gather(*map(run_client, range(3)))
+
+    def releasing_nodes() -> list[int]:
+        shards = [(node, shard) for node, other in cluster.routers().items() for shard in other.shards.values()]
+        return [node for node, shard in shards if node and shard.mover.is_active and shard.store.ownership.released]
+
+    def has_released(shard_count: int) -> bool:
+        return bool(releasing_nodes()) or cluster.is_resharded(shard_count)
+
+    clients = cluster.run(0, start_clients())
+    for shard_count in (3, 2, 1):
+        cluster.start_reshard(shard_count)
+        cluster.wait_until(partial(has_released, shard_count))
+        victim = [*releasing_nodes(), 1][0]
+        cluster.nodes.kill(victim)
+        cluster.sleep(1)
+        cluster.nodes.start(victim)
+        cluster.wait_until(lambda: len(cluster.routers()) == 4)
+        cluster.wait_until(partial(cluster.is_resharded, shard_count))
+        assert sum(len(store.objects) for store in stores(cluster)) == len(CELLS)
+    is_running = False
+    cluster.wait_until(lambda: clients.done() and not any(len(store.tasks) for store in stores(cluster)))
+    clients.result()
+    assert counts(cluster, CELLS) == [*expected.values()]
+
+
+@pytest.mark.usefixtures("small_batches")
+def test_slot_that_is_larger_than_a_batch_moves_in_parts() -> None:
+    cluster = new_cluster()
+    keys = [object_key(ObjectName("cell", f"{{{MOVING[0].key}}}{number}")) for number in range(100)]
+    submit(cluster, Commit((), tuple((key, b"state") for key in keys)))
+    cluster.reshard(2)
+    assert [len(store.objects) for store in stores(cluster)] == [0, 100]
+    assert (source_stat(cluster, "moved_rows"), source_stat(cluster, "moved_slots")) == (100, SLOT_COUNT // 2)
+
+
+def test_move_waits_for_a_prepared_transaction() -> None:
+    cluster = new_cluster()
+    key = object_key(MOVING[0])
+    submit(cluster, Prepare(Attempt(b"1", 0, cluster.time_ms() + 1_000), Commit((), ((key, b"state"),))))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(type(cluster.shard(0).resolver), "tick", lambda *_: None)
+        cluster.start_reshard(2)
+        cluster.wait_until(lambda: source_stat(cluster, "move_obstacle") == MoveObstacle.LOCKS)
+        assert stores(cluster)[0].ownership.is_draining(key_slot(MOVING[0].key))
+        assert cluster.add(0, MOVING[1], 1).value == b"1"
+        submit(cluster, Resolve(b"1", True))
+    cluster.wait_until(lambda: cluster.is_resharded(2))
+    assert stores(cluster)[1].objects.get(key) is not None
+    assert (source_stat(cluster, "moves_delayed_by_locks"), source_stat(cluster, "move_obstacle")) == (1, 0)
+
+
+def test_slots_stay_available_while_they_would_exceed_the_quota_of_the_target() -> None:
+    cluster = sharded_cluster(3, 2, quota_bytes=10_000)
+    staying = next(cell for cell in CELLS if cell not in MOVING)
+    for cell in (staying, MOVING[0]):
+        assert cluster.run(0, cluster.frontend(0).call(cell, "grow", b'{"bytes": 6000}')).problem is None
+    cluster.start_reshard(1)
+    cluster.wait_until(
+        lambda: any(r.stats()["move_obstacle"] == MoveObstacle.QUOTA for r in cluster.replicas(1).values())
+    )
+    assert cluster.run(0, cluster.frontend(0).call(MOVING[0], "grow", b'{"bytes": 1}')).problem is None
+    cluster.wait_until(lambda: cluster.is_resharded(1))
+
+
+@pytest.mark.parametrize("obstacle", [MoveObstacle.NO_LEADER, MoveObstacle.DISK_FULL])
+def test_slots_stay_available_while_the_target_cannot_write(obstacle: MoveObstacle) -> None:
+    cluster = sharded_cluster(3, 2, 1)
+    cluster.wait_until(lambda: [len(cluster.replicas(shard)) for shard in (0, 1)] == [1, 1])
+    target, source = cluster.leader_of(0), cluster.leader_of(1)
+    disk = cluster.nodes.disks[target]
+    if obstacle is MoveObstacle.NO_LEADER:
+        cluster.nodes.kill(target)
+        cluster.sleep(2)
+    else:
+        disk.capacity_bytes = disk.used_bytes()
+        cluster.run(source, cluster.frontend(source).call(CELLS[0], "grow", b'{"bytes": 50000}', timeout_s=2))
+    cluster.run(source, cluster.nodes.nodes[source].shard_operations.reshard(1))
+    cluster.wait_until(lambda: cluster.shard(source, 1).stats()["move_obstacle"] == obstacle)
+    assert cluster.add(source, MOVING[0], 1).value == b"1"
+    disk.capacity_bytes = None
+    if obstacle is MoveObstacle.NO_LEADER:
+        cluster.nodes.start(target)
+    cluster.wait_until(lambda: cluster.is_resharded(1))
+    assert counts(cluster, MOVING[:1]) == [1]
+
+
+def test_data_of_format_6_is_resharded() -> None:
+    local_identity = PeerAdmission.local_identity
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            PeerAdmission, "local_identity", lambda self: dataclasses.replace(local_identity(self), formats=(3, 6))
+        )
+        cluster = new_cluster()
+        ids = {cell: f"{cluster.time_ms() if n % 2 else 'key'}-request-{n}" for n, cell in enumerate(CELLS[:12])}
+        for cell, request_id in ids.items():
+            cluster.add(0, cell, 1, request_id)
+        spec = TaskSpec(cluster.time_ms() + 20_000, f"/cell/{MOVING[0].key}/add", b'{"n": 10}')
+        submit(cluster, Commit((), tasks=(Task(spec), Task(msgspec.structs.replace(spec, name="named")))))
+        store = stores(cluster)[0]
+        assert store.cluster_format == 6
+        assert cached_result_slot((store.results.get(make_result_key(ids[CELLS[0]])) or (0, b""))[1]) is None
+    for node in range(3):
+        cluster.nodes.kill(node)
+        cluster.nodes.start(node)
+    cluster.sleep(4)
+    cluster.reshard(3)
+    assert [len(store.results) for store in stores(cluster)] == 3 * [len(ids)]
+    assert {cluster.add(1, cell, 1, request_id).value for cell, request_id in ids.items()} == {b"1"}
+    assert any(len(store.tasks) for store in stores(cluster))
+    cluster.wait_until(lambda: not any(len(store.tasks) for store in stores(cluster)))
+    assert counts(cluster, [*ids]) == [21 if cell == MOVING[0] else 1 for cell in ids]
