@@ -175,11 +175,12 @@ def _obstacles(listing: ShardList) -> list[str]:
     obstacles = [f"node {node.node} does not respond" for node in listing.nodes if not node.is_reachable]
     if leaderless := [shard for shard in listing.shards if shard.leader is None]:
         obstacles.append(f"no leader for {_name_shards(leaderless)}")
-    for shard in listing.shards:
-        for obstacle in MoveObstacle:
-            if obstacle and obstacle == shard.stats.get("move_obstacle"):
-                obstacles.append(obstacle.describe(shard.shard, shard.stats["move_obstacle_shard"]))
-    return obstacles
+    return obstacles + [
+        obstacle.describe(shard.shard, shard.stats["move_obstacle_shard"])
+        for shard in listing.shards
+        for obstacle in MoveObstacle
+        if obstacle and obstacle == shard.stats.get("move_obstacle")
+    ]
 
 
 def _name_shards(shards: Sequence[ShardStatus]) -> str:

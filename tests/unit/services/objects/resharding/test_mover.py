@@ -19,6 +19,7 @@ from quorate.services.objects.store.commands import (
     Attempt,
     Command,
     Commit,
+    Postpone,
     Prepare,
     Resolve,
     Task,
@@ -32,6 +33,7 @@ from tests.support.objects_cluster import Cluster, sharded_cluster
 CELLS = [ObjectName("cell", f"{number:02}") for number in range(24)]
 MOVING = [cell for cell in CELLS if key_slot(cell.key) >= SLOT_COUNT // 2]
 """The cells that move to the second shard."""
+STAYING = [cell for cell in CELLS if cell not in MOVING]
 
 
 @pytest.fixture
@@ -40,8 +42,8 @@ def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slot_index, "BATCH_BYTES", 4_000)
 
 
-def new_cluster(node_count: int = 3, **options: int) -> Cluster:
-    cluster = Cluster(node_count=node_count, seed=options.get("seed", 0), quota_bytes=options.get("quota", 1 << 30))
+def new_cluster(node_count: int = 3, seed: int = 0) -> Cluster:
+    cluster = Cluster(seed, node_count=node_count)
     cluster.sleep(1.5)
     return cluster
 
@@ -55,9 +57,9 @@ def source_stat(cluster: Cluster, name: str) -> int:
     return max(replica.stats()[name] for replica in cluster.replicas(0).values())
 
 
-def submit(cluster: Cluster, command: Command) -> None:
-    node = cluster.leader_of(0)
-    assert isinstance(cluster.run(node, cluster.shard(node).submit(msgspec.msgpack.encode(command))), int)
+def submit(cluster: Cluster, command: Command, shard: int = 0) -> None:
+    node = cluster.leader_of(shard)
+    cluster.run(node, cluster.shard(node, shard).submit(msgspec.msgpack.encode(command)))
 
 
 def counts(cluster: Cluster, cells: list[ObjectName]) -> list[int]:
@@ -171,8 +173,7 @@ def test_move_waits_for_a_prepared_transaction() -> None:
 
 def test_slots_stay_available_while_they_would_exceed_the_quota_of_the_target() -> None:
     cluster = sharded_cluster(3, 2, quota_bytes=10_000)
-    staying = next(cell for cell in CELLS if cell not in MOVING)
-    for cell in (staying, MOVING[0]):
+    for cell in (STAYING[0], MOVING[0]):
         assert cluster.run(0, cluster.frontend(0).call(cell, "grow", b'{"bytes": 6000}')).problem is None
     cluster.start_reshard(1)
     cluster.wait_until(
@@ -193,7 +194,7 @@ def test_slots_stay_available_while_the_target_cannot_write(obstacle: MoveObstac
         cluster.sleep(2)
     else:
         disk.capacity_bytes = disk.used_bytes()
-        cluster.run(source, cluster.frontend(source).call(CELLS[0], "grow", b'{"bytes": 50000}', timeout_s=2))
+        cluster.run(source, cluster.frontend(source).call(STAYING[0], "add", b'{"n": 1}', timeout_s=1))
     cluster.run(source, cluster.nodes.nodes[source].shard_operations.reshard(1))
     cluster.wait_until(lambda: cluster.shard(source, 1).stats()["move_obstacle"] == obstacle)
     assert cluster.add(source, MOVING[0], 1).value == b"1"
@@ -214,7 +215,7 @@ def test_data_of_format_6_is_resharded() -> None:
         ids = {cell: f"{cluster.time_ms() if n % 2 else 'key'}-request-{n}" for n, cell in enumerate(CELLS[:12])}
         for cell, request_id in ids.items():
             cluster.add(0, cell, 1, request_id)
-        spec = TaskSpec(cluster.time_ms() + 20_000, f"/cell/{MOVING[0].key}/add", b'{"n": 10}')
+        spec = TaskSpec(cluster.time_ms() + 3_600_000, f"/cell/{MOVING[0].key}/add", b'{"n": 10}')
         submit(cluster, Commit((), tasks=(Task(spec), Task(msgspec.structs.replace(spec, name="named")))))
         store = stores(cluster)[0]
         assert store.cluster_format == 6
@@ -226,6 +227,9 @@ def test_data_of_format_6_is_resharded() -> None:
     cluster.reshard(3)
     assert [len(store.results) for store in stores(cluster)] == 3 * [len(ids)]
     assert {cluster.add(1, cell, 1, request_id).value for cell, request_id in ids.items()} == {b"1"}
-    assert any(len(store.tasks) for store in stores(cluster))
+    assert sum(len(store.tasks) for store in stores(cluster)) == 3  # The named task has a marker now.
+    for store in stores(cluster):
+        for key in store.tasks.keys(b"", None, 3):
+            submit(cluster, Postpone(key.decode(), 0), store.shard)
     cluster.wait_until(lambda: not any(len(store.tasks) for store in stores(cluster)))
     assert counts(cluster, [*ids]) == [21 if cell == MOVING[0] else 1 for cell in ids]
