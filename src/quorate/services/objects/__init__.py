@@ -11,6 +11,7 @@ parts:
 - `routing` finds the shard and the node for each request.
 - `execution` batches, retries and commits calls and transactions.
 - `tasks` runs scheduled calls, transactions and HTTP requests.
+- `resharding` moves slots to other shards.
 - `workers` starts and supervises the worker processes, and sends them work.
 - `store` is the deterministic state machine. It holds objects, cached results and tasks.
 - `service` registers the service with a node.
