@@ -232,7 +232,8 @@ class Model:
                     self.send(shard, Drain(batch))
 
     def check(self) -> None:
-        objects, timers = {}, {}
+        objects: dict[bytes, bytes] = {}
+        timers: dict[bytes, bytes] = {}
         for store in self.stores:
             owns = store.ownership.owns
             objects |= {key: state for key, state in rows_of(store.objects).items() if owns(object_slot(key))}
@@ -283,8 +284,9 @@ def test_interrupted_moves_match_one_store(seed: int, monkeypatch: pytest.Monkey
 def test_result_that_is_evicted_between_two_parts_stays_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slot_index, "PART_BYTES", 1)
     source, target = new_store(0), new_store(1)
-    requests = [request(f"{START_MS}-request{n}", n) for n in range(3)]
-    for command in (Sweep(0), *requests, Release(EVERYTHING)):
+    requests = [request(f"{START_MS + n}-request{n}", n) for n in range(3)]
+    commands: list[Command] = [Sweep(0), *requests, Release(EVERYTHING)]
+    for command in commands:
         apply(source, command)
     for part in built_index(source).parts(EVERYTHING):
         apply(target, part)
@@ -323,6 +325,19 @@ def test_results_without_a_slot_are_sent_once_to_each_target() -> None:
     index = built_index(source)
     moves = [SlotMove(n + 1, 0, target, n, n + 1) for n, target in enumerate((1, 1, 2))]
     assert [sum(len(part.results) for part in index.parts(move)) for move in moves] == [1, 0, 1]
+
+
+def test_delayed_commands_are_ignored_after_the_slots_have_returned() -> None:
+    first, second = new_store(0), new_store(1)
+    apply(first, Commit((), ((KEYS[0], b"state"),)))
+    [delayed] = built_index(first).parts(EVERYTHING)
+    move_slots(first, second, EVERYTHING)
+    move_slots(second, first, SlotMove(2, 1, 0, 0, SLOT_COUNT))
+    apply(second, delayed)
+    for command in (Drain(EVERYTHING), Release(EVERYTHING), Purge(EVERYTHING, KEYS)):
+        apply(first, command)
+    assert [(store.ownership.slot_count, len(store.objects)) for store in (first, second)] == [(SLOT_COUNT, 1), (0, 0)]
+    assert not first.ownership.is_sharded
 
 
 def test_target_inherits_the_outbound_pause() -> None:
