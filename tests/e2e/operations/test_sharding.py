@@ -54,7 +54,9 @@ def wait_until_healthy(cluster: Cluster) -> None:
     def is_healthy() -> bool:
         statuses = [node.status() for node in cluster.nodes]
         return all(
-            status is not None and status.ready and all(group["leader"] is not None for group in status.raw["groups"])
+            status is not None
+            and status.raw["groups"]
+            and all(group["leader"] is not None and group["serving"] for group in status.raw["groups"])
             for status in statuses
         )
 
