@@ -129,8 +129,11 @@ class Cluster:
         self.simulation = Simulation(seed)
         self.nodes = SimulatedCluster(self.simulation, ClusterSettings(node_count, [service]))
         for node in range(node_count):
-            self.nodes.start(node)
+            self.boot(node)
         self.simulation.step_while(lambda: self.nodes.leader() is None)
+
+    def boot(self, node: int) -> None:
+        self.nodes.start(node)
 
     async def _post(self, request: OutboundRequest) -> int:
         self.requests.append(request)

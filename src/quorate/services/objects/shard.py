@@ -90,10 +90,11 @@ class ShardFrontend:
         self.read_only_calls: Final = ReadOnlyCalls(store, group, worker, self.read_gate)
         self.participant: Final = Participant(self)
         self.resolver: Final = Resolver(self, context.client)
+        create_coordinator = partial(Coordinator, self, context.client, context.locator, self.resolver)
         self.transactions: Final = TransactionExecutor(
-            self, worker, context.forwarder, context.locator, partial(Coordinator, self, context.client, self.resolver)
+            self, worker, context.forwarder, context.locator, create_coordinator
         )
-        self.task_delivery: Final = TaskDelivery(self, worker, context.client, context.locator)
+        self.task_delivery: Final = TaskDelivery(self, worker, context.client, context.locator, self.resolver)
         self._scheduler: Final = TaskScheduler(
             store, group, worker, self.call_queues, self._run_task, self.task_delivery
         )
@@ -236,7 +237,14 @@ class ShardFrontend:
         """Run a deletion, or a transaction if the target's class name is empty. See `TransactionExecutor.run`."""
         if target.type_name:
             return delete_object(
-                self.store, self.group, target, call.request_id, is_retry=is_retry, timeout_s=timeout_s
+                self.store,
+                self.group,
+                target,
+                call.request_id,
+                is_retry=is_retry,
+                timeout_s=timeout_s,
+                # The first reshard may remove this replica.
+                must_forward=lambda: not local_only and self.context.locator.is_sharded,
             )
         return self.transactions.run(
             target.key, call.arguments, call.request_id, is_retry=is_retry, timeout_s=timeout_s, local_only=local_only

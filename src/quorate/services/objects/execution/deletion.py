@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -43,16 +44,26 @@ def is_deletion(call: Call) -> bool:
 
 
 async def delete_object(
-    store: Store, group: Group, target: ObjectName, request_id: str, *, is_retry: bool, timeout_s: float
+    store: Store,
+    group: Group,
+    target: ObjectName,
+    request_id: str,
+    *,
+    is_retry: bool,
+    timeout_s: float,
+    must_forward: Callable[[], bool],
 ) -> RequestResult:
-    """Delete an object through a replica of its shard. Raises `ValueError` if the request id is invalid."""
+    """Delete an object through a replica of its shard. Raises `ValueError` if the request id is invalid.
+
+    Once `must_forward` returns true, the request is refused as if its slot had moved.
+    """
     key, result_key, in_doubt, reason = object_key(target), make_result_key(request_id), False, "there is no leader"
     fingerprint = request_fingerprint(target, DELETION)
     slot = key_slot(target.key)
     try:
         async with asyncio.timeout(timeout_s):
             while True:
-                if not store.ownership.owns(slot):
+                if not store.ownership.owns(slot) or must_forward():
                     return wrong_shard(in_doubt)
                 cached = store.results.get(result_key)
                 if cached is not None:

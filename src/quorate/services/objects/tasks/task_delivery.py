@@ -6,7 +6,7 @@ Running the call and removing its task are one two-phase commit (`store.two_phas
 2. That leader runs the method in the object's call queue, and logs the effects as a `Prepare`. They all belong to the
    object's slot, so it is the only participant, and the object's state never crosses the network.
 3. The task's leader logs the `Commit` that removes the task. It fails if the task was replaced or cancelled meanwhile.
-4. It sends `Resolve`, and logs `Forget`. If it fails before that, the recovery of in-doubt transactions takes over.
+4. The participant learns the outcome as in any transaction (`transactions.resolution`).
 
 The participant chooses a new attempt ID for each execution. `RunTask` may therefore be resent: the primary commits only
 the execution whose response it received, and any other is aborted.
@@ -17,43 +17,25 @@ A marked task (see `store.task_index`) takes this path even within one shard, be
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import msgspec
 
 from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
 from quorate.objects.protocol.slots import key_slot
-from quorate.services.api import Group, RejectReason
 from quorate.services.common.shard_map import ShardId
-from quorate.services.objects.execution.call_queues import CallQueues, check_batch_result
+from quorate.services.objects.execution.call_queues import check_batch_result
 from quorate.services.objects.execution.lock_waits import wait_until_unlocked
-from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.execution.result import RequestResult, is_retryable, over_quota
 from quorate.services.objects.routing.locator import ShardLocator
-from quorate.services.objects.routing.messages import (
-    FindTask,
-    RequestBody,
-    RunTask,
-    SubmitCommand,
-    TaskOutcome,
-    TaskStatus,
-)
+from quorate.services.objects.routing.messages import FindTask, RequestBody, RunTask, TaskOutcome, TaskStatus
 from quorate.services.objects.routing.shard_client import ShardClient, ShardGone
-from quorate.services.objects.store.commands import (
-    Attempt,
-    Commit,
-    Forget,
-    Prepare,
-    Resolve,
-    Task,
-    TaskRole,
-    object_key,
-)
-from quorate.services.objects.store.store import ApplyResult, Store
+from quorate.services.objects.store.commands import Attempt, Commit, Prepare, Task, TaskRole, object_key
 from quorate.services.objects.store.table import Row
 from quorate.services.objects.store.task_index import marked_task_of, marker_of, task_slot
+from quorate.services.objects.transactions.replica import Replica
+from quorate.services.objects.transactions.resolution import Resolver
 from quorate.services.objects.workers.client import WorkerClient
 
 TASK_TIMEOUT_MS: Final = 60_000
@@ -75,38 +57,19 @@ class Deferred(Exception):
         self.delay_ms: Final = delay_ms
 
 
-class Replica(Protocol):
-    """The part of `ShardFrontend` that the delivery of tasks needs."""
-
-    @property
-    def store(self) -> Store: ...
-
-    @property
-    def group(self) -> Group: ...
-
-    @property
-    def call_queues(self) -> CallQueues: ...
-
-    @property
-    def quota(self) -> Quota: ...
-
-    async def submit(self, command: bytes, term: int | None = None, rows: int = 0) -> ApplyResult | RejectReason | None:
-        """Replicate a command. Return its result or its rejection, or None if the outcome is unknown."""
-        ...
-
-    async def read_index(self) -> bool: ...
-
-
 class TaskDelivery:
     """Both sides of the delivery of scheduled calls between shards, for one replica."""
 
-    def __init__(self, replica: Replica, worker: WorkerClient, client: ShardClient, locator: ShardLocator) -> None:
+    def __init__(
+        self, replica: Replica, worker: WorkerClient, client: ShardClient, locator: ShardLocator, resolver: Resolver
+    ) -> None:
         self._replica: Final = replica
         self._store: Final = replica.store
         self._group: Final = replica.group
         self._worker: Final = worker
         self._client: Final = client
         self._locator: Final = locator
+        self._resolver: Final = resolver
         self._unreachable_since_ms: Final[dict[ShardId, int]] = {}
 
     # --- on the task's shard ---------------------------------------------------------------------------
@@ -137,17 +100,16 @@ class TaskDelivery:
         return RequestResult(problem=outcome.problem)
 
     async def _commit(self, attempt: Attempt, completion: Commit, participant: ShardId) -> None:
-        """Decide a prepared attempt, and resolve it. Raises `Deferred` unless it is known to have committed."""
+        """Decide a prepared attempt, and start resolving it. Raises `Deferred` unless it is known to have committed."""
         commit = msgspec.structs.replace(completion, attempt=attempt, participants=(participant,))
-        result = await self._replica.submit(_encode(commit))
-        if result is None:
-            raise Deferred
-        # The command is submitted only once, so even a rejection or a refusal of the slot means that it never commits.
-        is_committed = isinstance(result, int)
-        with contextlib.suppress(Deferred):
-            resolved = await self._request(participant, SubmitCommand(_encode(Resolve(attempt.id, is_committed))))
-            if is_committed and isinstance(resolved.result, int):
-                await self._replica.submit(_encode(Forget((attempt.id,))))
+        is_committed: bool | None = None
+        self._resolver.begin(attempt)
+        try:
+            # The command is submitted only once, so even a rejection means that it never commits.
+            if (result := await self._replica.submit(_encode(commit))) is not None:
+                is_committed = isinstance(result, int)
+        finally:
+            self._resolver.finish(attempt, commit.participants, is_committed)
         if not is_committed:
             raise Deferred
 
@@ -161,11 +123,11 @@ class TaskDelivery:
         locator = self._locator
         return locator.is_sharded and any(locator.find_leader(shard) is None for shard in locator.map.groups)
 
-    async def _request_at(self, slot: int, request: RequestBody) -> tuple[ShardId, Any]:
+    async def _request_at(self, slot: int, request: RequestBody) -> tuple[ShardId, TaskOutcome]:
         """Send a request to the presumed owner of a slot. Return that shard and its response, or raise `Deferred`."""
         shard = self._client.owner(slot)
         response = await self._request(shard, request)
-        if isinstance(response, TaskOutcome) and response.status is TaskStatus.WRONG_SHARD:
+        if response.status is TaskStatus.WRONG_SHARD:
             await self._client.on_wrong_shard(slot, shard)
             raise Deferred(MIN_DEFERRAL_MS if self._client.owner(slot) == shard else 0)
         return shard, response

@@ -129,7 +129,7 @@ class TransactionAttempt:
         while not self._is_readable(target):
             # The function may have asked for several objects at once.
             waiting = [message.target for message in self._inbox if isinstance(message, ReadObject)]
-            await self._fetch([target, *waiting])
+            await self._fetch([target, *waiting[:MAX_OBJECTS]])
         self.validate()
         state = self._read_object(target)
         self._fail_if_busy(target)

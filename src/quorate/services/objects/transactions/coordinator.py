@@ -15,6 +15,9 @@ no state of its own that matters: the decision is in the primary's log, and surv
 
 An attempt that changes nothing takes no locks. Instead, each shard confirms that the objects are unchanged since they
 were read (`confirm_reads`).
+
+An attempt that needs a shard without a leader fails at once, and the transaction waits before its next attempt. If it
+waited within the attempt, its locks would make the objects of healthy shards unavailable too.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import RejectReason
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.execution.speculative_state import ReadVersion
+from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import (
     PreparePart,
     ReadObjects,
@@ -40,7 +44,7 @@ from quorate.services.objects.routing.messages import (
     ValidateReads,
     Vote,
 )
-from quorate.services.objects.routing.shard_client import RequestLost, ShardClient, ShardGone
+from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, RequestLost, ShardClient, ShardGone
 from quorate.services.objects.store.commands import Attempt, Commit, Prepare, object_slot
 from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult
 from quorate.services.objects.store.table import Row
@@ -53,6 +57,7 @@ PREPARE_TIMEOUT_S: Final = 3.0
 ATTEMPT_LIFETIME_MS: Final = 10_000
 """The time from the start of two-phase commit until the attempt's deadline."""
 RELEASE_TIMEOUT_S: Final = 2.0
+LEADER_POLL_S: Final = 0.002
 
 _T = TypeVar("_T")
 
@@ -60,11 +65,12 @@ _T = TypeVar("_T")
 class AttemptFailed(Exception):
     """Raised if an attempt has had no effect and never will, so that the transaction can run again."""
 
-    def __init__(self, conflict_key: bytes = b"", *, is_over_quota: bool = False) -> None:
+    def __init__(self, conflict_key: bytes = b"", *, full_shard: ShardId | None = None) -> None:
         super().__init__(conflict_key)
         self.conflict_key: Final = conflict_key
         """The key of an object that another request has changed or locked, or empty for any other cause."""
-        self.is_over_quota: Final = is_over_quota
+        self.full_shard: Final = full_shard
+        """The participant whose quota is exhausted, if that is the cause."""
 
 
 def conflicting_object(refusal: Aborted) -> bytes:
@@ -76,16 +82,25 @@ def conflicting_object(refusal: Aborted) -> bytes:
 class Coordinator:
     """Sends the requests of one transaction to the other shards. Any method may raise `AttemptFailed`."""
 
-    __slots__ = ("_client", "_replica", "_resolver", "awaited_shards", "token")
+    __slots__ = ("_client", "_locator", "_replica", "_resolver", "awaited_shards", "token")
 
-    def __init__(self, replica: Replica, client: ShardClient, resolver: Resolver) -> None:
+    def __init__(self, replica: Replica, client: ShardClient, locator: ShardLocator, resolver: Resolver) -> None:
         self._replica = replica
         self._client = client
+        self._locator = locator
         self._resolver = resolver
         self.awaited_shards: dict[ShardId, None] = {}
         """The shards that have not responded to their latest request. They are named if the transaction times out."""
         self.token: SessionToken = NO_TOKEN
         """Covers the votes so far. A replica that has reached it shows the outcome, or a lock that a read waits for."""
+
+    async def wait_for_leaders(self) -> None:
+        """Wait until the shards that did not respond to the previous attempt have leaders."""
+        locator = self._locator
+        for shard in [*self.awaited_shards]:
+            while shard in locator.map.groups and locator.is_leaderless(shard):  # noqa: ASYNC110
+                await asyncio.sleep(RETRY_DELAY_S)
+            del self.awaited_shards[shard]
 
     # --- reads -----------------------------------------------------------------------------------------
 
@@ -203,6 +218,8 @@ class Coordinator:
         Returns:
             The outcome of that `Commit`, which is None if it is unknown.
         """
+        for shard in parts:
+            await self._find_leader(shard)  # No participant should lock its part for an attempt that cannot commit.
         store, group = self._replica.store, self._replica.group
         attempt_id = group.random.randrange(0, 1 << 60).to_bytes(8) + group.random.randrange(0, 1 << 60).to_bytes(8)
         attempt = Attempt(attempt_id, primary_slot, max(store.clock_ms, group.wall_ms()) + ATTEMPT_LIFETIME_MS)
@@ -232,8 +249,16 @@ class Coordinator:
 
     # --- requests --------------------------------------------------------------------------------------
 
-    async def _request(self, shard: ShardId, request: RequestBody, resend: bool = True) -> Any:
+    async def _find_leader(self, shard: ShardId) -> None:
+        """Wait briefly for a search for the shard's leader, and fail the attempt if it finds none."""
         self.awaited_shards[shard] = None
+        while self._locator.known_leader(shard) is None:
+            if self._locator.is_leaderless(shard):
+                raise AttemptFailed
+            await asyncio.sleep(LEADER_POLL_S)
+
+    async def _request(self, shard: ShardId, request: RequestBody, resend: bool = True) -> Any:
+        await self._find_leader(shard)
         try:
             response = await self._client.request(shard, request, resend)
         except (RequestLost, ShardGone):
@@ -243,7 +268,7 @@ class Coordinator:
 
     async def _count_vote(self, shard: ShardId, vote: Vote) -> None:
         if vote.is_over_quota:
-            raise AttemptFailed(is_over_quota=True)
+            raise AttemptFailed(full_shard=shard)
         await self._raise_if_refused(shard, vote.refusal)
         self.token = self.token.merge(vote.token)
 

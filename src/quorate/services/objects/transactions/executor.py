@@ -15,7 +15,7 @@ a read index succeeds and the revisions that it read are still current.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Final
 
@@ -44,6 +44,7 @@ from quorate.services.objects.execution.result import (
     too_large,
     too_old,
     unavailable,
+    with_shard,
     wrong_shard,
 )
 from quorate.services.objects.routing.leader_forwarder import LeaderForwarder
@@ -73,6 +74,8 @@ INITIAL_BACKOFF_S: Final = 0.001
 MAX_BACKOFF_S: Final = 0.25
 CONTENTION_WINDOW_MS: Final = 1_000
 """After a conflict sends a transaction to the leader, others with the same name go there directly for this long."""
+STALLED_AFTER_MS: Final = 500
+"""If a transaction times out after its last attempt has waited this long, the error blames the wait, not a conflict."""
 _NOT_EXECUTED_CODE: Final = "again"
 """The problem code for work that was not executed through no fault of its own, and should be retried."""
 
@@ -82,9 +85,11 @@ class _TransactionRequest:
 
     __slots__ = (
         "arguments",
+        "attempt_start_ms",
         "conflict_key",
         "coordinator",
         "in_doubt",
+        "may_forward",
         "must_cache_result",
         "needs_revision",
         "read_set",
@@ -103,6 +108,7 @@ class _TransactionRequest:
         is_retry: bool,
         task_id: bytes,
         slot: int,
+        may_forward: bool,
         coordinator: Coordinator,
     ) -> None:
         self.transaction = transaction
@@ -112,7 +118,10 @@ class _TransactionRequest:
         self.task_id = task_id
         self.slot = slot
         """The primary slot, which holds the cached result or the task."""
+        self.may_forward = may_forward
+        """Whether the request started on this node before the service was sharded, and can still go to a leader."""
         self.coordinator = coordinator
+        self.attempt_start_ms = 0
         self.must_cache_result = is_retry
         """Whether an earlier commit of this request may still be in flight. If so, even a result that changes nothing
         is committed, which prevents the earlier commit from taking effect.
@@ -128,6 +137,9 @@ class _TransactionRequest:
 
     def fingerprint(self) -> int:
         return request_fingerprint(ObjectName("", self.transaction), Call("", self.arguments))
+
+    def extend_read_set(self, targets: Iterable[ObjectName]) -> None:
+        self.read_set = [*dict.fromkeys([*targets, *self.read_set])][:MAX_OBJECTS]
 
 
 class TransactionExecutor:
@@ -184,18 +196,18 @@ class TransactionExecutor:
         task = self._store.get_task(task_id) if task_id else None
         slot = primary_slot(arguments, request_id) if task is None else task_slot(task)
         coordinator = self._create_coordinator()
-        txn = _TransactionRequest(transaction, arguments, request_id, is_retry, task_id, slot, coordinator)
         # A forwarded request does not name its task, so it would neither complete the task nor notice a cancellation.
-        local_only = local_only or bool(task_id)
+        may_forward = not local_only and not task_id
+        txn = _TransactionRequest(transaction, arguments, request_id, is_retry, task_id, slot, may_forward, coordinator)
         expires_at_s = asyncio.get_running_loop().time() + timeout_s
         try:
             async with asyncio.timeout_at(expires_at_s):
                 now_ms = self._group.now_ms()
                 if (
-                    local_only
+                    not may_forward
                     or now_ms - self._last_forwarded_ms.get(transaction, -CONTENTION_WINDOW_MS) >= CONTENTION_WINDOW_MS
                 ):
-                    outcome = await self._run_with_retries(txn, local_only)
+                    outcome = await self._run_with_retries(txn)
                     if outcome is not None:
                         return outcome_unknown() if txn.in_doubt and not is_retry and _is_too_old(outcome) else outcome
                     self._last_forwarded_ms[transaction] = now_ms
@@ -218,10 +230,11 @@ class TransactionExecutor:
             for shard in (*awaited, store.shard):
                 if self._locator.known_leader(shard) is None:
                     return shard_failure(shard, no_quorum_reason(shard), txn.in_doubt)
+            is_stalled = not txn.conflict_key or self._group.now_ms() - txn.attempt_start_ms >= STALLED_AFTER_MS
             for key in map(object_key, txn.read_set):
-                if store.locks.is_locked(key) and not txn.conflict_key:
+                if is_stalled and store.locks.is_locked(key):
                     return shard_failure(store.shard, locked_reason(store.shard, key), txn.in_doubt)
-            if awaited and not txn.conflict_key:
+            if is_stalled and awaited:
                 shard = next(iter(awaited))
                 reason = f"shard {shard} did not respond in time; an object there may be locked, or its slot is moving"
                 return shard_failure(shard, reason, txn.in_doubt)
@@ -231,35 +244,43 @@ class TransactionExecutor:
             return conflict(txn.conflict_key)
         return unavailable("there is no leader" if self._group.leadership.leader is None else "the request timed out")
 
-    async def _run_with_retries(self, txn: _TransactionRequest, local_only: bool) -> RequestResult | None:
+    async def _run_with_retries(self, txn: _TransactionRequest) -> RequestResult | None:
         """Run attempts until one has a result.
 
-        Return None if the request should go to the leader, after a conflict or because its slot has moved.
+        Return None if the request should go to the leader, after a conflict or because the service has been sharded.
         """
         backoff_s = INITIAL_BACKOFF_S
         while True:
+            txn.attempt_start_ms = self._group.now_ms()
+            await txn.coordinator.wait_for_leaders()
             is_contended = bool(txn.conflict_key) and self._call_queues.is_leader()
             locks = AdvisoryLocks(self._replica, txn.coordinator) if is_contended else None
             try:
                 outcome = await self._run_attempt(txn, locks)
             except AttemptFailed as failure:
-                if failure.is_over_quota:
-                    return outcome_unknown() if txn.in_doubt else over_quota()
-                txn.conflict_key = failure.conflict_key or txn.conflict_key
+                if failure.full_shard is not None:
+                    return with_shard(outcome_unknown() if txn.in_doubt else over_quota(), failure.full_shard)
+                if failure.conflict_key:
+                    txn.conflict_key = failure.conflict_key
+                    txn.extend_read_set([parse_object_key(failure.conflict_key)])
                 # After a conflict, the leader's locks provide the delay.
                 must_back_off = not failure.conflict_key or not self._call_queues.is_leader()
             else:
                 is_misrouted = outcome.problem is not None and outcome.problem.code == WRONG_SHARD
-                return None if is_misrouted and not local_only else outcome
+                return None if is_misrouted and txn.may_forward else outcome
             finally:
                 if locks is not None:
                     locks.release()
             self.retry_count += 1
-            if txn.conflict_key and not self._call_queues.is_leader() and not local_only:
+            if self._must_forward(txn) or (txn.may_forward and txn.conflict_key and not self._call_queues.is_leader()):
                 return None
             if must_back_off:
                 await asyncio.sleep(self._group.random.randrange(0, int(backoff_s * 1e6)) / 1e6)
                 backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+
+    def _must_forward(self, txn: _TransactionRequest) -> bool:
+        """Return whether the first reshard has begun since the request started here. It may remove this replica."""
+        return txn.may_forward and self._locator.is_sharded
 
     async def _wait_for_leader(self) -> None:
         """Wait until a leader is known.
@@ -278,7 +299,6 @@ class TransactionExecutor:
 
     async def _run_attempt(self, txn: _TransactionRequest, locks: AdvisoryLocks | None) -> RequestResult:
         """Execute the function once, and commit or confirm its result. Raises `AttemptFailed` if it must run again."""
-        txn.coordinator.awaited_shards.clear()
         if locks is not None:
             await locks.acquire(txn.read_set)
             # While this transaction holds the locks, others cannot add to the commits that it waits for.
@@ -290,6 +310,8 @@ class TransactionExecutor:
             return known_result
         attempt = TransactionAttempt(self._replica, self._worker, txn.coordinator, locks)
         response = await self._execute(txn, attempt, locks is not None)
+        if self._must_forward(txn):
+            raise AttemptFailed
         if response is None:
             return too_large(f"a transaction can read at most {MAX_OBJECTS} objects and {MAX_READ_BYTES >> 20} MiB")
         if response.problem is None and (size_error := _check_size_limits(response)) is not None:
@@ -314,18 +336,15 @@ class TransactionExecutor:
         """Run the function, and remember what it read. Return None if it read too much."""
         prefetch = txn.read_set if has_locks else self._predictor.predict(txn.transaction, txn.arguments)
         key_slot = None if self._store.ownership.owns_all else txn.slot
-        txn.read_set, conflict_key = prefetch, b""
+        txn.read_set = prefetch
         try:
             response = await attempt.run(txn.transaction, txn.arguments, txn.request_id, key_slot, prefetch)
-        except AttemptFailed as failure:
-            conflict_key = failure.conflict_key
+        except (AttemptFailed, asyncio.CancelledError):
+            txn.extend_read_set(attempt.prefetch_misses)
             raise
-        finally:
-            # A missing object is usually one with a generated key, which the next attempt will not read.
-            reads = {**attempt.reads, **attempt.remote_reads}
-            keys = [key for key, version in reads.items() if version]
-            if keys or conflict_key:
-                txn.read_set = [*map(parse_object_key, dict.fromkeys([*keys, conflict_key] if conflict_key else keys))]
+        # A missing object is usually one with a generated key, which the next attempt will not read.
+        reads = {**attempt.reads, **attempt.remote_reads}
+        txn.read_set = [parse_object_key(key) for key, version in reads.items() if version]
         if response is None:
             return None
         if response.problem is not None and response.problem.code == _NOT_EXECUTED_CODE:
@@ -402,7 +421,8 @@ class TransactionExecutor:
             raise AttemptFailed
         txn.in_doubt = was_in_doubt
         if isinstance(result, RejectReason):
-            if result is RejectReason.NO_LEADER:
+            # In a sharded service, a replica also stops when it moves to another node.
+            if result is RejectReason.NO_LEADER or (result is RejectReason.STOPPING and self._locator.is_sharded):
                 raise AttemptFailed
             return outcome_unknown() if txn.in_doubt else unavailable(result.value)
         if isinstance(result, Aborted):

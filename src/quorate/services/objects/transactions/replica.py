@@ -1,4 +1,4 @@
-"""The interface through which the parts of a transaction use their node's replica of a shard."""
+"""The interface through which transactions and the delivery of tasks use their node's replica of a shard."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from quorate.services.objects.store.store import ApplyResult, Store
 
 
 class Replica(Protocol):
-    """The part of `ShardFrontend` that transactions need. The methods are documented there."""
+    """The part of `ShardFrontend` that two-phase commit needs. The methods are documented there."""
 
     @property
     def store(self) -> Store: ...

@@ -31,8 +31,8 @@ IN_DOUBT_MS: Final = 500
 """How long a participant waits for `Resolve` before it asks the primary."""
 SCAN_INTERVAL_MS: Final = 100
 MAX_DECISIONS_PER_SCAN: Final = 256
-RECOVERY_TIMEOUT_S: Final = 10.0
-"""A participant stops asking after this time. The next scan starts it again if this node is still the leader."""
+REQUEST_TIMEOUT_S: Final = 5.0
+"""A request to another shard ends after this time. If it is still needed, the leader's next scan starts it again."""
 
 _encode: Final = msgspec.msgpack.encode
 
@@ -47,8 +47,8 @@ class Resolver:
         self._running: Final[dict[bytes, None]] = {}
         """The attempts that this replica is coordinating."""
         self._outbox: dict[ShardId, list[Resolve]] = {}
-        self._unresolved: Final[dict[bytes, int]] = {}
-        """For each commit decision that is being sent or forgotten, the number of participants yet to confirm it."""
+        self._unresolved: Final[dict[bytes, dict[ShardId, None]]] = {}
+        """For each commit decision that is being sent or forgotten, the participants that have yet to confirm it."""
         self._to_forget: list[bytes] = []
         self._prepared_since_ms: dict[bytes, int] = {}
         self._recovering: Final[dict[bytes, None]] = {}
@@ -73,7 +73,7 @@ class Resolver:
         if is_committed:
             if attempt_id in self._unresolved:
                 return
-            self._unresolved[attempt_id] = len(participants)
+            self._unresolved[attempt_id] = dict.fromkeys(participants)
         for shard in participants:
             if shard not in self._outbox:
                 self._outbox[shard] = []
@@ -81,24 +81,34 @@ class Resolver:
             self._outbox[shard].append(Resolve(attempt_id, is_committed))
 
     async def _send_batch(self, shard: ShardId) -> None:
-        """Send the outcomes that have accumulated for a participant, for as long as it takes.
+        """Send the outcomes that have accumulated for a participant.
 
-        They cannot pile up while the participant is down, because no further attempt can read from it.
+        If it does not respond, they are dropped, so that they cannot pile up while it is down. It will ask about an
+        abort by itself, and `_resend_decisions` finds a commit in the store.
         """
         batch = tuple(self._outbox.pop(shard))
-        # A dropped shard has resolved everything, because it releases its last slots only when they have no locks.
-        with contextlib.suppress(ShardGone):
-            await self._client.request(shard, ResolveAttempts(batch))
-        for resolve in batch:
-            if resolve.is_committed:
-                self._unresolved[resolve.attempt_id] -= 1
-                if not self._unresolved[resolve.attempt_id]:
-                    self._to_forget.append(resolve.attempt_id)
+        commits = [resolve.attempt_id for resolve in batch if resolve.is_committed]
+        try:
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                await self._client.request(shard, ResolveAttempts(batch))
+        except ShardGone:
+            pass  # It has resolved everything, because it released its last slots only when they had no locks.
+        except TimeoutError:
+            self._stop_tracking(commits)
+            return
+        for attempt_id in commits:
+            if shard in (waiting := self._unresolved.get(attempt_id, {})):
+                del waiting[shard]
+                if not waiting:
+                    self._to_forget.append(attempt_id)
 
     async def _forget(self, attempt_ids: list[bytes]) -> None:
         await self._replica.submit(_encode(Forget(tuple(attempt_ids))), rows=len(attempt_ids))
+        self._stop_tracking(attempt_ids)
+
+    def _stop_tracking(self, attempt_ids: list[bytes]) -> None:
         for attempt_id in attempt_ids:
-            del self._unresolved[attempt_id]
+            self._unresolved.pop(attempt_id, None)
 
     async def on_ask_outcome(self, request: AskOutcome) -> CommandOutcome | None:
         """Log a `Decide` for a participant that is in doubt, unless the attempt is merely slow."""
@@ -109,7 +119,7 @@ class Resolver:
         return CommandOutcome(result, None, 0, 0) if isinstance(result, int | Aborted) else None
 
     def _resend_decisions(self) -> None:
-        """Take over the commit decisions of an earlier leader, or of slots that have moved here."""
+        """Send the commit decisions of an earlier leader, of slots that have moved here, or of a failed request."""
         store = self._store
         for decision in store.decisions.committed(len(self._unresolved) + MAX_DECISIONS_PER_SCAN):
             if store.ownership.owns(decision.attempt.primary_slot):
@@ -143,7 +153,7 @@ class Resolver:
         has logged the commit's `Resolve`, so the second `Resolve` finds nothing to do.
         """
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(RECOVERY_TIMEOUT_S):
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 is_committed = await self._ask_primary(attempt)
                 if attempt.id in self._store.prepared and await self._resolve(Resolve(attempt.id, is_committed)):
                     self.recovered_count += 1
