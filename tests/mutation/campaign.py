@@ -14,6 +14,9 @@ if TYPE_CHECKING:
 
 SHOP_CAMPAIGN: Final = "two_phase_commit/shop"
 """The campaign that runs `tests.support.two_phase_commit.shop`."""
+SHARDED_OBJECTS: Final = "sharded-objects"
+"""In place of a service's name, it selects the objects service with three to six shards on three to five nodes."""
+SHARDED_DURATION_S: Final = 15.0
 MAX_TEXT_CHARS = 4000
 """Maximum length of a finding's text, which the worker sends to the runner in a single line."""
 
@@ -54,9 +57,13 @@ def run(campaign: str, seed: int, duration_s: float | None) -> Finding | None:
 
 def _simulate(campaign: str, seed: int, duration_s: float | None) -> Violation | None:
     from quorate.simulation.runner.run import PlanOptions, run_seed
+    from quorate.simulation.runtime.plan import choose_size
 
     protocol, service = campaign.split("/")
     options = PlanOptions(protocol=protocol, service=service)
+    if service == SHARDED_OBJECTS:
+        nodes, shards = choose_size(seed, range(3, 6), range(3, 7))
+        options = replace(options, service="objects", nodes=nodes, shards=shards, duration_s=SHARDED_DURATION_S)
     if duration_s is not None:
         options = replace(options, duration_s=duration_s)
     return run_seed(seed, options).violation

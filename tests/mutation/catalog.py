@@ -24,6 +24,7 @@ from tests.mutation.service_mutants import (
     etcd_store,
     objects,
     recipes,
+    sharding,
     zookeeper_acls,
     zookeeper_frontend,
     zookeeper_store,
@@ -51,6 +52,7 @@ ALL: Final[tuple[Mutant, ...]] = (
     *two_phase_commit.MUTANTS,
     *recipes.MUTANTS,
     *objects.MUTANTS,
+    *sharding.MUTANTS,
 )
 
 MUTANTS: Final[Mapping[str, Mutant]] = MappingProxyType({mutant.name: mutant for mutant in ALL})

@@ -110,6 +110,17 @@ class ShardOperator:
 
     # --- final checks ------------------------------------------------------------------------
 
+    def synchronize_clocks(self) -> None:
+        """Set the wall clock of every node to the latest time that any shard has seen.
+
+        A leader postpones a task by its own clock. Simulated clocks differ by many minutes, and under the next leader
+        the task would wait that long.
+        """
+        machines = [self._cluster.machine(node) for node in self._cluster.nodes]
+        latest_ms = max([self.invariants.latest_time_ms, *(machine.wall_ms() for machine in machines)])
+        for machine in machines:
+            machine.wall_offset_ms += latest_ms - machine.wall_ms()
+
     def unsettled_reason(self) -> str:
         """Return why the shards are not in their final state, or "" if they are."""
         if not self._cluster.is_sharded:

@@ -77,6 +77,8 @@ class ShardInvariants:
     def __init__(self, coverage: Counter[str], on_violation: Callable[[Violation], None]) -> None:
         self.on_command: list[Callable[[NodeId, ShardId, Command], None]] = []
         """Callbacks for when the first replica has applied a command successfully."""
+        self.latest_time_ms = 0
+        """The latest timestamp in any shard's log."""
         self._coverage = coverage
         self._on_violation = on_violation
         self._applied_counts: Counter[ShardId] = Counter()
@@ -92,6 +94,7 @@ class ShardInvariants:
         if applied_count <= self._applied_counts[shard]:
             return
         self._applied_counts[shard] = applied_count
+        self.latest_time_ms = max(self.latest_time_ms, store.clock_ms)
         may_change_ownership = shard not in self._ranges
         for data, result in zip(commands, results, strict=True):
             command = _decode_command(data)

@@ -441,6 +441,8 @@ class _Run:
             self._wait_for(self._has_progress, PROGRESS_TIMEOUT_S + grace_s, "all clients to make progress")
             for workload in workloads:
                 workload.stop()
+            if plan.shards > 1:
+                self._world.shards.synchronize_clocks()
             self._wait_for(
                 lambda: all(map(Workload.is_done, workloads)), FINISH_TIMEOUT_S + grace_s, "all clients to finish"
             )

@@ -162,7 +162,7 @@ class SlotIndex:
         size_bytes = 0
         for slot in range(move.start, move.end):
             size_bytes += objects[slot] + results[slot] + tasks[slot] + decisions[slot]
-            if size_bytes > BATCH_BYTES:
+            if size_bytes > BATCH_BYTES // self._store.move_size_divisor:
                 return replace(move, end=max(slot, move.start + 1))
         return move
 
@@ -179,7 +179,7 @@ class SlotIndex:
         while (position := self._copied_counts.get(move.target, 0)) < len(keys):
             rows: Rows = []
             size_bytes = 0
-            while position < len(keys) and size_bytes < PART_BYTES:
+            while position < len(keys) and size_bytes < PART_BYTES // self._store.move_size_divisor:
                 key, position = keys[position], position + 1
                 row = self._store.results.get(key)
                 size_bytes += _row_bytes(key, b"" if row is None else row[1])
@@ -212,7 +212,7 @@ class SlotIndex:
             for row in table.rows(move):
                 page[number].append(row)
                 size_bytes += _row_bytes(row[0], row[2])
-                if size_bytes >= PART_BYTES:
+                if size_bytes >= PART_BYTES // self._store.move_size_divisor:
                     yield page, False
                     page, size_bytes = [[] for _ in self._tables], 0
         yield page, True

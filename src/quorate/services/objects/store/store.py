@@ -145,6 +145,8 @@ class Store:
     def __init__(self, shard: ShardId = FIRST_SHARD) -> None:
         self.shard = shard
         self.ownership = Ownership(_ALL_SLOTS if shard == FIRST_SHARD else ())
+        self.move_size_divisor = 1
+        """Divides the sizes of the parts and batches of slot moves. The simulator's small stores raise it."""
         self.cluster_format = format_version.UNVERSIONED
         self.revision = 0
         self.log_time_ms = 0

@@ -19,6 +19,8 @@ from quorate.simulation.workloads.etcd.observed_store import COMMAND_COUNT, Coun
 
 ROWS_PER_CHUNK: Final = 4
 """Simulated stores are small. Small chunks make a snapshot take many steps, so that commits can interleave with it."""
+MOVE_SIZE_DIVISOR: Final = 16
+"""Likewise, small parts make a slot move take several commands, and a reshard many moves."""
 
 
 class ObservedStore(Store):
@@ -28,6 +30,7 @@ class ObservedStore(Store):
         super().__init__(shard)
         self.shard_invariants: ShardInvariants | None = None
         """Set in a run with several shards."""
+        self.move_size_divisor = MOVE_SIZE_DIVISOR
         self.applied_count = 0
         """The number of commands applied so far."""
         self._checker = checker.for_shard(shard)

@@ -1,0 +1,165 @@
+"""Mutants of sharded objects: two-phase commit, slot moves, reads and tasks across shards.
+
+The first six are the traps of the design, in order. Each of those also has a direct test.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tests.mutation.campaign import SHARDED_OBJECTS
+from tests.mutation.mutant import Change, Mutant
+
+_COORDINATOR: Final = "quorate.services.objects.transactions.coordinator"
+_DIRECTORY: Final = "quorate.services.membership.directory"
+_EXECUTOR: Final = "quorate.services.objects.transactions.executor"
+_FORWARDER: Final = "quorate.services.objects.routing.leader_forwarder"
+_LISTING: Final = "quorate.services.objects.routing.listing"
+_LOCKS: Final = "quorate.services.objects.store.locks"
+_PARTICIPANT: Final = "quorate.services.objects.transactions.participant"
+_READS: Final = "quorate.services.objects.execution.read_only_calls"
+_RESOLUTION: Final = "quorate.services.objects.transactions.resolution"
+_STORE: Final = "quorate.services.objects.store.store"
+_TASK_DELIVERY: Final = "quorate.services.objects.tasks.task_delivery"
+
+
+def _mutant(name: str, description: str, *changes: Change) -> Mutant:
+    return Mutant(name, description, changes, service=SHARDED_OBJECTS)
+
+
+MUTANTS: Final = (
+    _mutant(
+        "returning_shard_replica_votes_as_before",
+        "Election Safety: a replica that returns to a node without its log votes under the name of its first stay",
+        Change(_DIRECTORY, 'f"{incarnation}/{replica_id}" if replica_id else incarnation', "incarnation"),
+    ),
+    _mutant(
+        "read_past_write_lock",
+        "Strict serializability: a participant serves the old value after the primary has committed",
+        Change(_READS, "elif store.locks.is_write_locked(key) and", "elif False and"),
+    ),
+    _mutant(
+        "results_stay_behind",
+        "Exactly once: cached results do not move with their slot, so the new owner repeats a retried request",
+        Change(_STORE, "for key, revision, data in part.results:", "for key, revision, data in ():"),
+    ),
+    _mutant(
+        "primary_depends_on_node",
+        "Exactly once: each node chooses its own primary for a transaction, so a retry commits through another one",
+        Change(
+            _FORWARDER,
+            "        return self._locator.owner(request_slot(target, call)) if",
+            """        if self._locator.is_sharded and not target.type_name:
+            return self._locator.owner(key_slot(f"{call.request_id}/{self._host.node_id}"))
+        return self._locator.owner(request_slot(target, call)) if""",
+        ),
+        Change(
+            _EXECUTOR,
+            "        coordinator = self._create_coordinator()\n",
+            """        if task is None and not self._store.ownership.owns(slot) and self._store.ownership.slot_count:
+            slot = self._store.ownership.ranges()[0][0]
+        coordinator = self._create_coordinator()
+""",
+        ),
+    ),
+    _mutant(
+        "commit_after_abort",
+        "Atomicity: the primary applies a delayed commit although it has told a participant to abort",
+        Change(_STORE, "(decision is not None or self.clock_ms > attempt.deadline_ms)", "False"),
+    ),
+    _mutant(
+        "prepare_locks_only_writes",
+        "Serializability: prepared reads are not locked, which allows write skew between opposite primaries",
+        Change(_LOCKS, "            if self.is_locked(key):\n", "            if self.is_write_locked(key):\n"),
+    ),
+    _mutant(
+        "commit_reads_past_write_lock",
+        "Serializability: a commit may read an object that a prepared transaction writes",
+        Change(_LOCKS, "            if key in self._write_locked:\n                return key\n", "            pass\n"),
+    ),
+    _mutant(
+        "validation_ignores_write_lock",
+        "Serializability: a read-only transaction accepts an object whose new value is committed but not resolved",
+        Change(_PARTICIPANT, "revision != expected or store.locks.is_write_locked(key)", "revision != expected"),
+    ),
+    _mutant(
+        "remote_reads_not_validated",
+        "Serializability: a read-only transaction returns states of other shards from different moments",
+        Change(_EXECUTOR, "            if not attempt.remote_reads:\n", "            if True:\n"),
+    ),
+    _mutant(
+        "participant_aborts_alone",
+        "Atomicity: a participant in doubt aborts without asking the primary",
+        Change(_RESOLUTION, "is_committed = await self._ask_primary(attempt)", "is_committed = False"),
+    ),
+    _mutant(
+        "participant_never_asks",
+        "Liveness: a participant whose coordinator has failed keeps its locks forever",
+        Change(_RESOLUTION, "if is_overdue and attempt.id not in self._recovering:", "if False:"),
+    ),
+    _mutant(
+        "decision_forgotten_early",
+        "Atomicity: the primary forgets a commit before its participants have resolved it",
+        Change(
+            _RESOLUTION,
+            "            self._unresolved[attempt_id] = len(participants)\n",
+            """            self._unresolved[attempt_id] = len(participants)
+            self._replica.spawn(self._replica.submit(_encode(Forget((attempt_id,)))))
+""",
+        ),
+    ),
+    _mutant(
+        "token_omits_participants",
+        "Read your writes: a transaction's session token covers only its primary shard",
+        Change(_COORDINATOR, "self.token = self.token.merge(vote.token)", "pass"),
+    ),
+    _mutant(
+        "release_keeps_slots",
+        "One owner: the source keeps serving the slots that it has released",
+        Change(_STORE, "ownership.set_state(move.start, move.end, SlotState.NOT_OWNED)", "pass"),
+    ),
+    _mutant(
+        "release_ignores_locks",
+        "Atomicity: slots move while a prepared transaction holds locks in them, so its writes are lost",
+        Change(_STORE, " and not self.prepared.touches(start, end)", ""),
+    ),
+    _mutant(
+        "commit_ignores_ownership",
+        "No lost updates: a shard applies a commit to an object whose slot has moved",
+        Change(
+            _STORE,
+            "                if not ownership.owns(slot):\n",
+            "                if False:\n",
+        ),
+    ),
+    _mutant(
+        "tasks_stay_behind",
+        "Tasks run: scheduled tasks do not move with their slot",
+        Change(_STORE, "self.import_tasks(part.tasks)", "pass"),
+    ),
+    _mutant(
+        "adopt_keeps_lower_revision",
+        "Revisions increase: the target continues below the revisions of the objects that it has adopted",
+        Change(_STORE, "self.revision = max(self.revision, source.revision)", "pass"),
+    ),
+    _mutant(
+        "purge_keeps_objects",
+        "A move frees storage: the source keeps the objects of released slots",
+        Change(_STORE, "for key in command.objects:", "for key in ():"),
+    ),
+    _mutant(
+        "read_ignores_ownership",
+        "Strict serializability: a shard serves reads of a slot that it does not own",
+        Change(_READS, "elif not store.ownership.owns_all and not", "elif False and not"),
+    ),
+    _mutant(
+        "listing_skips_moving_slots",
+        "A listing is complete: each shard is asked only once, although slots may be between two shards",
+        Change(_LISTING, "while 1 in is_missing:", "while not attempt:"),
+    ),
+    _mutant(
+        "deletion_keeps_named_task",
+        "Cancelled tasks never run: a task on another shard than its object does not check for the object's deletion",
+        Change(_TASK_DELIVERY, "if task.role is TaskRole.MARKED else ()", "if False else ()"),
+    ),
+)
