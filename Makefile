@@ -91,6 +91,7 @@ campaigns: compile-simulator
 	done; done
 	$(BIN)/quorate simulate --service recipes --seeds 30 --keep-going $(ARGS)
 	$(BIN)/quorate simulate --service objects --seeds 30 --keep-going $(ARGS)
+	$(BIN)/quorate simulate --service objects --nodes 3-9 --shards 2-8 --rate 50 --duration 40 --seeds 30 --keep-going $(ARGS)
 
 .PHONY: soak
 soak: compile-simulator

@@ -1,0 +1,102 @@
+"""Tests simulated runs with several shards, and the invariants that span them."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import msgspec
+import pytest
+
+from quorate.services.common.shard_map import ShardMap
+from quorate.services.objects.store.commands import Attempt, Command, Commit, Decide, Forget, Prepare, Resolve
+from quorate.services.objects.store.ownership import SlotState
+from quorate.services.objects.store.store import Aborted, AbortReason, Store
+from quorate.simulation.faults import SHARDED_ONLY_FAULTS
+from quorate.simulation.invariants.shards import RECOVERIES_KEY, ShardInvariants, find_leftover
+from quorate.simulation.runner.run import PlanOptions, generate_plan, run, run_seed
+from quorate.simulation.runtime.plan import Injection, Plan, find_plan_error
+from quorate.simulation.runtime.violation import Violation
+
+ATTEMPT = Attempt(b"id", 0, 1)
+PREPARE = 1, Prepare(ATTEMPT, Commit(()))
+COMMIT = 0, Commit((), attempt=ATTEMPT, participants=(1,))
+ABORT = 0, Decide(ATTEMPT)
+APPLY, DISCARD = (1, Resolve(ATTEMPT.id, True)), (1, Resolve(ATTEMPT.id, False))
+FORGET = 0, Forget((ATTEMPT.id,))
+
+
+def observe(steps: list[tuple[int, Command]], stores: list[Store]) -> tuple[list[str], Counter[str]]:
+    """Report (shard, command) pairs as applied, and return the failed checks and the coverage."""
+    violations: list[Violation] = []
+    coverage = Counter[str]()
+    invariants = ShardInvariants(coverage, violations.append)
+    for count, (shard, command) in enumerate(steps, 1):
+        result = Aborted(AbortReason.ATTEMPT_ABORTED) if isinstance(command, Decide) else 1
+        invariants.on_applied(0, stores[shard], count, [msgspec.msgpack.encode(command)], [result])
+    return [violation.check for violation in violations], coverage
+
+
+@pytest.mark.parametrize(
+    ("steps", "recoveries"), [([PREPARE, COMMIT, APPLY, FORGET, ABORT, DISCARD], 0), ([PREPARE, ABORT, DISCARD], 1)]
+)
+def test_correct_attempt_passes(steps: list[tuple[int, Command]], recoveries: int) -> None:
+    checks, coverage = observe(steps, [Store(0), Store(1)])
+    assert (checks, coverage[RECOVERIES_KEY]) == ([], recoveries)
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [COMMIT],
+        [PREPARE, APPLY],
+        [PREPARE, ABORT, COMMIT],
+        [PREPARE, COMMIT, ABORT],
+        [PREPARE, COMMIT, DISCARD],
+        [PREPARE, COMMIT, FORGET],
+        [PREPARE, COMMIT, APPLY, PREPARE],
+    ],
+)
+def test_disagreement_about_attempt_is_reported(steps: list[tuple[int, Command]]) -> None:
+    assert observe(steps, [Store(0), Store(1)])[0] == ["atomic commitment"]
+
+
+def test_slot_with_two_owners_is_reported() -> None:
+    stores = [Store(0), Store(1)]
+    stores[1].ownership.set_state(5, 6, SlotState.OWNED)
+    assert observe([PREPARE, COMMIT], stores)[0] == ["slot ownership"]
+
+
+def test_rows_in_foreign_slots_are_leftovers() -> None:
+    store, shard_map = Store(1), ShardMap({0: 1, 1: 100})
+    assert find_leftover(store, shard_map) == ""
+    store.objects.put(b"cell\0a", 1, b"")
+    assert "has not purged an object" in find_leftover(store, shard_map)
+
+
+def test_shard_faults_are_generated_only_with_shards() -> None:
+    def generated(shards: int) -> set[str]:
+        plans = [generate_plan(seed, PlanOptions(service="objects", shards=shards)) for seed in range(10)]
+        return {injection.fault for plan in plans for injection in plan.injections}
+
+    assert generated(3) - generated(1) == set(SHARDED_ONLY_FAULTS)
+
+
+def test_only_objects_can_be_sharded() -> None:
+    assert "only the objects service" in find_plan_error(Plan(seed=0, shards=2))
+
+
+def test_transactions_commit_while_slots_move() -> None:
+    injections = (Injection("reshard", 1.0, 2.0, "", 0.5),)
+    plan = Plan(seed=1, service="objects", shards=2, operations_per_s=40, duration_s=3, injections=injections)
+    result = run(plan)
+    assert result.violation is None
+    assert result.coverage["cross-shard commits"] and result.coverage["slot moves"]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
+def test_sharded_run_is_deterministic_and_passes_under_all_faults(protocol: str) -> None:
+    options = PlanOptions(protocol, "objects", nodes=4, operations_per_s=40, duration_s=8, shards=3)
+    first, second = run_seed(0, options), run_seed(0, options)
+    assert first.violation is None
+    assert first.digest == second.digest
