@@ -102,8 +102,8 @@ MUTANTS: Final = (
         "Atomicity: the primary forgets a commit before its participants have resolved it",
         Change(
             _RESOLUTION,
-            "            self._unresolved[attempt_id] = len(participants)\n",
-            """            self._unresolved[attempt_id] = len(participants)
+            "            self._unresolved[attempt_id] = dict.fromkeys(participants)\n",
+            """            self._unresolved[attempt_id] = dict.fromkeys(participants)
             self._replica.spawn(self._replica.submit(_encode(Forget((attempt_id,)))))
 """,
         ),

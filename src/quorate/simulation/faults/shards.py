@@ -135,7 +135,7 @@ class InterruptShardStep(Fault):
 
         def interrupt(node: int, shard: ShardId, command: Command) -> None:
             other = _other_leader(world, command, random)
-            victim = node if other is None or random.random() < 0.5 else other
+            victim = node if other is None or random.random() < 0.35 else other
             if on_command not in listeners or not world.cluster.is_up(victim):
                 return
             action, undo = _interrupt(world, victim, node if victim != node else other, random)
@@ -177,11 +177,11 @@ def _other_leader(world: World, command: Command, random: Random) -> int | None:
 def _interrupt(world: World, victim: int, partner: int | None, random: Random) -> tuple[str, Undo | None]:
     """Start a random fault of `victim`, and return its description. `partner` is the node that it works with."""
     host, roll = node_host(victim), random.random()
-    if roll < 0.35:
+    if roll < 0.3:
         return "is killed", world.crash(victim, power_loss=random.random() < 0.5)
-    if roll < 0.5:
+    if roll < 0.6:
         return "is paused", world.fault_state.pause(host)
-    if roll < 0.75 and partner is not None and partner != victim:
+    if roll < 0.8 and partner is not None and partner != victim:
         action, others = f"is cut off from node-{partner}", [node_host(partner)]
     else:
         action, others = "is isolated", [other for other in world.node_hosts() if other != host]

@@ -3,7 +3,7 @@
 Each batch of a shard's log is examined once, when the first replica applies it. A node acts on a command only after
 some replica has applied it, so this order respects causality across shards.
 
-- "slot ownership": No slot has two owners.
+- "slot ownership": No slot has two owners, or is released while it has locks.
 - "atomic commitment": An attempt commits only while all its participants are prepared, and never after it was aborted.
   Every participant resolves it with the primary's outcome, and the primary keeps its decision until they all have.
 
@@ -193,6 +193,8 @@ class ShardInvariants:
 
     def _on_move_step(self, store: Store, command: Drain | Release | Adopt) -> None:
         version, slots, current = command.move.version, range(command.move.start, command.move.end), self._move
+        if isinstance(command, Release) and store.prepared.touches(slots.start, slots.stop):
+            self._on_violation(Violation("slot ownership", f"{command.move} released slots that have locks"))
         if not isinstance(command, Adopt):
             decided = (decision.attempt.primary_slot for decision in store.decisions.committed(len(store.decisions)))
             has_overlap = store.prepared.touches(slots.start, slots.stop) or any(slot in slots for slot in decided)

@@ -106,7 +106,7 @@ class WorkloadClient:
         random = self._world.random
         record = RequestRecord(self._new_request_id(), self._world.now_s(), write_keys=tuple(write_keys))
         reject_modulus = random.choice([1, 2, 3])
-        arguments = {"id": record.id, "see": read_keys, "touch": write_keys, "refuse": reject_modulus}
+        arguments = {"id": record.id, "touch": write_keys, "see": read_keys, "refuse": reject_modulus}
         reply = await self._send_with_retries(record, Request("touch_all", msgspec.json.encode(arguments)))
         if reply is not None:
             if reply.problem is None:

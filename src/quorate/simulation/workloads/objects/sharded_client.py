@@ -30,6 +30,7 @@ TAGGED_CELLS: Final = ("{p}1", "{p}2", "{q}1", "{r}1", "{s}1")
 OPAQUE_ID_PROBABILITY: Final = 0.2
 DISCARD_PROBABILITY: Final = 0.04
 MAX_DISCARD_DELAY_S: Final = 1.5
+MAX_READER_DELAY_S: Final = 0.02
 MAX_TIMER_S: Final = 0.4
 
 
@@ -78,10 +79,15 @@ class ShardedClient(WorkloadClient):
         self._record_reply(record, reply, "transactions completed")
 
     async def write_then_read(self) -> None:
-        """Write several cells in one transaction, and read them all at once."""
+        """Write several cells in one transaction while read-only ones read them, and then read them all at once."""
         random = self._world.random
         keys = random.sample(self.cells, random.randrange(2, self.max_transaction_cells + 1))
-        await self._touch_all([], keys)
+
+        async def read_in_transaction() -> None:
+            await asyncio.sleep(random.uniform(0, MAX_READER_DELAY_S))
+            await self._touch_all(random.sample(keys, len(keys)), [])
+
+        await asyncio.gather(self._touch_all([], keys), read_in_transaction(), read_in_transaction())
         levels = [ConsistencyLevel.STRONG, ConsistencyLevel.SESSION, ConsistencyLevel.BOUNDED]
         await asyncio.gather(*[self._read_cell(key, random.choice(levels)) for key in keys])
 
