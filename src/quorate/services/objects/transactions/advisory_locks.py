@@ -3,6 +3,9 @@
 Two-phase commit never waits for a lock, so under contention optimistic attempts would keep aborting each other. After a
 conflict, a transaction therefore first queues for the objects that it read (`TransactionLock`). It visits the shards in
 ascending order, so these waits cannot form a cycle. Correctness does not depend on the locks, and they expire.
+
+An attempt keeps its advisory locks while it waits for a prepared transaction. If that transaction's primary is down,
+the attempt therefore holds up its other objects until its locks expire (`MAX_LOCK_HOLD_MS`).
 """
 
 from __future__ import annotations

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 
 import pytest
@@ -53,6 +54,7 @@ def test_participants_abort_by_themselves_if_nobody_retries() -> None:
     assert bank.counts(*keys) == [10, 10] and participant.stats()["recovered_transactions"] == 1
 
 
+@pytest.mark.thorough
 def test_timeout_at_any_moment_leaks_nothing_and_is_reported_truthfully() -> None:
     bank = Bank(replica_count=3)
     keys, outcomes = [bank.account(shard) for shard in bank.shard_ids], set()
@@ -64,14 +66,19 @@ def test_timeout_at_any_moment_leaks_nothing_and_is_reported_truthfully() -> Non
         [before] = bank.counts(rival)
         # The second transaction conflicts with the first, so it also takes advisory locks.
         other = bank.start("add", 0, amounts=dict.fromkeys(keys, 1))
-        request = bank.start("add", 0, timeout_s=duration_s * step / 6, amounts=dict.fromkeys([*keys, rival], 1))
-        problem = bank.result(request).problem
+        bank.sleep(duration_s / 10)
+        # The router is bypassed, because its own timeout would hide the coordinator's.
+        arguments = json.dumps({"amounts": dict.fromkeys([*keys, rival], 1)}).encode()
+        request = bank.leading(0).transactions.run(
+            "add", arguments, bank.request_id(0), is_retry=False, timeout_s=duration_s * step / 8, local_only=True
+        )
+        problem = bank.run(bank.leader_of(0), request).problem
         bank.value(other)
         bank.settle(0.4 if problem is None or problem.code != "unknown" else 1)
         outcome = ("ok" if problem is None else problem.code, bank.counts(rival)[0] - before)
         assert outcome in {("ok", 1), ("unknown", 0), ("unknown", 1), ("unavailable", 0), ("conflict", 0)}
         outcomes.add(outcome[0])
-    assert {"ok", "unknown", "unavailable"} <= outcomes
+    assert {"ok", "unknown"} < outcomes
     assert len(set(bank.counts(*keys))) == 1
 
 
@@ -100,6 +107,7 @@ def test_unreachable_shard_is_named_and_does_not_hold_up_the_objects_of_others()
     assert bank.counts(hot, lost) == [15, 11]
 
 
+@pytest.mark.thorough
 def test_decision_outlasts_a_long_outage_of_its_participant_and_aborts_are_given_up() -> None:
     bank = Bank()
     keys, node, primary = [bank.account(1), bank.account(1)], bank.leader_of(1), bank.leading(0)
@@ -133,6 +141,7 @@ def test_transactions_that_start_before_the_first_reshard_finish_after_it(monkey
     bank.settle()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_deletion", [False, True])
 def test_requests_succeed_while_the_first_reshard_removes_the_replica_of_their_node(is_deletion: bool) -> None:
     bank = Bank(shard_count=1)

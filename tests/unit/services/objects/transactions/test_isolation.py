@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from quorate.objects.protocol.messages import ObjectName
@@ -9,6 +11,8 @@ from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import ConsistencyLevel
 from quorate.services.objects.execution.result import ObjectReadOptions
 from quorate.services.objects.shard import ShardFrontend
+from quorate.services.objects.store.commands import object_key
+from quorate.services.objects.transactions.coordinator import AttemptFailed, Coordinator
 from quorate.services.objects.transactions.participant import Participant
 from quorate.services.objects.transactions.resolution import Resolver
 from quorate.simulation.harness.cluster import node_host
@@ -112,6 +116,22 @@ def test_object_that_is_missing_twice_may_have_existed_in_between(
     validation.open()
     assert bank.value(reader) != [0, 10, 0 if is_second_missing else 11]
     bank.settle()
+
+
+def test_speculative_read_is_confirmed_before_the_reads_of_other_shards(bank: Bank) -> None:
+    """The write that was read may commit only after the other object has changed."""
+    target, primary = ObjectName("cell", bank.account(1)), bank.leading(0)
+    node, row = bank.leader_of(0), bank.leading(1).store.objects.get(object_key(target))
+    assert row is not None
+
+    async def confirm_local() -> bool:
+        await asyncio.sleep(0.05)
+        await bank.frontend(node).call(target, "add", b'{"n": 1}')
+        return True
+
+    coordinator = Coordinator(primary, primary.context.client, primary.context.locator, primary.resolver)
+    with pytest.raises(AttemptFailed):
+        bank.run(node, coordinator.confirm_reads({b"key": b"commit"}, {object_key(target): row[0]}, confirm_local))
 
 
 def test_session_read_on_a_lagging_participant_sees_the_transaction_even_if_its_result_was_cached() -> None:
