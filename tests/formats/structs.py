@@ -647,6 +647,8 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         attempt=8,
     ),
     routing_messages.FindLeader(shard=1),
+    routing_messages.FindShard(shard=1, map_version=2),
+    routing_messages.ShardLocation(shard=1, replicas=(2, 3), shard_map=None),
     routing_messages.LeaderStatus(shard=1, leader=2, term=3),
     routing_messages.ReadObjects(
         targets=(objects_messages.ObjectName(type_name="s1", key="s2"),), yields_to_locks=True, lock_id=3

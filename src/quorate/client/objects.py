@@ -159,6 +159,10 @@ class AsyncObjects:
         self._nodes = [_make_http_client(url.strip(), tls) for item in urls for url in item.split(",")]
         if not self._nodes:
             raise ValueError(f'no address: expected a URL like "{DEFAULT_ADDRESS}", or several')
+        self._configured_count = len(self._nodes)
+        """The nodes that the caller gave come first, and are never forgotten. The others were discovered."""
+        self._responsive = [*self._nodes]
+        """The nodes over which reads are spread. One that is new or has failed must first respond to a probe."""
         self._tls = tls
         # A token from a file may end in a newline.
         self._auth_headers = {"authorization": f"Bearer {token.strip()}"} if token else {}
@@ -371,8 +375,7 @@ class AsyncObjects:
         while (remaining_s := deadline_s - loop.time()) > (self._margin_s if attempts else 0):
             attempts += 1
             slot = _slot_of(method, key, body, request_id) if self._slots and attempts == 1 else None
-            index = self._node_index if start_index is None or attempts > 1 else start_index
-            node = (None if slot is None else self._slots.leader_of(slot)) or self._nodes[index % len(self._nodes)]
+            node = self._choose_node(slot, start_index if attempts == 1 else None)
             node_timeout_s = min(remaining_s - self._margin_s, MAX_TIMEOUT_S)
             if start_index is not None and attempts < len(self._nodes):
                 # This read needs no leader, but a partitioned node may never catch up far enough to serve it.
@@ -389,7 +392,7 @@ class AsyncObjects:
             try:
                 response = await self._send(node, method, path, {**base_headers, **headers}, body, deadline_s)
             except OSError as error:  # includes TimeoutError
-                self._slots.on_connection_error(node)
+                self._avoid(node)
                 last_error = Unavailable(f"{node.host}: {str(error) or 'no response'}")
                 was_sent = error.__context__ is None or NOT_SENT not in error.__context__.args
                 may_have_executed |= was_sent and not isinstance(error, ConnectionRefusedError)
@@ -423,6 +426,19 @@ class AsyncObjects:
             ) from last_error
         raise last_error
 
+    def _choose_node(self, slot: int | None, read_index: int | None) -> HttpClient:
+        if slot is not None and (leader := self._slots.leader_of(slot)) is not None:
+            return leader
+        if read_index is not None and self._responsive:
+            return self._responsive[read_index % len(self._responsive)]
+        return self._nodes[self._node_index % len(self._nodes)]
+
+    def _avoid(self, node: HttpClient) -> None:
+        """Send a node no first attempts of reads or of directly routed requests, until a probe has reached it."""
+        self._slots.avoid(node)
+        if node in self._responsive:
+            self._responsive.remove(node)
+
     async def _send(
         self, node: HttpClient, method: str, path: str, headers: Mapping[str, str], body: bytes, deadline_s: float
     ) -> ClientResponse:
@@ -437,7 +453,7 @@ class AsyncObjects:
                 probe_timer.cancel()
         # An error such as "out of stock" also reveals a state that later session reads must not precede.
         if token := response.headers.get("quorate-token"):
-            self._session_token = self._session_token.merge(parse_token(token))
+            self._session_token = self._slots.without_dropped_shards(self._session_token.merge(parse_token(token)))
         if (shard := response.headers.get("quorate-shard")) and not self._closed:
             self._slots.on_response(node, shard)
         return response
@@ -474,22 +490,43 @@ class AsyncObjects:
 
     def _discover_if_due(self, node: HttpClient, now_s: float) -> None:
         if now_s >= self._next_discovery_s and not self._closed:
+            if self._discovery_task is not None:
+                self._discovery_task.cancel()
             self._next_discovery_s = now_s + self._discovery_interval_s
             self._discovery_interval_s = min(2 * self._discovery_interval_s, MAX_DISCOVERY_INTERVAL_S)
             self._discovery_task = asyncio.create_task(self._discover_nodes(node))
 
     async def _discover_nodes(self, node: HttpClient) -> None:
-        """Fetch the URLs of the other nodes, so that the client can fail over if this one dies."""
+        """Fetch the URLs of the other nodes, so that the client can fail over if this one dies.
+
+        Removed nodes are forgotten, because failover would try each of them, and their addresses may be reused.
+        """
         with contextlib.suppress(OSError, msgspec.DecodeError):
             response = await node.request("GET", "/-/nodes", self._auth_headers)
-            for url in msgspec.json.decode(response.body, type=_NodeList).nodes:
-                self._node_for_url(url)
+            members = [self._node_for_url(url) for url in msgspec.json.decode(response.body, type=_NodeList).nodes]
+            for removed in [other for other in self._nodes[self._configured_count :] if other not in members]:
+                await self._forget(removed)
+            await asyncio.gather(*[self._check_responsive(other) for other in self._nodes])
+
+    async def _forget(self, node: HttpClient) -> None:
+        if node in self._nodes:
+            position, current = self._nodes.index(node), self._node_index % len(self._nodes)
+            del self._nodes[position]
+            self._node_index = current - (position < current)
+            self._avoid(node)
+            await node.close()
+
+    async def _check_responsive(self, node: HttpClient) -> None:
+        if node not in self._responsive:
+            response = await node.probe("/-/nodes", self._auth_headers, PROBE_INTERVAL_S)
+            if response is not None and node in self._nodes and node not in self._responsive:
+                self._responsive.append(node)
 
     def _node_for_url(self, url: str) -> HttpClient:
         """Return the client for a URL that a node has advertised, and add it to the known nodes if it is new."""
-        node = next((node for node in self._nodes if node.url == url), None)
-        if node is None:
-            node = _make_http_client(url, self._tls)
+        new = _make_http_client(url, self._tls)
+        node = next((node for node in self._nodes if node.url == new.url), new)
+        if node is new:
             self._nodes.append(node)
         return node
 

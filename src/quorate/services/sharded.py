@@ -7,7 +7,7 @@ sends each request to the right shard. The frontend of a shard serves no clients
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
@@ -35,6 +35,10 @@ class RouterHost(Protocol):
 
     def replicas(self, shard: ShardId) -> Sequence[NodeId]:
         """Return the nodes that hold a replica of the shard as far as this node knows, including outgoing ones."""
+        ...
+
+    def peers(self) -> Collection[NodeId]:
+        """Return the other members of the cluster, as far as this node knows."""
         ...
 
     def is_dropped(self, shard: ShardId) -> bool:

@@ -17,6 +17,7 @@ from typing import Final
 import msgspec
 
 from quorate.net.http1.client import HttpClient
+from quorate.objects.protocol.session_token import SessionToken
 
 REFRESH_INTERVAL_S: Final = 1.0
 """The minimum time between two refreshes, and the timeout of each of their requests."""
@@ -45,6 +46,7 @@ class SlotCache:
         self._client_for_url = client_for_url
         self._auth_headers = auth_headers
         self._map = _SlotMap()
+        self._shards: frozenset[int] = frozenset()
         self._leaders: dict[int, int] = {}
         self._reachable: dict[int, HttpClient] = {}
         self._refresh_task: asyncio.Task[None] | None = None
@@ -62,6 +64,9 @@ class SlotCache:
     def _shard_of(self, slot: int) -> int:
         return self._map.slots[bisect_right(self._map.slots, slot, key=_START) - 1][2]
 
+    def without_dropped_shards(self, token: SessionToken) -> SessionToken:
+        return token.without_dropped(self._map.version, self._shards) if self else token
+
     def on_response(self, node: HttpClient, header: str) -> None:
         """Learn from the `quorate-shard` header of a node's response, and refresh the cache if it is out of date."""
         if (match := _SHARD_HEADER.match(header)) is None:
@@ -78,7 +83,7 @@ class SlotCache:
         """Forget the leader of a shard that could not serve a request."""
         self._leaders.pop(self._shard_of(slot), None)
 
-    def on_connection_error(self, node: HttpClient) -> None:
+    def avoid(self, node: HttpClient) -> None:
         """Avoid a node until a refresh reaches it again."""
         self._reachable = {number: other for number, other in self._reachable.items() if other is not node}
 
@@ -90,7 +95,7 @@ class SlotCache:
     async def _refresh(self, node: HttpClient) -> None:
         before = self._map.version, [*self._reachable]
         if (slot_map := await self._fetch(node)) is not None:
-            self._map = slot_map
+            self._map, self._shards = slot_map, frozenset([shard for _, _, shard in slot_map.slots])
             self._leaders = {**slot_map.leaders, **self._leaders}
             await asyncio.gather(*(self._check_node(number, url) for number, url in slot_map.nodes.items()))
         has_learned = before != (self._map.version, [*self._reachable])

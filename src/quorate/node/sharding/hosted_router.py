@@ -174,6 +174,9 @@ class HostedRouter:
             return nodes
         return sorted({self.node_id, *self._environment.peers()}) if shard in self._shard_map.groups else ()
 
+    def peers(self) -> Collection[NodeId]:
+        return self._environment.peers()
+
     def is_dropped(self, shard: ShardId) -> bool:
         return shard not in self._shard_map.groups and shard < self._next_shard
 

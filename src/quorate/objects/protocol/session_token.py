@@ -10,6 +10,7 @@ believe that it owns the slot. The version tells that replica that it has missed
 from __future__ import annotations
 
 import re
+from collections.abc import Container
 from typing import Final
 
 import msgspec
@@ -39,6 +40,18 @@ class SessionToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
         for shard, index in other.indexes:
             indexes[shard] = max(index, indexes.get(shard, 0))
         return SessionToken(max(self.version, other.version), tuple(sorted(indexes.items())))
+
+    def without_dropped(self, map_version: int, shards: Container[int]) -> SessionToken:
+        """Return a token that omits the dropped shards, so that tokens do not grow with every reshard.
+
+        `shards` must include every shard that owns slots in the map of this version. The result has that version, which
+        tells a lagging replica of an omitted shard that its slots have left. A token that is newer than the map is
+        returned unchanged, because it may name shards that were created later.
+        """
+        indexes = tuple([pair for pair in self.indexes if pair[0] in shards])
+        if self.version > map_version or len(indexes) == len(self.indexes):
+            return self
+        return SessionToken(map_version, indexes)
 
     def __str__(self) -> str:
         if not self.version and (not self.indexes or self.indexes[-1][0] == 0):

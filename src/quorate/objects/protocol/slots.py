@@ -16,9 +16,16 @@ import msgspec
 
 SLOT_COUNT: Final = 16_384
 
-_JSON_STRING_WITH_BRACE: Final = re.compile(rb'"(?:[^"\\{]|\\[^u]|\\u(?!007[bB]))*+"|("(?:[^"\\]|\\.)*+")|"', re.DOTALL)
-"""Matches each string of a JSON text, and captures it only if it may contain an opening brace."""
-MAX_TAG_SEARCH_BYTES: Final = 64 << 10
+_NEXT_STRING_WITH_BRACE: Final = re.compile(
+    rb'(?>(?:[^"]++|"(?>(?:[^"\\{]++|\\[^u]|\\u(?!007[bB]))*)")*)("(?>(?:[^"\\]++|\\.)*)")', re.DOTALL
+)
+"""Skips JSON text up to the next string that contains an opening brace, and captures that string.
+
+It uses atomic groups, because Python before 3.11.5 mismatches possessive groups, and all nodes must find the same slot.
+"""
+MAX_TAG_CANDIDATES: Final = 100
+"""Only this many strings with an opening brace are decoded in the search for a hash tag."""
+MAX_TAG_SEARCH_BYTES: Final = 16 << 10
 """Only this much of a transaction's arguments is searched for a hash tag, to bound the time that routing takes."""
 
 
@@ -41,11 +48,13 @@ def primary_slot(arguments: bytes, request_id: str) -> int:
     depends only on the request, because a retry may touch other objects and must still find the first attempt's result.
     """
     if arguments.find(b"{", 1) > 0 or b"\\u007" in arguments:
-        for match in _JSON_STRING_WITH_BRACE.finditer(arguments, 0, MAX_TAG_SEARCH_BYTES):
-            if match[0] == b'"':
-                break  # The string is unterminated, or ends beyond the searched part.
+        position = 0
+        for _ in range(MAX_TAG_CANDIDATES):
+            if (match := _NEXT_STRING_WITH_BRACE.match(arguments, position, MAX_TAG_SEARCH_BYTES)) is None:
+                break
+            position = match.end()
             try:
-                if match[1] and hash_tag(text := msgspec.json.decode(match[1], type=str)):
+                if hash_tag(text := msgspec.json.decode(match[1], type=str)):
                     return key_slot(text)
             except (msgspec.DecodeError, UnicodeDecodeError):
                 break  # The worker reports invalid arguments.

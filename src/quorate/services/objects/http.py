@@ -32,7 +32,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from functools import lru_cache, partial
 from http import HTTPStatus
 from types import MappingProxyType
@@ -119,6 +119,8 @@ class RequestExecutor(Protocol):
 
     @property
     def locator(self) -> ShardLocator: ...
+
+    def awaited_shards(self) -> Collection[ShardId]: ...
 
     def submit_call(
         self,
@@ -319,6 +321,10 @@ class HttpListener:
 
     def _shards_of(self, request: Request) -> Iterable[ShardId]:
         """Return the shards that a request is known to need."""
+        if request.path == "/-/nodes":
+            # A client probes this path if its request is overdue, to learn whether another node would do better.
+            awaited = self._executor.awaited_shards()
+            return awaited if all(self._locator.is_leaderless(shard) for shard in awaited) else ()
         if request.path in self._pages or request.path == "/openapi.json" or request.path.startswith("/-"):
             return ()
         parts = _split_path(request.path)
@@ -340,10 +346,15 @@ class HttpListener:
         slot = primary_slot(request.body, request_id)
         return slot if request_id or slot != key_slot("") else None
 
+    def _extend_token(self, token: SessionToken, observed: SessionToken) -> SessionToken:
+        """Return the session token for a response, given that of the request and the state that it has observed."""
+        shard_map = self._locator.map
+        return observed.merge(token.without_dropped(shard_map.version, shard_map.groups))
+
     def _respond(self, result: RequestResult, token: SessionToken, slot: int | None) -> Response:
         """Return the response for a result, given the request's session token and its `_slot_of`."""
         if token is not NO_TOKEN:
-            result = replace(result, token=result.token.merge(token))
+            result = replace(result, token=self._extend_token(token, result.token))
         response = _to_response(result)
         if slot is None:
             return response
@@ -481,7 +492,7 @@ class HttpListener:
         page = await self._executor.list(type_name, after, limit, read_options, _step_timeout_s(deadline_s))
         if page.result.problem is not None:
             return _to_response(page.result)
-        token = page.result.token.merge(read_options.token)
+        token = self._extend_token(read_options.token, page.result.token)
         if read_options.level is not ConsistencyLevel.EVENTUAL:
             # Read states that are at least as recent as the list of keys.
             read_options = ObjectReadOptions(ConsistencyLevel.SESSION, token=page.result.token)

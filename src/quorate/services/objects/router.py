@@ -46,6 +46,7 @@ from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import (
     AskOutcome,
     FindLeader,
+    FindShard,
     FindTask,
     ForwardRequest,
     ForwardResponse,
@@ -57,12 +58,13 @@ from quorate.services.objects.routing.messages import (
     ReleaseObjects,
     ResolveAttempts,
     RunTask,
+    ShardLocation,
     ShardRequest,
     SubmitCommand,
     ValidateReads,
 )
 from quorate.services.objects.routing.reads import ReadRouter
-from quorate.services.objects.routing.shard_client import ShardClient, ShardGone
+from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient, ShardGone
 from quorate.services.objects.shard import ShardContext, ShardFrontend
 from quorate.services.objects.store.commands import EnableOutbound, make_result_key
 from quorate.services.objects.store.store import Store
@@ -132,6 +134,10 @@ class ObjectsRouter:
     def _only_shard(self) -> ShardFrontend | None:
         """Return the local replica if the service is not sharded. Requests then start on it instead of on a leader."""
         return None if self.locator.is_sharded else self.shards.get(FIRST_SHARD)
+
+    def awaited_shards(self) -> dict[ShardId, None]:
+        """Return the shards from which this node is waiting for a response."""
+        return dict.fromkeys([*self._forwarder.awaited_shards(), *self.client.awaited_shards()])
 
     # --- client operations -----------------------------------------------------------------------------
 
@@ -312,6 +318,11 @@ class ObjectsRouter:
                 self.locator.send_status(sender, item.shard)
             elif isinstance(item, LeaderStatus):
                 self.locator.on_status(sender, item)
+            elif isinstance(item, FindShard):
+                self.locator.send_location(sender, item)
+            elif isinstance(item, ShardLocation):
+                if self.locator.on_location(item):
+                    self.on_topology_change()
             elif isinstance(item, ShardRequest):
                 self.client.on_request(sender, item)
             else:
@@ -331,19 +342,35 @@ class ObjectsRouter:
         self._forwarder.tick(now_ms)
 
     async def enable_outbound(self) -> bool:
-        """Resume outbound requests of all shards after a restore. See `quorate.services.api.OutboundResumer`."""
+        """Resume outbound requests of all shards after a restore. See `quorate.services.api.OutboundResumer`.
+
+        A new shard inherits the pause with its slots. So this continues until this node's map names the target of
+        every move that a shard took part in before it resumed.
+        """
         if (shard := self._only_shard()) is not None:
-            return await shard.enable_outbound()
+            is_enabled = await shard.enable_outbound()
+            if not is_enabled or not shard.store.ownership.version:
+                return is_enabled
         request = SubmitCommand(msgspec.msgpack.encode(EnableOutbound()))
+        resumed: dict[ShardId, None] = {}
+        move_version = 0
         try:
             async with asyncio.timeout(DEFAULT_TIMEOUT_S):
-                for shard_id in self.locator.map.groups:
-                    with contextlib.suppress(ShardGone):
-                        if (await self.client.request(shard_id, request)).result is None:
-                            return False
+                while True:
+                    shard_id = next((other for other in self.locator.map.groups if other not in resumed), None)
+                    if shard_id is not None:
+                        with contextlib.suppress(ShardGone):
+                            outcome = await self.client.request(shard_id, request)
+                            if not isinstance(outcome.result, int):
+                                return False
+                            move_version = max(move_version, outcome.version)
+                        resumed[shard_id] = None
+                    elif self.locator.map.version + 1 >= move_version:  # A map plans the move of the next version.
+                        return True
+                    else:
+                        await asyncio.sleep(RETRY_DELAY_S)
         except TimeoutError:
             return False
-        return True
 
     def data_browser(self) -> ObjectsBrowser:
         return ObjectsBrowser(self, self.lister, self._context.config.scheduler)

@@ -33,6 +33,7 @@ from quorate.services.objects.execution.result import (
     refused,
     session_token,
     upgrade_incomplete,
+    wrong_shard,
 )
 from quorate.services.objects.execution.speculative_state import SpeculativeState
 from quorate.services.objects.execution.sweeper import Sweeper
@@ -229,6 +230,9 @@ class ShardFrontend:
             del self._forwarded[call.request_id]
         if result.problem is None or result.problem.code not in (WRONG_SHARD, "too_old"):
             self._forwarded_count += 1
+        elif result.problem.code == WRONG_SHARD and is_retry:
+            # An earlier run may have committed, on behalf of a caller that knows nothing of the retry.
+            result = wrong_shard(True)
         queued.respond(result)
 
     def run(

@@ -12,7 +12,7 @@ from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import Group, RejectReason
 from quorate.services.objects.execution.commits import FutureWaiter
-from quorate.services.objects.execution.read_gate import next_release
+from quorate.services.objects.execution.lock_waits import next_release
 from quorate.services.objects.execution.result import (
     RequestResult,
     locked_reason,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from quorate.services.objects.store.locks import LockTable
 from quorate.services.objects.store.store import Store
 
 
@@ -14,9 +15,14 @@ async def wait_until_unlocked(store: Store, key: bytes, *, for_write: bool = Fal
     afterwards that the shard still owns the slot.
     """
     while store.locks.is_locked(key) if for_write else store.locks.is_write_locked(key):
-        released = asyncio.Event()
-        store.locks.watch(key, released.set)
-        try:
-            await released.wait()
-        finally:
-            store.locks.unwatch(key, released.set)
+        await next_release(store.locks, key)
+
+
+async def next_release(locks: LockTable, key: bytes) -> None:
+    """Wait until a locked key is released. Another transaction may have locked it again by the time this returns."""
+    released = asyncio.Event()
+    locks.watch(key, released.set)
+    try:
+        await released.wait()
+    finally:
+        locks.unwatch(key, released.set)

@@ -18,7 +18,6 @@ from typing import Final
 from quorate.services.api import ConsistencyLevel, Group, ReadInfo, ReadOptions
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.execution.result import ObjectReadOptions
-from quorate.services.objects.store.locks import LockTable
 
 _STRONG: Final = ReadOptions()
 
@@ -55,13 +54,3 @@ class ReadGate:
         future: asyncio.Future[ReadInfo | None] = asyncio.get_running_loop().create_future()
         self.read(options, lambda info: None if future.done() else future.set_result(info))
         return await future
-
-
-async def next_release(locks: LockTable, key: bytes) -> None:
-    """Wait until a locked key is released. Another transaction may have locked it again by the time this returns."""
-    released = asyncio.Event()
-    locks.watch(key, released.set)
-    try:
-        await released.wait()
-    finally:
-        locks.unwatch(key, released.set)

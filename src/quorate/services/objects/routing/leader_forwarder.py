@@ -110,6 +110,7 @@ class _PendingCall:
         "result_key",
         "route",
         "sent_ms",
+        "slot",
         "target",
     )
 
@@ -139,9 +140,17 @@ class _PendingCall:
         """When the latest attempt was sent, or None if there is none or it was refused."""
         self.refusal = ""
         """The problem code of the latest refusal, or empty if an attempt has had no response since."""
+        self.slot = -1
+        """The request's slot, or -1 until `find_slot` has computed it."""
         self.on_result = on_result
         self.ids_left = ids_left
         """How many ids may still be generated, including the current one. It is 0 if the client supplied the id."""
+
+    def find_slot(self) -> int:
+        """Return the request's slot. It is computed once, because searching large arguments for a hash tag is slow."""
+        if self.slot < 0:
+            self.slot = request_slot(self.target, self.call)
+        return self.slot
 
 
 class LeaderForwarder:
@@ -265,14 +274,13 @@ class LeaderForwarder:
         if not maybe_executed:
             pending.open_attempts -= 1
         self._delayed[pending] = None
-        if code == WRONG_SHARD:
-            slot = request_slot(pending.target, pending.call)
-            if self._locator.on_wrong_shard(slot, pending.route.shard) and self._reroute(pending):
-                self._send(pending)
+        has_new_guess = code == WRONG_SHARD and self._locator.on_wrong_shard(pending.find_slot(), pending.route.shard)
+        if has_new_guess and self._reroute(pending):
+            self._send(pending)
 
     def _reroute(self, pending: _PendingCall) -> bool:
         """Assign the call to the shard that now seems to own its slot. Return whether that is a different one."""
-        shard = self._shard_of(pending.target, pending.call)
+        shard = self._locator.owner(pending.find_slot()) if self._locator.is_sharded else FIRST_SHARD
         if shard == pending.route.shard:
             return False
         self._leave_route(pending)
@@ -324,7 +332,7 @@ class LeaderForwarder:
         if not has_leader:
             reason = no_quorum_reason(shard)
         elif pending.refusal == WRONG_SHARD:
-            reason = stale_map_reason(shard, request_slot(pending.target, pending.call), self._locator.map.version)
+            reason = stale_map_reason(shard, pending.find_slot(), self._locator.map.version)
         elif pending.sent_ms is not None:
             reason = f"shard {shard} did not respond in time"
         else:
@@ -333,6 +341,9 @@ class LeaderForwarder:
 
     def pending_count(self) -> int:
         return len(self._pending)
+
+    def awaited_shards(self) -> list[ShardId]:
+        return [shard for shard, route in self._routes.items() if route.calls]
 
     # --- events ------------------------------------------------------------------------------
 

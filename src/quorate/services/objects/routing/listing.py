@@ -25,7 +25,7 @@ from quorate.objects.protocol.session_token import NO_TOKEN
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.api import ConsistencyLevel
 from quorate.services.common.shard_map import ShardId, SlotRange
-from quorate.services.objects.execution.read_gate import next_release
+from quorate.services.objects.execution.lock_waits import next_release
 from quorate.services.objects.execution.result import (
     STRONG_READ,
     KeyPage,
@@ -104,10 +104,15 @@ class KeyLister:
 
         async def ask(shard: ShardId, request: ScanKeys) -> None:
             with contextlib.suppress(ShardGone):
-                response: ScannedKeys = await self._client.request_any(shard, request)
-                responses.append(response)
-                for start, end in response.slots:
-                    is_missing[start:end] = bytes(end - start)
+                # A newer map may show that the shard's slots have left, before this node learns that it was dropped.
+                version = self._locator.map.version
+                response: ScannedKeys | None = await self._client.request_any(
+                    shard, request, lambda: self._locator.map.version == version
+                )
+                if response is not None:
+                    responses.append(response)
+                    for start, end in response.slots:
+                        is_missing[start:end] = bytes(end - start)
             del awaited[shard]
 
         try:
@@ -117,6 +122,7 @@ class KeyLister:
                     if attempt >= 2:
                         # A slot is frozen, the map is stale, or a replica lags behind the arrival of a slot.
                         request = replace(request, options=STRONG_READ)
+                        self._locator.ask_next_peer(self._locator.owner(is_missing.find(1)))
                         await asyncio.sleep(RETRY_DELAY_S / 2)
                     # A missing slot is either where the map has it, or already at its target.
                     shard_map = self._locator.map

@@ -8,6 +8,10 @@ A local replica reports its shard's leader. Without one, or while it knows none,
 that is sent to a dead node has an unknown outcome, whereas a write that waits here is known not to have been executed.
 A leader is forgotten when it steps down, when the connection to it is lost, and when it stops responding.
 
+A node that is cut off from the cluster group's leader has a stale slot map and stale replica sets. So while a slot is
+refused or a leader cannot be found, it also asks its peers in turn (`FindShard`). Every version of the map was
+committed by the cluster group, so it is safe to adopt a newer one from any node.
+
 Until the service is sharded, every node has a replica, and nothing but that replica is consulted.
 """
 
@@ -24,7 +28,7 @@ from quorate.services.common.shard_map import ShardId, ShardMap
 from quorate.services.objects.execution.call_queues import QueuedCall
 from quorate.services.objects.execution.read_gate import ReadGate
 from quorate.services.objects.execution.read_only_calls import ReadOnlyCalls
-from quorate.services.objects.routing.messages import FindLeader, LeaderStatus, PeerMessenger
+from quorate.services.objects.routing.messages import FindLeader, FindShard, LeaderStatus, PeerMessenger, ShardLocation
 from quorate.services.objects.store.store import Store
 from quorate.services.sharded import RouterHost
 
@@ -92,6 +96,8 @@ class ShardLocator:
         """The nodes that have asked for the leader of each local replica's shard."""
         self._moved_slots: Final[dict[int, ShardId]] = {}
         """The slots that seem to have reached their target shard, although `map` does not say so yet."""
+        self._next_peer_query_ms = 0
+        self._peer_query_count = 0
 
     # --- slots -----------------------------------------------------------------------------------------
 
@@ -112,6 +118,7 @@ class ShardLocator:
         final_owner = self.final_owner(slot)
         if shard == final_owner:
             self._moved_slots.pop(slot, None)
+            self.ask_next_peer(shard)
             return False
         if shard == self.map.owner(slot):
             self._moved_slots[slot] = final_owner
@@ -143,6 +150,10 @@ class ShardLocator:
                 leader.silent_since_ms = now_ms
         elif leader.sought_since_ms is None:
             leader.sought_since_ms = now_ms
+        elif now_ms - leader.sought_since_ms >= SEARCH_GRACE_MS:
+            self.ask_next_peer(shard)
+        if not nodes:
+            self.ask_next_peer(shard)
         for node in nodes:
             if node != self.node_id and self._host.is_connected(node):
                 self._messenger.send(node, FindLeader(shard))
@@ -196,6 +207,40 @@ class ShardLocator:
         for listener in self.listeners:
             listener(shard)
 
+    # --- stale topology --------------------------------------------------------------------------------
+
+    def ask_next_peer(self, shard: ShardId) -> None:
+        """Ask a peer for the shard's replicas and for a newer slot map, unless one was asked a moment ago."""
+        now_ms = self._host.now_ms()
+        if now_ms < self._next_peer_query_ms:
+            return
+        self._next_peer_query_ms = now_ms + QUERY_INTERVAL_MS
+        peers = [node for node in sorted(self._host.peers()) if self._host.is_connected(node)]
+        if peers:
+            self._peer_query_count += 1
+            self._messenger.send(peers[self._peer_query_count % len(peers)], FindShard(shard, self.map.version))
+
+    def send_location(self, node: NodeId, request: FindShard) -> None:
+        newer_map = self.map if self.map.version > request.map_version else None
+        self._messenger.send(node, ShardLocation(request.shard, tuple(self._host.replicas(request.shard)), newer_map))
+
+    def on_location(self, location: ShardLocation) -> bool:
+        """Ask the replicas that this node did not know for their leader. Return whether the slot map has changed."""
+        if self.known_leader(location.shard) is None:
+            known_nodes = [self.node_id, *self._host.replicas(location.shard)]
+            for node in location.replicas:
+                if node not in known_nodes:
+                    self._messenger.send(node, FindLeader(location.shard))
+        if location.shard_map is None or location.shard_map.version <= self.map.version:
+            return False
+        self._set_map(location.shard_map)
+        return True
+
+    def _set_map(self, shard_map: ShardMap) -> None:
+        if shard_map.version != self.map.version:
+            self._moved_slots.clear()
+        self.map, self.is_sharded = shard_map, shard_map.version > 0
+
     # --- events ----------------------------------------------------------------------------------------
 
     def on_local_change(self, shard: ShardId) -> None:
@@ -228,9 +273,8 @@ class ShardLocator:
 
     def on_topology_change(self) -> None:
         shard_map = self._host.shard_map()
-        if shard_map.version != self.map.version:
-            self._moved_slots.clear()
-        self.map, self.is_sharded = shard_map, shard_map.version > 0
+        if shard_map.version >= self.map.version:
+            self._set_map(shard_map)
         if not self.is_sharded:
             return
         for shard, leader in [*self._leaders.items()]:

@@ -19,7 +19,7 @@ from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.messages import Call, ObjectName, Problem
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.services.api import RejectReason
-from quorate.services.common.shard_map import FIRST_SHARD, MoveObstacle, ShardId, SlotMove
+from quorate.services.common.shard_map import FIRST_SHARD, MoveObstacle, ShardId, ShardMap, SlotMove
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
 from quorate.services.objects.store.commands import Attempt, Prepare, Resolve, Slot, Task
 from quorate.services.objects.store.store import Aborted, ApplyResult
@@ -73,6 +73,21 @@ class LeaderStatus(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4
     shard: ShardId
     leader: NodeId | None
     term: int
+
+
+class FindShard(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
+    """Asks any node for a `ShardLocation`, because the sender's slot map or replica sets may be stale."""
+
+    shard: ShardId
+    map_version: int
+
+
+class ShardLocation(msgspec.Struct, frozen=True, array_like=True, tag=8):
+    """The replicas of a shard according to the sender, and its slot map if that is newer than the requester's."""
+
+    shard: ShardId
+    replicas: tuple[NodeId, ...]
+    shard_map: ShardMap | None
 
 
 # --- requests between shards (`shard_client`) ----------------------------------------------------------
@@ -281,7 +296,16 @@ class ShardResponse(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
     """Whether the node did not even start the request, because it has no replica or is not the leader."""
 
 
-PeerMessage: TypeAlias = ForwardRequest | ForwardResponse | FindLeader | LeaderStatus | ShardRequest | ShardResponse
+PeerMessage: TypeAlias = (
+    ForwardRequest
+    | ForwardResponse
+    | FindLeader
+    | LeaderStatus
+    | FindShard
+    | ShardLocation
+    | ShardRequest
+    | ShardResponse
+)
 
 
 class PeerMessenger:

@@ -195,6 +195,9 @@ class ShardClient:
     def pending_count(self) -> int:
         return len(self._pending)
 
+    def awaited_shards(self) -> list[ShardId]:
+        return [pending.shard for pending in self._pending.values()]
+
     def stop(self) -> None:
         self._tasks.cancel()
 

@@ -1,0 +1,74 @@
+"""Tests `quorate shard` together with the admin API's `/shards` routes, which a simulated cluster serves."""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+
+from quorate.cli.main import main
+from quorate.cli.ops import shard as shard_module
+from quorate.net.http1.messages import Response
+from quorate.node.admin.shards import ShardRoutes
+from tests.support.cli.fake_admin_servers import fake_listener, http_response, make_node_status
+from tests.support.objects_cluster import Cluster, sharded_cluster
+
+Shard = Callable[..., Result]
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    return sharded_cluster(4, 2)
+
+
+@pytest.fixture
+def shard(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shard]:
+    """Runs a subcommand against node 0. Each request to that node advances the simulation."""
+    monkeypatch.setattr(shard_module, "POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(shard_module, "LOAD_SAMPLE_S", 0)
+    node = cluster.nodes.nodes[0]
+    routes = ShardRoutes(node, node.shard_operations, node._service_operations.collect_reports).routes()
+
+    async def handle(method: str, path: str, body: Any) -> bytes:
+        pending = routes[method, path](body)
+        assert inspect.isawaitable(pending)
+        response = await pending
+        assert isinstance(response, Response)
+        return http_response(response.body, f"{response.status.value} {response.status.phrase}")
+
+    def respond(request: bytes) -> bytes:
+        method, path, _ = request.decode().split(" ", 2)
+        if path == "/status":
+            return http_response(json.dumps(make_node_status(0, [address])).encode())
+        cluster.sleep(0.3)
+        return cluster.run(0, handle(method, path, json.loads(request.partition(b"\r\n\r\n")[2] or "null")))
+
+    with fake_listener(respond) as port:
+        address = f"127.0.0.1:{port}"
+        yield lambda *arguments: CliRunner().invoke(main, ["shard", *arguments, "--endpoint", address])
+
+
+@pytest.mark.thorough
+def test_changes_are_followed_until_they_finish(cluster: Cluster, shard: Shard) -> None:
+    assert shard("reshard", "--shards", "3").stdout == "the cluster has 3 shards\n"
+    listed = json.loads(shard("list", "--json").stdout)["shards"]
+    assert sorted(entry["slot_count"] for entry in listed) == [5461, 5461, 5462]
+    source, (target,) = listed[1]["replicas"][0], {0, 1, 2, 3} - set(listed[1]["replicas"])
+    moved = shard("move", "1", "--from", str(source), "--to", str(target))
+    assert moved.stdout.endswith(f"shard 1 has moved from node {source} to node {target}\n")
+    assert shard("drain", "3").stdout.endswith("node 3 holds no replicas\n")
+    assert "up, drained" in shard("list").stdout
+    assert not cluster.frontend(3).shards
+
+
+def test_rejections_and_failures_are_explained(cluster: Cluster, shard: Shard) -> None:
+    rejected = shard("move", "7", "--from", "0", "--to", "1")
+    assert rejected.exit_code == 1 and "shard 7" in rejected.stderr and "Nothing was changed" in rejected.stderr
+    assert shard("rebalance", "--dry-run").stdout == "the replicas are balanced\ndry run: nothing was changed\n"
+    assert shard("leader-zone").exit_code == 2
+    cluster.nodes.kill(3)
+    assert "node 3 does not respond" in shard("list").stdout
