@@ -137,7 +137,7 @@ class Snapshotter:
             self._wal.release_segments()  # Entries may have been rewritten since the last tick.
             pinning_group = self._wal.pinning_group()
             if pinning_group is not None and pinning_group in groups and not self.start(groups[pinning_group]):
-                self._wal.rewrite_entries(pinning_group, self._threshold_bytes // len(groups))
+                self._wal.rewrite_entries(pinning_group)
 
     def remove_group(self, group_id: int) -> list[asyncio.Task[None]]:
         """Forget a group that is no longer running. Cancel and return the tasks that still use its store or files."""

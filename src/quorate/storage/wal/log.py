@@ -26,7 +26,7 @@ import errno
 from collections.abc import Sequence
 from typing import Final, Self
 
-from quorate.consensus.api.records import TruncateFrom
+from quorate.consensus.api.records import SaveEntry, TruncateFrom
 from quorate.storage.disk.api import Disk, DiskFullError, File
 from quorate.storage.wal.errors import WalSyncError
 from quorate.storage.wal.format import (
@@ -102,6 +102,8 @@ class WriteAheadLog:
         self._buffered: list[tuple[int, Sequence[WalRecord]]] = []
         self._allocation_error: OSError | None = None
         """The error from the last attempt to allocate the spare, if it failed."""
+        self._growth_error: DiskFullError | None = None
+        """The error from the last attempt to enlarge the spare for an oversized block, if it failed."""
         self._failure: OSError | None = None
 
     @classmethod
@@ -238,16 +240,16 @@ class WriteAheadLog:
 
     @property
     def is_full(self) -> bool:
-        """Whether the spare segment could not be allocated, in which case callers must reject new entries.
+        """Whether the spare segment could not be allocated or enlarged, in which case callers must reject new entries.
 
-        Call `try_allocate` to check again.
+        `try_allocate` retries the allocation, and `write` retries the enlargement.
         """
-        return self._allocation_error is not None
+        return self._allocation_error is not None or self._growth_error is not None
 
     @property
     def allocation_error(self) -> OSError | None:
         """The error that prevented allocating the spare (no disk space or no file descriptor), or `None`."""
-        return self._allocation_error
+        return self._allocation_error or self._growth_error
 
     def available_bytes(self) -> int:
         """Return how many bytes entries may still use while the WAL is full.
@@ -354,20 +356,25 @@ class WriteAheadLog:
         oldest, group = min(pins, default=(self._active.sequence, 0))
         return group if oldest < self._active.sequence else None
 
-    def rewrite_entries(self, group: int, max_bytes: int) -> bool:
+    def rewrite_entries(self, group: int) -> bool:
         """Buffer a copy of a group's entries that no snapshot can cover yet, so that their segments can be released.
 
         A group without a quorum may hold uncommitted entries for hours, while the other groups keep writing. The copy
         and the truncation of the originals are in one block, so recovery sees the same log with or without it.
 
         Returns:
-            False if the entries are larger than `max_bytes`, or cannot be copied now.
+            False if the entries cannot be copied now, or if copying would not free enough space yet.
         """
         retention = self._retention[group]
         entries = retention.uncompacted_entries()
         if entries is None or self.is_full or any(other == group for other, _ in self._buffered):
             return False
-        if sum(len(saved.entry.payload) for saved in entries) > max_bytes:
+        # Count all groups, so that they cannot take turns at copying their entries forever.
+        pinned = [saved for other in self._retention.values() for saved in other.uncompacted_entries() or ()]
+        if 2 * _payload_bytes(pinned) > sum(self._sealed_sizes.values()):
+            return False
+        # A block that does not fit on the disk would stay buffered, and block all later writes.
+        if _payload_bytes(entries) > self._disk.free_bytes():
             return False
         self.append(group, [TruncateFrom(retention.compacted.index + 1), *entries])
         return True
@@ -462,7 +469,11 @@ class WriteAheadLog:
         spare = self._spare
         assert spare is not None
         if spare.size_bytes < needed_bytes:
-            spare.file.allocate(needed_bytes)
+            try:
+                spare.file.allocate(needed_bytes)
+            except DiskFullError as error:
+                self._growth_error = error
+                raise
             try:
                 spare.file.sync()
             except OSError as error:
@@ -471,7 +482,7 @@ class WriteAheadLog:
         header = SegmentHeader(spare.sequence, spare.size_bytes, previous.end, self._oldest_needed)
         self._sealed_sizes[previous.sequence] = previous.size_bytes
         self._active = spare
-        self._spare = None
+        self._spare = self._growth_error = None
         previous.file.close()
         return encode_segment_header(header) + opening_block.finish(
             OPENING_BLOCK, spare.sequence, SEGMENT_HEADER_BYTES, 0
@@ -591,3 +602,7 @@ class WriteAheadLog:
             file.sync()
         finally:
             file.close()
+
+
+def _payload_bytes(entries: Sequence[SaveEntry]) -> int:
+    return sum([len(saved.entry.payload) for saved in entries])

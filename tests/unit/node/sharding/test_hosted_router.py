@@ -224,7 +224,8 @@ def test_full_disks_block_only_the_shards_that_lose_their_quorum() -> None:
 
 
 def test_shard_without_a_quorum_does_not_pin_the_wal() -> None:
-    cluster = ShardedCluster()
+    """The uncommitted entry is larger than the shard's share of the snapshot threshold."""
+    cluster, uncommitted = ShardedCluster(), bytes(20_000)
     stuck, busy = cluster.shard_groups[1], cluster.shard_groups[0]
     leader = cluster.wait_for(lambda: cluster.leader(stuck))
     if leader != 1:
@@ -233,7 +234,7 @@ def test_shard_without_a_quorum_does_not_pin_the_wal() -> None:
         cluster.wait_for(lambda: cluster.leader(stuck))
     cluster.kill(2)
     cluster.kill(3)
-    cluster.call(1, cluster.replica(1, stuck).submit, [b"uncommitted"], [None])
+    cluster.call(1, cluster.replica(1, stuck).submit, [uncommitted], [None])
     for number in range(100):
         cluster.append(busy, b"%4000d" % number)
     wal_bytes = cluster.call(1, cluster.nodes[1].status)["wal_bytes"]
@@ -242,7 +243,7 @@ def test_shard_without_a_quorum_does_not_pin_the_wal() -> None:
     cluster.kill(1)
     for node in (1, 2):
         cluster.start_and_wait(node)
-    cluster.wait_for_data(stuck, [1, 2], b"1uncommitted")
+    cluster.wait_for_data(stuck, [1, 2], b"1" + uncommitted)
 
 
 def test_status_and_metrics_summarize_shards_and_name_those_without_a_leader() -> None:

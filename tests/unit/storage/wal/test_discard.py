@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from quorate.consensus.api.records import CompactedThrough, Entry, RecoveredState, SaveEntry, SaveState, TruncateFrom
+from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.storage.disk.memory import MemoryDisk
 from quorate.storage.wal.format import AppliedThrough, DiscardGroup, SaveMetadata
 from quorate.storage.wal.log import WriteAheadLog
@@ -81,7 +82,7 @@ def test_rewriting_entries_releases_segments_and_keeps_the_log(seed: int) -> Non
                 wal.close()
                 wal, recovery = WriteAheadLog.open(disk, segment_bytes=1024)
                 assert [*recovery.groups[1].entries] == [entries[kept] for kept in sorted(entries) if kept > compacted]
-        if wal.pinning_group() == 1 and wal.rewrite_entries(1, 1024):
+        if wal.pinning_group() == 1 and wal.rewrite_entries(1):
             wal.commit()
             assert wal.pinning_group() is None
             rewrites += 1
@@ -89,3 +90,19 @@ def test_rewriting_entries_releases_segments_and_keeps_the_log(seed: int) -> Non
         wal.append(2, [SaveState(bytes(300))])
         wal.commit()
     assert rewrites
+
+
+def test_entries_are_rewritten_only_if_that_frees_space_and_the_copy_fits() -> None:
+    disk = SimulatedDisk()
+    wal, _ = WriteAheadLog.open(disk, segment_bytes=1024)
+    wal.append(1, [SaveEntry(Entry(1, 1, bytes(5000)))])
+    for _ in range(20):
+        wal.commit()
+        assert wal.size_bytes() > 10_000 or not wal.rewrite_entries(1)
+        wal.append(2, [SaveState(bytes(300))])
+        if wal.size_bytes() > 15_000:
+            break
+    disk.capacity_bytes = disk.used_bytes() + 2000
+    assert not wal.rewrite_entries(1)
+    disk.capacity_bytes = None
+    assert wal.rewrite_entries(1)
