@@ -340,6 +340,10 @@ class ObjectsRouter:
     def tick(self, now_ms: int) -> None:
         self.locator.tick(now_ms)
         self._forwarder.tick(now_ms)
+        quotas = [shard.quota for shard in self.shards.values()]
+        total_bytes = sum([quota.used_bytes() for quota in quotas])
+        for quota in quotas:
+            quota.other_shards_bytes = total_bytes - quota.used_bytes()
 
     async def enable_outbound(self) -> bool:
         """Resume outbound requests of all shards after a restore. See `quorate.services.api.OutboundResumer`.

@@ -1,7 +1,7 @@
 """Rejects commits before they are proposed if the storage quota is reached, and limits the idempotency cache.
 
 A node checks the quota before it proposes a commit. The store cannot do so, because the quota is a setting that may
-differ between nodes.
+differ between nodes. The quota protects the node's memory, so it covers all shards of which the node holds a replica.
 """
 
 from __future__ import annotations
@@ -29,15 +29,18 @@ class Quota:
     def __init__(self, store: Store, quota_bytes: int) -> None:
         self._store: Final = store
         self._quota_bytes: Final = quota_bytes
+        self.other_shards_bytes = 0
+        """The bytes that the node's other shards use. The router updates it on every tick."""
 
     def used_bytes(self) -> int:
         store = self._store
         return _table_bytes(store.objects) + _table_bytes(store.tasks) + store.prepared.table.size_bytes
 
     def is_exhausted(self) -> bool:
-        return self.used_bytes() >= self._quota_bytes
+        return self.used_bytes() + self.other_shards_bytes >= self._quota_bytes
 
     def has_room_for(self, size_bytes: int) -> bool:
+        """Return whether the shard may adopt rows. Other shards do not count, because one may be the rows' source."""
         return not size_bytes or self.used_bytes() + size_bytes <= self._quota_bytes
 
     def rejects(self, commit: Commit) -> bool:

@@ -12,7 +12,7 @@ from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.store.commands import Commit, Task
 from quorate.services.objects.store.store import Store
 from quorate.services.objects.tasks.task_scheduler import MAX_CONCURRENT_CALLS
-from tests.support.objects_cluster import APPLES, PEARS, Cluster
+from tests.support.objects_cluster import APPLES, PEARS, Cluster, sharded_cluster
 
 LARGE = ObjectName("cell", "large")
 
@@ -85,3 +85,16 @@ def test_replacing_a_named_task_is_allowed_over_quota() -> None:
     timer, other = (Commit((), tasks=(Task(TaskSpec(1, "/cell/a/add", b"{}", name=name)),)) for name in "ab")
     store.apply([msgspec.msgpack.encode(timer)], 0)
     assert not Quota(store, 1).rejects(timer) and Quota(store, 1).rejects(other)
+
+
+def test_quota_limits_the_total_of_the_shards_on_a_node() -> None:
+    cluster = sharded_cluster(3, 4, quota_bytes=100_000)
+    problems = []
+    for number in range(20):
+        call = cluster.frontend(0).call(ObjectName("cell", str(number)), "grow", b'{"bytes": 10000}')
+        problems.append(cluster.run(0, call).problem)
+        cluster.sleep(0.3)
+    assert [problem and problem.name for problem in problems] == [None] * 10 + ["OverQuota"] * 10
+    assert cluster.run(0, cluster.frontend(0).delete(ObjectName("cell", "0"))).value == b"true"
+    cluster.sleep(0.3)
+    assert cluster.add(0, APPLES, 1).problem is None
