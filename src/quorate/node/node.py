@@ -321,7 +321,9 @@ class Node:
 
     def _build_placement_controller(self) -> PlacementController:
         live_peers, problems = self._quiescence.live_peers, self._group_manager.problems
-        return PlacementController(self, self._groups, self._host, self._disk_tracker, live_peers, problems)
+        return PlacementController(
+            self, self._groups, self._host, self._disk_tracker, self._snapshots, live_peers, problems
+        )
 
     def _build_reconciler(self) -> MembershipReconciler:
         assert self.cluster_frontend is not None

@@ -67,6 +67,7 @@ class SnapshotStore:
 
     def __init__(self, disk: Disk, directory: str = "snapshots") -> None:
         self._disk = disk
+        self._rejected_bytes = 0
         self.directory = directory
         self._partial_count = 0
 
@@ -102,7 +103,17 @@ class SnapshotStore:
         """Start receiving a snapshot file from a peer. Raises `DiskFullError` if it does not fit, or `OSError`."""
         path = snapshot_path(self.directory, group, index, term, service)
         info = SnapshotInfo(group, index, term, service, size_bytes, path)
-        return SnapshotReceiver(self._disk, self.directory, info, self._new_partial_path(info))
+        try:
+            return SnapshotReceiver(self._disk, self.directory, info, self._new_partial_path(info))
+        except DiskFullError:
+            self._rejected_bytes = size_bytes
+            raise
+
+    def lacks_space(self) -> bool:
+        """Return whether `receive` has rejected a snapshot for lack of space, and it still would not fit."""
+        if self._rejected_bytes and self._rejected_bytes <= self._disk.free_bytes():
+            self._rejected_bytes = 0
+        return self._rejected_bytes > 0
 
     def open(self, info: SnapshotInfo) -> Generator[bytes]:
         """Yield the snapshot's slices as they were written.

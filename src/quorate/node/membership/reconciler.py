@@ -39,6 +39,7 @@ from quorate.services.membership.commands import (
 )
 from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.frontend import ClusterFrontend
+from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore, MembershipResult
 from quorate.services.registry import SERVICES
 from quorate.storage.datadir.metadata import Identity
@@ -230,12 +231,33 @@ class MembershipReconciler:
                 ),
                 now_ms,
             )
-        elif not self._store.pending_groups() or self._store.is_promotion_pending(request.node):
-            # Only one change may be in progress. Otherwise the request waits, and the node will retry.
+        elif self._store.is_promotion_pending(request.node) or self._can_resync(request.node):
             self._submit(
                 Resync(request.node, request.incarnation, request.address, request.admin, request.previous_incarnation),
                 now_ms,
             )
+
+    def _can_resync(self, node: NodeId) -> bool:
+        """Return whether a voter's data directory can be retired now. Otherwise the node retries its request.
+
+        Only one change may be in progress. Each of the node's shards must also have a quorum without it, because the
+        old directory may turn up again. The store itself rejects the change for shards with fewer than three voters.
+        """
+        store = self._store
+        if store.pending_groups():
+            return False
+        live = {self._config.node} | {
+            other for other, member in store.members.items() if self._connected_incarnation(other) == member.incarnation
+        }
+        for shard, replica_set in replica_sets(store).items():
+            voters = {*store.voters}.intersection(replica_set.reached_nodes)
+            if node in voters and len(voters) > 2 and len(voters & live) <= len(voters) // 2:
+                problem = f"node {node} cannot be resynced until shard {shard} has a quorum"
+                if problem != self._last_rejection:
+                    self._last_rejection = problem
+                    _log.warning("%s", problem)
+                return False
+        return True
 
     # --- this node's own record --------------------------------------------------------------
 

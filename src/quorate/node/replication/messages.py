@@ -248,6 +248,8 @@ class ShardReport(Message, frozen=True, array_like=True, tag="ShardReport", gc=F
     """Whether the sender has reached its storage quota."""
     can_lead: bool
     """Whether the sender accepts more leaderships."""
+    lacks_snapshot_space: bool = False
+    """Whether a snapshot from a leader does not fit on the sender's disk. Its WAL may still have space."""
 
 
 class BalanceLeader(Message, frozen=True, array_like=True, tag="BalanceLeader", gc=False):

@@ -32,6 +32,7 @@ from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.leader_balance import plan_transfers
 from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore, MembershipResult
+from quorate.storage.snapshots import SnapshotStore
 
 _log = logging.getLogger(__name__)
 
@@ -80,6 +81,7 @@ class PlacementController:
         groups: Mapping[int, ReplicatedGroup],
         host: GroupHost,
         disks: DiskFullTracker,
+        snapshots: SnapshotStore,
         live_peers: Callable[[], list[NodeId]],
         service_problems: Callable[[], Mapping[str, str]],
     ) -> None:
@@ -89,6 +91,7 @@ class PlacementController:
         self._groups = groups
         self._host = host
         self._disks = disks
+        self._snapshots = snapshots
         self._live_peers = live_peers
         self._service_problems = service_problems
         self._last_step_ms = self._next_report_ms = self._next_balance_ms = self._abdicated_until_ms = 0
@@ -125,6 +128,7 @@ class PlacementController:
         """Return this node's view of the members."""
         live = frozenset([self._node_id, *self._live_peers()])
         full_disks = self._disks.full_peers().union([self._node_id] if self._disks.is_local_full() else [])
+        full_disks |= {node for node, report in self._reports.items() if report.lacks_snapshot_space}
         full = full_disks.union(node for node, report in self._reports.items() if report.is_full)
         delay_ms = 1000 * self._node.config.placement.rebuild_delay_s
         downtimes_ms = {node: downtime_ms for node, downtime_ms in self._downtime_ms.items() if node not in live}
@@ -147,6 +151,7 @@ class PlacementController:
             can_lead=now_ms >= self._abdicated_until_ms
             and not self._disks.is_local_full()
             and not any(group.service_name in problems for group in groups),
+            lacks_snapshot_space=self._snapshots.lacks_space(),
         )
         for peer in self._live_peers():
             self._host.send(CLUSTER_GROUP, peer, report)

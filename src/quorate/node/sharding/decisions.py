@@ -65,6 +65,7 @@ def build_layout(store: ClusterStore, health: NodeHealth, without: Collection[in
     return Layout(
         {node: store.sharding.labels.get(node, NodeLabels()) for node in nodes if node not in excluded},
         [node for node in nodes if unavailable_reason(store, health, node) is None],
+        store.sharding.leader_zone,
     )
 
 
@@ -126,7 +127,7 @@ def plan_requested_move(
         raise PlacementError(f"shard {shard} cannot move to node {target}, which {reason}")
     layout = build_layout(store, health)
     zone_limit = layout.zone_limit(store.sharding.replica_count)
-    if conflict := layout.conflict({*current.nodes} - {source}, target, zone_limit):
+    if conflict := layout.move_conflict(current.nodes, source, target, zone_limit):
         raise PlacementError(f"shard {shard} cannot move to node {target}: {conflict}")
     moved = ReplicaMove(shard, source, target).applied_to(current.nodes)
     if problem := quorum_problem(store, health, shard, current.nodes) or quorum_problem(store, health, shard, moved):

@@ -6,8 +6,9 @@ The rules, from the most important to the least:
 2. With three or more zones, no zone holds so many of a shard's replicas that its loss would cost the quorum. With two
    zones that is impossible, so the replicas are split evenly: a shard then keeps a copy if either zone is lost, but
    loses its quorum with the zone that holds the larger part. A host without a `zone` label counts as its own zone.
-3. The nodes hold equal numbers of replicas, as far as rules 1 and 2 allow.
-4. As few replicas as possible move.
+3. If the operator has chosen a zone for the leaders, every shard has a replica in it.
+4. The nodes hold equal numbers of replicas, as far as the rules above allow.
+5. As few replicas as possible move.
 
 Each host lies in one zone, so the sets of nodes that satisfy rules 1 and 2 form a matroid. Adding any node that still
 fits therefore never leads into a dead end, and no search is needed.
@@ -57,9 +58,10 @@ class Layout:
     Attributes:
         nodes: The nodes that may keep their replicas. Those of all other nodes must move.
         available: Those of `nodes` that can also take new replicas now.
+        in_leader_zone: Those of `nodes` that are in the zone for the leaders, if there is one.
     """
 
-    def __init__(self, labels: Mapping[int, NodeLabels], available: Collection[int]) -> None:
+    def __init__(self, labels: Mapping[int, NodeLabels], available: Collection[int], leader_zone: str = "") -> None:
         """`labels` has an entry for each of `nodes`."""
         self.nodes = sorted(labels)
         self.available = [node for node in self.nodes if node in available]
@@ -68,6 +70,7 @@ class Layout:
         zones = {hosts[node]: f"zone {labels[node].zone}" for node in self.nodes if labels[node].zone}
         self._locations = {node: _Location(host, zones.get(host, host)) for node, host in hosts.items()}
         self._hosts_per_zone = Counter(location.zone for location in set(self._locations.values()))
+        self.in_leader_zone = {node for node in self.nodes if self._locations[node].zone == f"zone {leader_zone}"}
 
     def zone_limit(self, replica_count: int) -> int:
         """Return how many of a shard's replicas one zone may hold: a minority, or else as few as possible."""
@@ -85,6 +88,12 @@ class Layout:
         if sum(other.zone == zone for other in others) >= zone_limit:
             return f"replicas must be spread over the zones, and {zone} already has its limit of {zone_limit}"
         return None
+
+    def move_conflict(self, nodes: Collection[int], source: int, target: int, zone_limit: int) -> str | None:
+        """Return why the shard on `nodes` cannot move a replica from `source` to `target`, or None."""
+        if self.in_leader_zone.intersection([*nodes, target]) == {source}:
+            return f"node {source} holds its only replica in the leader zone"
+        return self.conflict({*nodes} - {source}, target, zone_limit)
 
     def fill(self, nodes: Sequence[int], candidates: Iterable[int], count: int, zone_limit: int) -> list[int]:
         """Return `nodes` extended by the first candidates that fit, up to a total of `count`."""
@@ -127,7 +136,10 @@ def place_new_shards(layout: Layout, placement: Placement, shards: Iterable[Shar
         for size in range(1, count + 1):
             # Vary the combinations, so that many nodes share the work of a node that fails.
             ranks = sorted((loads[n], sum(shared[n, other] for other in nodes), n) for n in layout.available)
-            nodes = layout.fill(nodes, [node for *_, node in ranks], size, zone_limit)
+            candidates = [node for *_, node in ranks]
+            if not nodes:
+                candidates.sort(key=lambda node: node not in layout.in_leader_zone)
+            nodes = layout.fill(nodes, candidates, size, zone_limit)
         if len(nodes) < count:
             unavailable = ", ".join(str(node) for node in layout.nodes if node not in layout.available)
             raise PlacementError(
@@ -168,12 +180,16 @@ def plan_moves(
 def _repair(
     layout: Layout, shard: ShardId, nodes: Sequence[int], loads: Counter[int], count: int, zone_limit: int
 ) -> list[ReplicaMove]:
-    """Return the moves that give one shard the right number of replicas, on nodes that follow rules 1 and 2."""
+    """Return the moves that give one shard the right number of replicas, on nodes that follow rules 1 to 3."""
     by_preference = sorted(layout.nodes, key=lambda node: (node not in layout.available, loads[node], node))
-    kept = layout.fill([], [node for node in by_preference if node in nodes], count, zone_limit)
-    candidates = [node for node in by_preference if node in layout.available and node not in nodes]
-    targets = layout.fill(kept, candidates, count, zone_limit)[len(kept) :]
-    sources = sorted((node for node in nodes if node not in kept), key=lambda node: node in layout.nodes)
+    candidates = [node for node in by_preference if node in nodes]
+    candidates += [node for node in by_preference if node in layout.available and node not in nodes]
+    chosen = layout.fill([], candidates, count, zone_limit)
+    leaders = [node for node in candidates if node in layout.in_leader_zone and node in layout.available]
+    if leaders and layout.in_leader_zone.isdisjoint(chosen):
+        chosen = [*chosen[: count - 1], leaders[0]]
+    targets = [node for node in chosen if node not in nodes]
+    sources = sorted((node for node in nodes if node not in chosen), key=lambda node: node in layout.nodes)
     moves = []
     for target in targets:
         # Replace the replica on the target's own host first, so that no step puts two replicas there.
@@ -196,7 +212,7 @@ def _balance(
                 if source in nodes and target not in nodes:
                     key = tuple(nodes), source, target
                     if key not in fits:
-                        fits[key] = layout.conflict({*nodes} - {source}, target, zone_limit) is None
+                        fits[key] = layout.move_conflict(nodes, source, target, zone_limit) is None
                     if fits[key]:
                         return ReplicaMove(shard, source, target)
         return None

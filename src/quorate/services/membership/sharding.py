@@ -247,7 +247,9 @@ class ShardingCommands:
                 f"no node is in the zone {command.zone[:64]!r}; the zones are: {', '.join(zones) or 'none'}. Set "
                 "`zone` in the configuration of the nodes"
             )
-        self._update(leader_zone=command.zone)
+        if command.zone != self._cluster.sharding.leader_zone:
+            # Every shard gets a replica in the zone, which can leave the other nodes short of their share.
+            self._update(leader_zone=command.zone, balanced=())
 
     # --- consequences of other commands ------------------------------------------------------
 

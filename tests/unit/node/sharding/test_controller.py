@@ -5,12 +5,13 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter
 from collections.abc import Callable, Coroutine
+from random import Random
 from typing import Any, TypeVar
 
 import pytest
 
 from quorate.node.admin.cluster_api import ClusterApi
-from quorate.node.config.config import NodeConfig, PlacementConfig
+from quorate.node.config.config import LimitsConfig, NodeConfig, PlacementConfig
 from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.group_manager import HostedService
 from quorate.node.security.authorizer import Authorizer
@@ -154,6 +155,55 @@ def test_move_is_reverted_if_its_target_dies(is_wiped: bool) -> None:
     assert cluster.shard(1).nodes == nodes
     if is_wiped:
         cluster.settle(lambda: target in cluster.store.voters and bool(cluster.store.removed))
+
+
+@pytest.mark.parametrize("cache_bytes", [1 << 20, 1], ids=["log", "snapshot"])
+def test_move_is_reverted_if_the_disk_of_its_target_is_too_small(cache_bytes: int) -> None:
+    class CachingCluster(PlacedCluster):
+        def config(self, node: int) -> NodeConfig:
+            return dataclasses.replace(super().config(node), limits=LimitsConfig(max_log_cache_bytes=cache_bytes))
+
+    cluster = CachingCluster(4, 2)
+    nodes, group = cluster.shard(1).nodes, cluster.shard_groups()[1]
+    [target] = {*range(4)} - {*nodes}
+    for number in range(10):
+        cluster.append(group, Random(number).randbytes(20_000) + b"data")
+    disk = cluster.disks[target]
+    disk.capacity_bytes = disk.used_bytes() + 50_000
+    cluster.request(lambda operations: operations.move(1, nodes[0], target))
+    cluster.settle()
+    assert cluster.shard(1).nodes == nodes
+    with pytest.raises(ClusterChangeError, match=f"node {target}, which is full"):
+        cluster.request(lambda operations: operations.move(1, nodes[0], target))
+    disk.capacity_bytes = None
+    cluster.pass_time(2)
+    cluster.request(lambda operations: operations.move(1, nodes[0], target))
+    cluster.settle(lambda: target in cluster.shard(1).nodes)
+
+
+@pytest.mark.thorough
+def test_data_directory_is_not_retired_while_a_shard_needs_it_for_its_quorum() -> None:
+    """A node may start with an empty directory only because its volume was not mounted."""
+    cluster = PlacedCluster(5, 2)
+    wiped, down, _ = cluster.shard(1).nodes
+    for node in (wiped, down):
+        cluster.kill(node)
+    cluster.wipe(wiped)
+    cluster.start(wiped)
+    cluster.pass_time(15)
+    assert not cluster.store.removed
+    cluster.start(down)
+    cluster.settle(lambda: wiped in cluster.store.voters and bool(cluster.store.removed))
+
+
+def test_every_shard_gets_a_replica_in_the_leader_zone() -> None:
+    cluster = PlacedCluster(5, 4, zones="abcde")
+    cluster.request(lambda operations: operations.set_leader_zone("e"))
+    cluster.wait_for(lambda: cluster.leaders() == {4: 4} or None)
+    cluster.settle(lambda: cluster.loads() == {0: 2, 1: 2, 2: 2, 3: 2, 4: 4})
+    target = min({*range(5)} - {*cluster.shard(1).nodes})
+    with pytest.raises(ClusterChangeError, match="only replica in the leader zone"):
+        cluster.request(lambda operations: operations.move(1, 4, target))
 
 
 def test_leaders_are_balanced_after_a_failure_and_then_left_asleep() -> None:

@@ -73,7 +73,10 @@ def test_placement_fails_only_if_it_is_impossible(labels: dict[int, NodeLabels],
 
 @given(labelled_nodes(), st.integers(1, 5), st.lists(st.sets(st.integers(0, 9), min_size=1, max_size=5), max_size=12))
 def test_any_placement_converges(labels: dict[int, NodeLabels], count: int, start: list[set[int]]) -> None:
-    result, _ = run(Layout(labels, labels), dict(enumerate(tuple(sorted(nodes)) for nodes in start)), count, labels)
+    layout = Layout(labels, labels, leader_zone="z1")
+    result, _ = run(layout, dict(enumerate(tuple(sorted(nodes)) for nodes in start)), count, labels)
+    if layout.in_leader_zone:
+        assert all(layout.in_leader_zone.intersection(nodes) for nodes in result.values())
     if any(follows_rules(labels, nodes) for nodes in combinations(labels, count)):
         assert all(len(nodes) == count and follows_rules(labels, nodes) for nodes in result.values())
 
