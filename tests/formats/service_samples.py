@@ -343,7 +343,7 @@ def slot_move_commands() -> list[Command]:
     slot = object_slot(plums)
     away, back, again = (SlotMove(n, 1 - n % 2, n % 2, slot, slot + 1) for n in (1, 2, 3))
     result = msgspec.msgpack.encode(CachedResult(b"4", slot=slot))
-    source = SourceState(100, NOW_MS, NOW_MS + 1, NOW_MS - 2, ((0, NOW_MS - 3),), False)
+    source = SourceState(100, NOW_MS + 1, ((0, NOW_MS - 3),), False)
     return [
         Commit((), ((plums, b"60"),)),
         Drain(away),

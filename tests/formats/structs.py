@@ -605,9 +605,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     objects_commands.Forget(attempt_ids=(b"b1",)),
     objects_commands.Drain(move=shard_map.SlotMove(1, 2, 3, 4, 5)),
     objects_commands.Release(move=shard_map.SlotMove(1, 2, 3, 4, 5)),
-    objects_commands.SourceState(
-        revision=1, time_ms=2, clock_ms=3, horizon_ms=4, evicted=((5, 6),), outbound_paused=True
-    ),
+    objects_commands.SourceState(revision=1, clock_ms=2, evicted=((3, 4),), outbound_paused=True),
     objects_commands.Adopt(
         move=shard_map.SlotMove(1, 2, 3, 4, 5),
         objects=[(b"b6", 7, b"b8")],

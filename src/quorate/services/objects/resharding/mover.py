@@ -9,7 +9,8 @@ The slots move in batches that are small enough for a short freeze. For each bat
 5. purges the rows.
 
 The mover keeps no progress of its own. A new leader finds an unfinished batch in `Ownership.released`, and repeats the
-steps from the third, which are idempotent (see `store.slot_moves`).
+steps from the third, which are idempotent (see `store.slot_moves`). The slots are frozen meanwhile, so followers keep a
+`SlotIndex` too. Only a replica that has just restarted or installed a snapshot must scan the shard first.
 """
 
 from __future__ import annotations
@@ -81,8 +82,8 @@ class SlotMover:
         self._scheduler: Final = scheduler
         self._tasks: Final = BackgroundTasks()
         self._task: asyncio.Task[None] | None = None
-        self._term = 0
-        """The term in which `_task` was started."""
+        self._term: int | None = None
+        """The term in which `_task` was started, or None if this node did not lead the shard."""
         self._index: SlotIndex | None = None
         self._map_changed: Final = asyncio.Event()
         self._obstacle = MoveObstacle.NONE
@@ -96,21 +97,31 @@ class SlotMover:
         return self._task is not None and not self._task.done()
 
     def wake(self) -> None:
-        """Start moving slots if this node leads the shard and there are any to move. Call it when the map changes."""
+        """Start moving or, on a follower, indexing the slots that leave this shard. Call it when the map changes."""
         self._map_changed.set()
-        if not self.is_active and self._locator.is_leading(self._shard.shard_id) and self._remaining_moves():
-            self._term = self._shard.group.leadership.term
+        if self.is_active:
+            return
+        self._term = self._leading_term()
+        if self._remaining_moves():
             self._task = self._tasks.spawn(self._run())
+        else:
+            self._close_index()
 
     def on_leadership_change(self) -> None:
-        if self._term != self._shard.group.leadership.term or not self._locator.is_leading(self._shard.shard_id):
-            self.stop()
+        if self._term != self._leading_term():
+            self._cancel()
         self.wake()
 
     def stop(self) -> None:
+        self._cancel()
+        self._close_index()
+
+    def _cancel(self) -> None:
         self._tasks.cancel()
         self._task, self._obstacle, self._blocked_target = None, MoveObstacle.NONE, 0
-        self._close_index()
+
+    def _leading_term(self) -> int | None:
+        return self._shard.group.leadership.term if self._locator.is_leading(self._shard.shard_id) else None
 
     def stats(self) -> dict[str, int]:
         """Return the counts of what this replica has moved as the leader, and the reason why it is waiting."""
@@ -119,26 +130,34 @@ class SlotMover:
     # --- on the source ---------------------------------------------------------------------------------
 
     def _remaining_moves(self) -> list[SlotMove]:
-        released = self._store.ownership.released
+        released = None if self._term is None else self._store.ownership.released
         moves = [move for move in self._locator.map.pending_moves() if move.source == self._shard.shard_id]
         return moves if released is None else [released, *moves]
 
     async def _run(self) -> None:
         while moves := self._remaining_moves():
             ownership, move = self._store.ownership, moves[0]
-            is_due = move == self._locator.map.next_move() and move.version > ownership.version
-            if ownership.released is None and not is_due:
-                self._map_changed.clear()
-                await self._map_changed.wait()
+            is_next = move == self._locator.map.next_move()
+            if not is_next and move != ownership.released:
+                await self._wait_for_map()
             elif self._index is None or not self._index.covers(move):
                 self._close_index()
                 self._index = SlotIndex(self._store, moves)
+            elif not self._index.is_built:
                 await self._scheduler.run(self._index.build(), Priority.BULK)
-            elif ownership.released is None:
+            elif self._term is None:
+                await self._wait_for_map()
+            elif move == ownership.released:
+                await self._complete(self._index, move)
+            elif move.version > ownership.version:
                 await self._try_release(self._index, move)
             else:
-                await self._complete(self._index, move)
+                await self._wait_for_map()
         self._close_index()
+
+    async def _wait_for_map(self) -> None:
+        self._map_changed.clear()
+        await self._map_changed.wait()
 
     def _close_index(self) -> None:
         if self._index is not None:

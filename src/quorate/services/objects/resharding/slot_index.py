@@ -1,7 +1,7 @@
 """A temporary index of a store's rows by slot, from which the source's leader builds the commands of slot moves.
 
 The tables are sorted by key, so finding the rows of a few slots would take a full scan for each batch. A permanent
-index would slow down every write. This one exists only on the leader and only during a reshard: it is built by one
+index would slow down every write. This one exists only on the source's replicas during a reshard: it is built by one
 incremental scan, and `Table.observer` keeps the scanned part current.
 """
 
@@ -126,10 +126,13 @@ class SlotIndex:
         self._scans.append(_TableScan(store.opaque_index, self._on_opaque_change))
         self._copied_counts: Final[dict[ShardId, int]] = {}
         """How many of the results without a slot each target has received."""
+        self.is_built = False
 
     def build(self) -> Steps[None]:
+        """Scan the tables. If an earlier call was abandoned, continue where it stopped."""
         for scan in self._scans:
             yield from scan.run()
+        self.is_built = True
 
     def close(self) -> Steps[None]:
         """Stop following the store at once, and return the steps that free the memory."""
@@ -154,7 +157,8 @@ class SlotIndex:
             self._stored_ms.put(index_key[TIMESTAMP_BYTES:], key_timestamp_ms(index_key), b"")
 
     def covers(self, move: SlotMove) -> bool:
-        return 0 not in self._is_moving[move.start : move.end]
+        """Return whether the move's slots are indexed, and no snapshot has replaced the store's tables since."""
+        return self._objects.scan.table is self._store.objects and 0 not in self._is_moving[move.start : move.end]
 
     def first_batch(self, move: SlotMove) -> SlotMove:
         """Return the move of as many of the first slots as fit into `BATCH_BYTES`, and of at least one."""

@@ -242,9 +242,7 @@ class SourceState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The `Store` attributes of a move's source that its target must catch up with."""
 
     revision: _Counter
-    time_ms: _Counter
     clock_ms: _Counter
-    horizon_ms: _Counter
     evicted: tuple[tuple[_Counter, _Counter], ...]
     outbound_paused: bool
 

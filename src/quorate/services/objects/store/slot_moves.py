@@ -9,9 +9,10 @@ The target does not track which parts have arrived. Frozen rows do not change, s
 in any order, and the sender marks a part as the last only when all others were applied. Moves happen one at a time in
 the order of their versions, so `Ownership.version` identifies every part that arrives after the last one.
 
-Frozen results and abort records can still expire on the source. The last part therefore carries the source's horizon,
-evicted ranges and clock, with which the target rejects the same requests. Rows keep their revisions, and the target
-continues above the source's, so an object never has the same revision twice.
+Frozen results and abort records can still expire on the source. The last part therefore carries the source's evicted
+ranges and clock, with which the target rejects the same requests. The target keeps its own horizon, or a source with a
+fast clock would expire the target's results. Rows keep their revisions, and the target continues above the source's, so
+an object never has the same revision twice.
 
 Rows in slots that are not owned stay in the ordinary tables, and every reader checks ownership. A shard adopts nothing
 until it has purged, so a slot that returns never meets its old rows.

@@ -99,6 +99,10 @@ ids as old as theirs are rejected. If future timestamps could fill the cache, ev
 MAX_RESULTS: Final = 500_000
 MAX_RESULTS_BYTES: Final = 256 << 20
 """Above either limit, the oldest results are evicted early and their request ids are rejected."""
+MAX_ABORT_RECORDS: Final = 50_000
+"""Above this number, `Store.clock_ms` advances to expire the oldest. It stands still after a leader with a fast clock,
+so the records would otherwise accumulate until the correct time has caught up.
+"""
 _TASKS_TABLE_INDEX: Final = 2
 _DECISIONS_TABLE_INDEX: Final = 6
 """The indexes of the `tasks` and `decisions` tables in a snapshot."""
@@ -228,6 +232,7 @@ class Store:
             else:
                 outcomes.append(self._apply_two_phase(command))
         if self.decisions:
+            self.clock_ms = max(self.clock_ms, self.decisions.clock_to_limit_aborts_ms(MAX_ABORT_RECORDS))
             self.decisions.expire(self.clock_ms, EVICTION_BATCH_SIZE + len(commands))
         self._evict_results(EVICTION_BATCH_SIZE + 2 * max(len(self.results) - count_before, 0))
         return outcomes
@@ -542,7 +547,7 @@ class Store:
     def source_state(self) -> SourceState:
         """Return the state for the last `Adopt`. It must not be older than any part, because results are evicted."""
         evicted = tuple(self._evicted_so_far().ranges)
-        return SourceState(self.revision, self.time_ms, self.clock_ms, self.horizon_ms, evicted, self.outbound_paused)
+        return SourceState(self.revision, self.clock_ms, evicted, self.outbound_paused)
 
     def _adopt(self, part: Adopt) -> int:
         self.evicted = evicted = self._evicted_so_far()
@@ -556,10 +561,9 @@ class Store:
         if (source := part.source) is not None:
             self.revision = max(self.revision, source.revision)
             self.clock_ms = max(self.clock_ms, source.clock_ms)
-            self._raise_horizon(source.horizon_ms)
             for start_ms, end_ms in source.evicted:
                 evicted.add(start_ms, end_ms)
-            self.time_ms = self.next_free_ms(max(self.time_ms, source.time_ms))
+            self.time_ms = self.next_free_ms(self.time_ms)
             self.inherit_outbound_pause(source.outbound_paused)
             self.ownership.set_state(part.move.start, part.move.end, SlotState.OWNED)
             self.ownership.version = part.move.version

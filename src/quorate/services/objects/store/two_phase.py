@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 
 from quorate.services.common.sorted_keys import SortedKeys
-from quorate.services.objects.store.commands import TIMESTAMP_BYTES, Attempt, Prepare, time_prefix
+from quorate.services.objects.store.commands import TIMESTAMP_BYTES, Attempt, Prepare, key_timestamp_ms, time_prefix
 from quorate.services.objects.store.locks import LockTable, locks_of
 from quorate.services.objects.store.table import Rows, Table
 from quorate.services.objects.store.task_index import slots_of
@@ -108,6 +108,10 @@ class Decisions:
 
     def has_expired(self, clock_ms: int) -> bool:
         return bool(self._aborted.take(b"", time_prefix(clock_ms), 1))
+
+    def clock_to_limit_aborts_ms(self, limit: int) -> int:
+        """Return the time at which the oldest abort record expires if there are more than `limit`, and otherwise 0."""
+        return key_timestamp_ms(self._aborted.take(b"", None, 1)[0]) + 1 if len(self._aborted) > limit else 0
 
     def put(self, decision: Decision, revision: int) -> None:
         self.remove(decision.attempt.id)

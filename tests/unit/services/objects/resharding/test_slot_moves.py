@@ -292,7 +292,6 @@ def test_result_that_is_evicted_between_two_parts_stays_rejected(monkeypatch: py
         apply(target, part)
         apply(source, Sweep(0), START_MS + 100_000)
     assert len(source.results) == 0
-    apply(target, Sweep(0, START_MS))  # This lowers the horizon again, so only the evicted ranges are left.
     assert [reason_of(apply(target, commit)) for commit in requests[1:]] == 2 * [AbortReason.TOO_OLD]
 
 
@@ -368,3 +367,39 @@ def test_invalid_command_changes_nothing(command: Command) -> None:
     store = new_store(1)
     assert reason_of(apply(store, command)) is AbortReason.INVALID_COMMAND
     assert store.revision == 0
+
+
+def test_source_with_a_fast_clock_does_not_expire_the_requests_of_the_target() -> None:
+    source, target = new_store(0), new_store(1)
+    apply(source, Sweep(0))
+    move_slots(source, target, SlotMove(1, 0, 1, 0, 10))
+    earlier, later = (request(f"{START_MS}-request{n}", 5) for n in range(2))
+    apply(target, earlier)
+    apply(source, Sweep(0), START_MS + 80_000)
+    move_slots(source, target, SlotMove(2, 0, 1, 10, 20))
+    assert [reason_of(apply(target, commit)) for commit in (earlier, later)] == [AbortReason.DUPLICATE, None]
+
+
+def test_abort_records_are_bounded_while_an_adopted_clock_is_far_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store_module, "MAX_ABORT_RECORDS", 10)
+    source, target = new_store(0), new_store(1)
+    apply(source, Sweep(0), 2 * START_MS)
+    move_slots(source, target, EVERYTHING)
+    attempts = []
+    for number in range(100):
+        attempts.append(Attempt(b"%d" % number, 5, target.clock_ms + 10_000))
+        apply(target, Decide(attempts[-1]), START_MS + number * 60_000)
+    assert len(target.decisions) <= 10
+    attempts.append(Attempt(b"new", 5, target.clock_ms + 10_000))
+    reasons = [reason_of(apply(target, Commit((), slot=5, attempt=attempt))) for attempt in reversed(attempts)]
+    assert reasons == [None, *100 * [AbortReason.ATTEMPT_ABORTED]]
+
+
+def test_index_is_not_used_after_a_snapshot_was_installed() -> None:
+    store = new_store(0)
+    index, loader = built_index(store), store.restore()
+    for chunk in store.snapshot():
+        loader.feed(chunk)
+    assert index.covers(EVERYTHING)
+    loader.finish()
+    assert not index.covers(EVERYTHING)
