@@ -6,12 +6,11 @@ They occur only in runs with several shards, where each lasts through many burst
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections import Counter
 from functools import partial
 from random import Random
 
 from quorate.services.common.shard_map import ShardId
-from quorate.services.objects.store.commands import Command, Commit, Prepare, Sweep
+from quorate.services.objects.store.commands import Command, Commit, Prepare, Resolve, Sweep
 from quorate.simulation.faults.base import Fault, FaultContext, repeat
 from quorate.simulation.harness.cluster import node_host
 from quorate.simulation.harness.fault_state import Undo
@@ -22,6 +21,8 @@ DURATION_S = (15.0, 60.0)
 MAX_EXTRA_SHARDS = 2
 """A reshard creates at most this many shards beyond the plan's number, because each one slows the simulation down."""
 INTERRUPTION_S = (0.05, 3.0)
+LATE_VOTE_S = 1.0
+"""The longest time for which a vote is held back."""
 STEP_DELAYS_S = (0.0, 0.0, 0.001, 0.005)
 """The choices for the time between a step and its interruption."""
 STEP_WAIT_S = 3.0
@@ -115,51 +116,94 @@ class InterruptShardStep(Fault):
         return [context.random_injection(random, self.name, DURATION_S, "", random.choice([1.0, 2.5, 5.0]))]
 
     def inject(self, world: World, injection: Injection) -> Undo | None:
-        """Interrupt a step, and wait about `amount` seconds before the next. Each type of step is equally likely."""
-        random, listeners = world.random_for(injection), world.shards.invariants.on_command
-        simulation = world.simulation
-        seen_steps: Counter[str] = Counter()
-        active: dict[Undo, None] = {}
-        chosen_step, armed_s = Prepare.__name__, simulation.now_s
-
-        def on_command(node: int, shard: ShardId, command: Command) -> None:
-            nonlocal chosen_step, armed_s
-            if isinstance(command, Sweep) or (isinstance(command, Commit) and command.attempt is None):
-                return
-            step = type(command).__name__
-            seen_steps[step] += 1
-            if simulation.now_s >= armed_s + (0.0 if step == chosen_step else STEP_WAIT_S):
-                armed_s = simulation.now_s + injection.amount * random.uniform(0.5, 1.5)
-                chosen_step = random.choice([*seen_steps, Prepare.__name__])
-                simulation.after(random.choice(STEP_DELAYS_S), interrupt, node, shard, command)
-
-        def interrupt(node: int, shard: ShardId, command: Command) -> None:
-            other = _other_leader(world, command, random)
-            victim = node if other is None or random.random() < 0.35 else other
-            if on_command not in listeners or not world.cluster.is_up(victim):
-                return
-            action, undo = _interrupt(world, victim, node if victim != node else other, random)
-            if undo is not None:
-                world.record_fault(injection, f"node-{victim} {action} after {type(command).__name__} on shard {shard}")
-                active[undo] = None
-                simulation.after(random.uniform(*INTERRUPTION_S), end, undo)
-
-        def end(undo: Undo) -> None:
-            if undo in active:
-                del active[undo]
-                undo()
-
-        def end_all() -> None:
-            listeners.remove(on_command)
-            for undo in [*active]:
-                end(undo)
-
-        listeners.append(on_command)
-        return end_all
+        """Interrupt a step, and wait about `amount` seconds before the next."""
+        return _StepInterrupter(world, injection).stop
 
 
-def _other_leader(world: World, command: Command, random: Random) -> int | None:
-    """Return the leader of a shard that takes the next step after `command`, if there is one."""
+class _StepInterrupter:
+    """Carries out one injection of `InterruptShardStep`."""
+
+    def __init__(self, world: World, injection: Injection) -> None:
+        self._world = world
+        self._injection = injection
+        self._random = world.random_for(injection)
+        self._seen_steps: dict[str, None] = {}
+        self._chosen_step = Prepare.__name__
+        self._armed_s = world.simulation.now_s
+        self._active: dict[Undo, None] = {}
+        self._late_votes: dict[bytes, tuple[int, int, Undo]] = {}
+        """For each attempt whose vote is held back: the participant, the coordinator's successor, and the undo."""
+        self._is_stopped = False
+        world.shards.invariants.on_command.append(self._on_command)
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        self._world.shards.invariants.on_command.remove(self._on_command)
+        for undo in [*self._active]:
+            self._end(undo)
+
+    def _on_command(self, node: int, shard: ShardId, command: Command) -> None:
+        if isinstance(command, Sweep) or (isinstance(command, Commit) and command.attempt is None):
+            return
+        if isinstance(command, Resolve) and command.attempt_id in self._late_votes:
+            self._deliver_vote(*self._late_votes.pop(command.attempt_id))
+        simulation, random, step = self._world.simulation, self._random, type(command).__name__
+        self._seen_steps[step] = None
+        if simulation.now_s >= self._armed_s + (0.0 if step == self._chosen_step else STEP_WAIT_S):
+            self._armed_s = simulation.now_s + self._injection.amount * random.uniform(0.5, 1.5)
+            self._chosen_step = random.choice([*self._seen_steps, *3 * [Prepare.__name__]])
+            if not (isinstance(command, Prepare) and random.random() < 0.6 and self._delay_vote(node, command)):
+                simulation.after(random.choice(STEP_DELAYS_S), self._interrupt_step, node, shard, command)
+
+    def _interrupt_step(self, node: int, shard: ShardId, command: Command) -> None:
+        world, random = self._world, self._random
+        group = _next_group(world, command, random)
+        other = None if group is None else world.leader(group)
+        victim = node if other is None or random.random() < 0.5 else other
+        if self._is_stopped or not world.cluster.is_up(victim):
+            return
+        action, undo = _interrupt(world, victim, node if victim != node else other, random)
+        if undo is not None:
+            text = f"node-{victim} {action} after {type(command).__name__} on shard {shard}"
+            world.record_fault(self._injection, text)
+            self._end_after(random.uniform(*INTERRUPTION_S), undo)
+
+    def _delay_vote(self, participant: int, prepare: Prepare) -> bool:
+        """Hold a vote back until the coordinator's successor has aborted the attempt. Return False if there is none."""
+        world = self._world
+        group = _next_group(world, prepare, self._random)
+        if group is None or (coordinator := world.leader(group)) is None or coordinator == participant:
+            return False
+        successors = [node for node in world.operator.voters(group) if node not in (participant, coordinator)]
+        if not successors:
+            return False
+        world.record_fault(self._injection, f"node-{coordinator} stops leading, and node-{participant}'s vote is late")
+        self._late_votes[prepare.attempt.id] = participant, successors[-1], self._cut(participant, coordinator)
+        world.simulation.after(0.0, world.operator.transfer_leadership, group, successors[-1])
+        return True
+
+    def _deliver_vote(self, participant: int, successor: int, undo: Undo) -> None:
+        """Let the old coordinator send its late `Commit`, and keep the successor's retry from committing first."""
+        self._world.simulation.after(0.0, self._end, undo)
+        self._cut(participant, successor)
+
+    def _cut(self, sender: int, recipient: int) -> Undo:
+        undo = self._world.fault_state.cut([(node_host(sender), node_host(recipient))])
+        self._end_after(LATE_VOTE_S, undo)
+        return undo
+
+    def _end_after(self, delay_s: float, undo: Undo) -> None:
+        self._active[undo] = None
+        self._world.simulation.after(delay_s, self._end, undo)
+
+    def _end(self, undo: Undo) -> None:
+        if undo in self._active:
+            del self._active[undo]
+            undo()
+
+
+def _next_group(world: World, command: Command, random: Random) -> int | None:
+    """Return the group of a shard that takes the next step after `command`, if there is one."""
     shard_map = world.shards.shard_map()
     if shard_map is None:
         return None
@@ -171,7 +215,7 @@ def _other_leader(world: World, command: Command, random: Random) -> int | None:
     else:
         shards = [] if move is None else [move.source, move.target]
     groups = [shard_map.groups[shard] for shard in shards if shard in shard_map.groups]
-    return world.leader(random.choice(groups)) if groups else None
+    return random.choice(groups) if groups else None
 
 
 def _interrupt(world: World, victim: int, partner: int | None, random: Random) -> tuple[str, Undo | None]:
