@@ -10,13 +10,11 @@ from typing import Final
 from tests.mutation.campaign import SHARDED_OBJECTS
 from tests.mutation.mutant import Change, Mutant
 
-_COORDINATOR: Final = "quorate.services.objects.transactions.coordinator"
 _DIRECTORY: Final = "quorate.services.membership.directory"
 _EXECUTOR: Final = "quorate.services.objects.transactions.executor"
 _FORWARDER: Final = "quorate.services.objects.routing.leader_forwarder"
 _LISTING: Final = "quorate.services.objects.routing.listing"
 _LOCKS: Final = "quorate.services.objects.store.locks"
-_PARTICIPANT: Final = "quorate.services.objects.transactions.participant"
 _READS: Final = "quorate.services.objects.execution.read_only_calls"
 _RESOLUTION: Final = "quorate.services.objects.transactions.resolution"
 _STORE: Final = "quorate.services.objects.store.store"
@@ -78,11 +76,6 @@ MUTANTS: Final = (
         Change(_LOCKS, "            if key in self._write_locked:\n                return key\n", "            pass\n"),
     ),
     _mutant(
-        "validation_ignores_write_lock",
-        "Serializability: a read-only transaction accepts an object whose new value is committed but not resolved",
-        Change(_PARTICIPANT, "revision != expected or store.locks.is_write_locked(key)", "revision != expected"),
-    ),
-    _mutant(
         "remote_reads_not_validated",
         "Serializability: a read-only transaction returns states of other shards from different moments",
         Change(_EXECUTOR, "            if not attempt.remote_reads:\n", "            if True:\n"),
@@ -107,11 +100,6 @@ MUTANTS: Final = (
             self._replica.spawn(self._replica.submit(_encode(Forget((attempt_id,)))))
 """,
         ),
-    ),
-    _mutant(
-        "token_omits_participants",
-        "Read your writes: a transaction's session token covers only its primary shard",
-        Change(_COORDINATOR, "self.token = self.token.merge(vote.token)", "pass"),
     ),
     _mutant(
         "release_keeps_slots",

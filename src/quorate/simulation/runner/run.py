@@ -105,6 +105,7 @@ A check proves nothing if the situation that it checks never occurs.
 SHARDING_COVERAGE = (
     *(RECOVERIES_KEY, "in-doubt transactions committed", "slot moves", OVERLAPS_KEY, "commands for moved slots"),
     *("cross-shard commits", "lock conflicts", "shards dropped", "listings", "responses discarded", "opaque ids"),
+    "late commits",
 )
 """The coverage counters that a campaign with all faults and several shards must hit too."""
 LATE_SHARDING_PROBABILITY = 0.3
