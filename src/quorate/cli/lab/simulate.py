@@ -176,7 +176,8 @@ class CountRange(click.ParamType[range]):
     def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> range:
         first, dash, last = value.partition("-")
         low, high = (
-            self._count.convert(text, param, ctx) for text in ((first, last) if first and dash else 2 * [value])
+            self._count.convert(click.INT.convert(text, param, ctx), param, ctx)
+            for text in ((first, last) if first and dash else 2 * [value])
         )
         if low > high:
             self.fail(f"the range {value} is empty; write the smaller number first.", param, ctx)

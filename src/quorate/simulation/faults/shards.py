@@ -179,8 +179,11 @@ class _StepInterrupter:
             return False
         world.record_fault(self._injection, f"node-{coordinator} stops leading, and node-{participant}'s vote is late")
         self._late_votes[prepare.attempt.id] = participant, successors[-1], self._cut(participant, coordinator)
-        world.simulation.after(0.0, world.operator.transfer_leadership, group, successors[-1])
+        world.simulation.after(0.0, self._transfer_leadership, group, successors[-1])
         return True
+
+    def _transfer_leadership(self, group: int, successor: int) -> None:
+        self._world.operator.transfer_leadership(group, successor)
 
     def _deliver_vote(self, participant: int, successor: int, undo: Undo) -> None:
         """Let the old coordinator send its late `Commit`, and keep the successor's retry from committing first."""
