@@ -241,14 +241,7 @@ class ShardFrontend:
         """Run a deletion, or a transaction if the target's class name is empty. See `TransactionExecutor.run`."""
         if target.type_name:
             return delete_object(
-                self.store,
-                self.group,
-                target,
-                call.request_id,
-                is_retry=is_retry,
-                timeout_s=timeout_s,
-                # The first reshard may remove this replica.
-                must_forward=lambda: not local_only and self.context.locator.is_sharded,
+                self.store, self.group, target, call.request_id, is_retry=is_retry, timeout_s=timeout_s
             )
         return self.transactions.run(
             target.key, call.arguments, call.request_id, is_retry=is_retry, timeout_s=timeout_s, local_only=local_only

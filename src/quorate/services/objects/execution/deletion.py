@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -44,26 +43,16 @@ def is_deletion(call: Call) -> bool:
 
 
 async def delete_object(
-    store: Store,
-    group: Group,
-    target: ObjectName,
-    request_id: str,
-    *,
-    is_retry: bool,
-    timeout_s: float,
-    must_forward: Callable[[], bool],
+    store: Store, group: Group, target: ObjectName, request_id: str, *, is_retry: bool, timeout_s: float
 ) -> RequestResult:
-    """Delete an object through a replica of its shard. Raises `ValueError` if the request id is invalid.
-
-    Once `must_forward` returns true, the request is refused as if its slot had moved.
-    """
+    """Delete an object through a replica of its shard. Raises `ValueError` if the request id is invalid."""
     key, result_key, in_doubt, reason = object_key(target), make_result_key(request_id), False, "there is no leader"
     fingerprint = request_fingerprint(target, DELETION)
     slot = key_slot(target.key)
     try:
         async with asyncio.timeout(timeout_s):
             while True:
-                if not store.ownership.owns(slot) or must_forward():
+                if not store.ownership.owns(slot):
                     return wrong_shard(in_doubt)
                 cached = store.results.get(result_key)
                 if cached is not None:
