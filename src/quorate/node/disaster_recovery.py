@@ -235,14 +235,26 @@ class RecoveryResult:
 
 
 def inspect_data_dir(disk: Disk) -> RecoverySource:
-    """Load a survivor's data directory, with every entry of its log applied. Nothing is written.
+    """Load a survivor's data directory, and check that it holds all shards and that they fit together.
+
+    Raises the errors of `load_data_dir`.
+    """
+    source = load_data_dir(disk)
+    if missing := describe_missing_shards(source.members, source.groups):
+        raise RecoveryError(f"recovery needs a node with all shards, but node {source.node} has no data of {missing}")
+    # The logs of a sole voter fit together, as after any crash.
+    if source.other_voters() and (problem := find_slot_problem(source.members, _stores_of(source.stores))):
+        raise RecoveryError(problem)
+    return source
+
+
+def load_data_dir(disk: Disk) -> RecoverySource:
+    """Load a stopped node's data directory, with every entry of its log applied. Nothing is written.
 
     Raises `RecoveryError`, `CorruptWalError`, `CorruptSnapshotError`, `UnknownFormatError`, `UnfinishedRecoveryError`,
     `CorruptIdentityError`, `IdentityMismatchError`, `OSError`.
     """
     source = inspect_wal(disk)
-    if missing := describe_missing_shards(source.members, source.groups):
-        raise RecoveryError(f"recovery needs a node with all shards, but node {source.node} has no data of {missing}")
     snapshots, shards = SnapshotStore(disk), shards_of(source.members)
     stores = {}
     for group, record in source.records().items():
@@ -257,9 +269,6 @@ def inspect_data_dir(disk: Disk) -> RecoverySource:
                 time_ms = load_snapshot(info.path, chunks, store).time_ms
         time_ms = apply_entries(store, _effective_entries(recovered, protocol), time_ms)
         stores[group] = LoadedStore(service, store, time_ms)
-    # The logs of a sole voter fit together, as after any crash.
-    if source.other_voters() and (problem := find_slot_problem(source.members, _stores_of(stores))):
-        raise RecoveryError(problem)
     return replace(source, stores=stores)
 
 
@@ -409,7 +418,7 @@ def apply_entries(store: Store, entries: Iterable[Entry], time_ms: int = 0) -> i
 
 
 def inspect_wal(disk: Disk) -> RecoverySource:
-    """Like `inspect_data_dir`, but without loading the stores of the services."""
+    """Like `load_data_dir`, but without loading the stores of the services."""
     identity = Identity.load(disk)
     if identity is None:
         raise RecoveryError("the directory has no identity.json, so it is not a node's data directory")

@@ -223,9 +223,9 @@ def _no_router(*arguments: object) -> NoReturn:
 def read_stored_objects(disk: Disk) -> dict[int, tuple[int, Iterator[tuple[ObjectName, bytes]]]]:
     """Return the revision and the objects of each shard in the data directory of a stopped node, by group ID.
 
-    Raises the errors of `disaster_recovery.inspect_data_dir`.
+    Raises the errors of `disaster_recovery.load_data_dir`.
     """
-    from quorate.node.disaster_recovery import inspect_data_dir
+    from quorate.node.disaster_recovery import load_data_dir
     from quorate.services.objects.store.commands import parse_object_key
     from quorate.services.objects.store.store import Store
 
@@ -235,7 +235,7 @@ def read_stored_objects(disk: Disk) -> dict[int, tuple[int, Iterator[tuple[Objec
 
     return {
         group: (loaded.store.revision, objects_in(loaded.store))
-        for group, loaded in inspect_data_dir(disk).stores.items()
+        for group, loaded in load_data_dir(disk).stores.items()
         if isinstance(loaded.store, Store)
     }
 

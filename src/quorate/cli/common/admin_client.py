@@ -34,6 +34,8 @@ _PLAINTEXT_REPLY_REASONS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 """OpenSSL's error reasons for a reply that is not a TLS record. Which one is reported depends on the OpenSSL
 version.
 """
+MAX_BACKUP_PAUSE_S = 900.0
+"""Longer than the time that a node allows for writing its snapshots."""
 MAX_ERROR_BODY_BYTES = 1000
 """The number of bytes kept from a failed backup response, for the error message."""
 
@@ -399,29 +401,39 @@ def _unknown_outcome_error(body: Mapping[str, object], error: ChangeOutcomeUnkno
 
 
 async def fetch_backup(
-    address: Address, credentials: Credentials, idle_timeout_s: float, on_data: Callable[[bytes], object]
+    address: Address, credentials: Credentials, check_interval_s: float, on_data: Callable[[bytes], object]
 ) -> None:
-    """Stream the body of `GET /backup` to `on_data`.
+    """Stream the body of `GET /backup` to `on_data`. The caller must check that the backup file is complete.
 
-    The caller must check that the backup file is complete.
+    A node sends nothing while a snapshot is being written, which takes minutes for a large store. After each
+    `check_interval_s` of silence, the download therefore continues if the node still reports its status.
 
     Raises:
-        AdminRequestError: The request failed, or no data arrived for `idle_timeout_s` seconds.
+        AdminRequestError: The request failed, the node stopped responding, or it sent nothing for `MAX_BACKUP_PAUSE_S`.
     """
     loop = asyncio.get_running_loop()
+    received_at_s = loop.time()
+
+    def on_chunk(data: bytes) -> None:
+        nonlocal received_at_s
+        received_at_s = loop.time()
+        on_data(data)
+
+    request = _http_request(address, credentials, "GET", "/backup", on_data=on_chunk)
+    download = asyncio.create_task(_translate_errors(request, credentials))
     try:
-        async with asyncio.timeout(idle_timeout_s) as deadline:
-
-            def on_chunk(data: bytes) -> None:
-                deadline.reschedule(loop.time() + idle_timeout_s)
-                on_data(data)
-
-            request = _http_request(address, credentials, "GET", "/backup", on_data=on_chunk)
-            status, error_body = await _translate_errors(request, credentials)
-    except TimeoutError as error:
-        raise AdminRequestError(f"no data received for {idle_timeout_s:g} s") from error
+        while not (await asyncio.wait([download], timeout=check_interval_s))[0]:
+            if (pause_s := loop.time() - received_at_s) >= MAX_BACKUP_PAUSE_S:
+                raise AdminRequestError(f"no data received for {pause_s:.0f} s")
+            if pause_s >= check_interval_s:
+                await fetch_status(address, credentials, check_interval_s)
+    finally:
+        download.cancel()
+    status, error_body = download.result()
     _check_authorized(status, error_body)
     if status != 200:
+        if problem := _problem_in(error_body):
+            raise AdminRequestError(problem)
         reason = error_body[:MAX_ERROR_BODY_BYTES].decode("utf-8", "replace").strip()
         raise AdminRequestError(f"unexpected HTTP status {status}{f' ({reason})' if reason else ''}")
 

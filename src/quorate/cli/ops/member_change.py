@@ -76,7 +76,8 @@ def check_change_response(response: ChangeResponse, *, dry_run: bool, force: boo
     """Raise `CommandError` if the change was rejected, or would be rejected without --dry-run."""
     unchanged = "" if dry_run else " Nothing was changed."
     if response.problem is not None:
-        raise CommandError(f"{_as_sentence(response.problem)}{unchanged} See `{status_command}` for the current state.")
+        hint = "" if f"`{status_command}`" in response.problem else f" See `{status_command}` for the current state."
+        raise CommandError(f"{_as_sentence(response.problem)}{unchanged}{hint}")
     if response.danger is not None:
         if not force:
             raise CommandError(f"{_as_sentence(response.danger)}{unchanged} To proceed anyway, use --force.")

@@ -6,6 +6,7 @@ import asyncio
 import json
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
 import click
@@ -137,11 +138,22 @@ class ShardAdmin:
                 await asyncio.sleep(POLL_INTERVAL_S)
 
     async def start_reshard(self, listing: ShardList, shard_count: int, replica_count: int | None = None) -> None:
-        """Start a reshard, unless `listing` shows that the same one is running or has finished."""
-        is_same = shard_count == listing.final_shard_count() and replica_count in (None, listing.replica_count)
-        if not is_same:
-            await self.request("reshard", {"shards": shard_count, "replicas": replica_count})
-        elif listing.reshard is not None:
+        """Start a reshard, unless the same one is running or has finished."""
+
+        def is_started(listing: ShardList) -> bool:
+            return shard_count == listing.final_shard_count() and replica_count in (None, listing.replica_count)
+
+        if not is_started(listing):
+            try:
+                await self.request("reshard", {"shards": shard_count, "replicas": replica_count})
+                return
+            except CommandError:
+                # Another command may have started the same reshard since `listing` was fetched.
+                with suppress(CommandError):
+                    listing = await self.fetch()
+                if not is_started(listing):
+                    raise
+        if listing.reshard is not None:
             click.echo(f"a reshard to {_count(shard_count, 'shard')} is already in progress")
 
 

@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from quorate.services.membership.store import ClusterStore
     from quorate.storage.backup import BackupInfo, BackupReceiver
 
-BACKUP_IDLE_TIMEOUT_S = 30.0
-"""A download is aborted if no data arrives for this long."""
+NODE_CHECK_INTERVAL_S = 15.0
+"""If no data arrives for this long, the download checks that the node still responds."""
 
 EPILOG = """\b
 Examples:
@@ -126,7 +126,7 @@ async def _download_backup(endpoints: Endpoints, receiver: BackupReceiver) -> No
         progress.update(lambda: f"{format_bytes(size_bytes)} from node {status.node}")
 
     try:
-        await fetch_backup(admin, endpoints.credentials, BACKUP_IDLE_TIMEOUT_S, on_data)
+        await fetch_backup(admin, endpoints.credentials, NODE_CHECK_INTERVAL_S, on_data)
     except AccessDeniedError as error:
         raise CommandError(f"{admin}: {error}") from error
     except AdminRequestError as error:

@@ -142,7 +142,10 @@ async def run_cluster(
 
     def stop(signum: signal.Signals) -> None:
         supervisor.stop()
-        print_line(f"\n{signum.name}: stopping all nodes (repeat to kill them) ...")
+        # The monitor ends first, because its progress bar would overwrite the line.
+        monitor_task.cancel()
+        line = f"\n{signum.name}: stopping all nodes (repeat to kill them) ..."
+        monitor_task.add_done_callback(lambda _: print_line(line))
 
     for signum in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(signum, stop, signum)
@@ -156,8 +159,8 @@ async def run_cluster(
     )
     supervisor_task = asyncio.create_task(supervisor.run())
     await asyncio.wait({monitor_task, supervisor_task}, return_when=asyncio.FIRST_COMPLETED)
-    if monitor_task.done():
-        monitor_task.result()  # The monitor only ends by failing, so this re-raises its exception.
+    if monitor_task.done() and not monitor_task.cancelled():
+        monitor_task.result()  # The monitor never returns, so this re-raises its exception.
     monitor_task.cancel()
     stopped_cleanly = await supervisor_task
     if stopped_cleanly:
