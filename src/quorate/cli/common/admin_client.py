@@ -143,6 +143,8 @@ class ShardStatus(msgspec.Struct, frozen=True):
     leader: int | None
     stats: Mapping[str, int]
     """The leader's counters, such as `objects`, `size_bytes` and `calls`. Empty if no leader responded."""
+    needs_repair: bool = False
+    """Whether a replica is about to be added, removed or moved to follow the placement rules."""
 
 
 class ShardNodeStatus(msgspec.Struct, frozen=True):
@@ -155,6 +157,8 @@ class ShardNodeStatus(msgspec.Struct, frozen=True):
     is_draining: bool
     is_balanced: bool
     is_reachable: bool
+    obstacle: str | None
+    """Why the node cannot take a new replica, such as "is not a voter yet"."""
 
 
 class ReshardStatus(msgspec.Struct, frozen=True):

@@ -125,6 +125,12 @@ def render_node_config(spec: NodeSpec, template: Settings, in_use: Collection[Ad
         "secret_file": "the same file as on the other nodes",
         "cert": f"create with: quorate certs node {spec.node} {spec.peer.host}",
     }
+    if not _is_same_machine(old_peer, spec.peer):
+        # With a copied host label, the new node could never hold a replica of a shard that the old one holds.
+        for label in ("host", "zone"):
+            if settings.get("placement", {}).get(label):
+                settings["placement"][label] = ""
+                comments[label] = f"fill in the {label} of the new machine"
     return "\n".join(f"  {line}" for line in _toml_lines(settings, comments))
 
 

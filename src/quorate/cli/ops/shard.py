@@ -168,14 +168,7 @@ def reshard_progress(listing: ShardList) -> Remaining | None:
 
 
 def _replica_progress(listing: ShardList) -> Remaining | None:
-    replica_count = min(
-        listing.replica_count, sum(node.is_reachable and not node.is_draining for node in listing.nodes)
-    )
-    changing = [
-        shard
-        for shard in listing.shards
-        if shard.adding or shard.removing or not replica_count <= len(shard.replicas) <= listing.replica_count
-    ]
+    changing = [shard for shard in listing.shards if shard.adding or shard.removing or shard.needs_repair]
     if not changing:
         return None
     text = f"moving replicas of {_name_shards(changing)}"
@@ -184,7 +177,7 @@ def _replica_progress(listing: ShardList) -> Remaining | None:
 
 def _obstacles(listing: ShardList) -> list[str]:
     """Describe the failures that can keep a change from finishing."""
-    obstacles = [f"node {node.node} does not respond" for node in listing.nodes if not node.is_reachable]
+    obstacles = _node_obstacles(listing)
     if leaderless := [shard for shard in listing.shards if shard.leader is None]:
         obstacles.append(f"no leader for {_name_shards(leaderless)}")
     return obstacles + [
@@ -192,6 +185,14 @@ def _obstacles(listing: ShardList) -> list[str]:
         for shard in listing.shards
         for obstacle in MoveObstacle
         if obstacle and obstacle == shard.stats.get("move_obstacle")
+    ]
+
+
+def _node_obstacles(listing: ShardList) -> list[str]:
+    return [
+        f"node {node.node} {node.obstacle if node.is_reachable else 'does not respond'}"
+        for node in listing.nodes
+        if not node.is_reachable or (node.obstacle and not node.is_draining)
     ]
 
 
@@ -326,11 +327,19 @@ def reshard(shards: int, replicas: int | None, no_wait: bool, timeout_s: float, 
 
     The cluster does the work, and continues after a restart. Run the same command again to follow it.
     """
+
+    def describe(listing: ShardList) -> str:
+        lines = [f"the cluster has {_count(len(listing.shards), 'shard')}"]
+        if short := [shard for shard in listing.shards if len(shard.replicas) < (replicas or 0)]:
+            lines.append(f"{_name_shards(short)} will reach {replicas} replicas once enough nodes can take one")
+            lines += _node_obstacles(listing)
+        return "\n".join(lines)
+
     _run_change(
         endpoints,
         lambda admin, listing: admin.start_reshard(listing, shards, replicas),
         reshard_progress,
-        lambda listing: f"the cluster has {_count(len(listing.shards), 'shard')}",
+        describe,
         None if no_wait else timeout_s,
     )
 
@@ -350,7 +359,9 @@ def move(number: int, source: int, target: int, no_wait: bool, timeout_s: float,
     def check(listing: ShardList) -> Remaining | None:
         moved = next((shard for shard in listing.shards if shard.shard == number), None)
         if moved is None or target not in moved.replicas:
-            raise CommandError(f"the move was abandoned, because node {target} failed or another change replaced it.")
+            obstacle = next((node.obstacle for node in listing.nodes if node.node == target), None)
+            reason = obstacle or "failed or was full, or another change replaced the move: check its log and try again"
+            raise CommandError(f"the move was abandoned, because node {target} {reason}.")
         return Remaining(f"copying shard {number} to node {target}") if moved.adding or moved.removing else None
 
     _run_change(
@@ -375,14 +386,17 @@ def rebalance(dry_run: bool, no_wait: bool, timeout_s: float, endpoints: Endpoin
         await admin.request("rebalance", {"dry_run": True})
 
     def check(listing: ShardList) -> Remaining | None:
-        waiting = any(node.is_reachable and not node.is_draining and not node.is_balanced for node in listing.nodes)
+        waiting = any(not node.obstacle and not node.is_balanced for node in listing.nodes)
         return _replica_progress(listing) or (Remaining("planning the next moves") if waiting else None)
+
+    def describe(listing: ShardList) -> str:
+        return "\n".join([_node_table(listing), *_node_obstacles(listing)])
 
     if dry_run:
         asyncio.run(show_plan())
         return
     timeout = None if no_wait else timeout_s
-    _run_change(endpoints, lambda admin, _: admin.request("rebalance", {}), check, _node_table, timeout)
+    _run_change(endpoints, lambda admin, _: admin.request("rebalance", {}), check, describe, timeout)
 
 
 @shard.command(epilog="\b\nExamples:\n  quorate shard drain 4\n  quorate shard drain 4 --cancel")

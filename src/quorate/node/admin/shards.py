@@ -25,6 +25,7 @@ from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.operations import parse_body
 from quorate.node.admin.server import Body, Handler, Route
 from quorate.node.replication.messages import ServiceReport
+from quorate.node.sharding.decisions import shards_to_repair, unavailable_reason
 from quorate.node.sharding.description import describe_placement
 from quorate.node.sharding.operations import SHARDED_SERVICE, ShardOperations
 from quorate.services.api import ClusterChangeError, ClusterErrorCode
@@ -85,7 +86,8 @@ class ShardRoutes:
         router = next((router for router in self._node.routers() if router.service_name == SHARDED_SERVICE), None)
         if router is None:
             problem = f"this node does not serve {SHARDED_SERVICE}, the only service that has shards"
-            return json_response({"problem": problem}, HTTPStatus.CONFLICT)
+            advice = "start the nodes with `quorate serve`, and check `quorate service list`"
+            return json_response({"problem": f"{problem}: {advice}"}, HTTPStatus.CONFLICT)
         if not store.version or (store.shard_map.version if store.shard_map else 0) < router.shard_map().version:
             problem = "this node has just started, and the cluster group has not confirmed the placement yet"
             return json_response({"problem": problem}, HTTPStatus.SERVICE_UNAVAILABLE)
@@ -93,10 +95,14 @@ class ShardRoutes:
         # A deposed leader may not know it yet, so the highest term wins.
         claims = [(node, led) for node, report in reports.items() if report is not None for led in report.led_shards]
         leaders = {led.group: (node, led.stats) for node, led in sorted(claims, key=lambda claim: claim[1].term)}
+        health = self._operations.health()
+        to_repair = shards_to_repair(store, health)
         for shard in listing["shards"]:
+            shard["needs_repair"] = shard["shard"] in to_repair
             shard["leader"], shard["stats"] = leaders.get(shard["group"], (None, {}))
         for member in listing["nodes"]:
             member["is_reachable"] = reports.get(member["node"]) is not None
+            member["obstacle"] = unavailable_reason(store, health, member["node"]) if store.shard_map else None
         return json_response(listing)
 
     def _reshard(self, body: Body) -> Awaitable[Response]:

@@ -142,6 +142,12 @@ def plan_rebalance(store: ClusterStore, health: NodeHealth) -> list[ReplicaMove]
     return [*plan_moves(layout, current_placement(store), store.sharding.replica_count, layout.available, ())]
 
 
+def shards_to_repair(store: ClusterStore, health: NodeHealth) -> set[ShardId]:
+    """Return the shards that break a placement rule, such as the replica count, which a move could restore now."""
+    moves = plan_moves(build_layout(store, health), current_placement(store), store.sharding.replica_count, (), ())
+    return {move.shard for move in moves}
+
+
 def check_drain(store: ClusterStore, health: NodeHealth, node: int) -> None:
     """Raise `PlacementError` unless all replicas of a node can move elsewhere now."""
     placement = {shard: nodes for shard, nodes in current_placement(store).items() if node in nodes}

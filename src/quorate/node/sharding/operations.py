@@ -36,7 +36,7 @@ class ShardOperations:
     def __init__(self, frontend: Callable[[], ClusterFrontend | None], health: Callable[[], NodeHealth]) -> None:
         """`frontend` returns None until this node is a member."""
         self._frontend = frontend
-        self._health = health
+        self.health = health
 
     async def reshard(self, shard_count: int, replica_count: int | None = None) -> None:
         """Start dividing the slots evenly over `shard_count` shards.
@@ -47,19 +47,19 @@ class ShardOperations:
                 three, or one on each voter for as long as there are fewer.
         """
         await self._submit(
-            lambda store: decisions.plan_reshard(store, self._health(), SHARDED_SERVICE, shard_count, replica_count)
+            lambda store: decisions.plan_reshard(store, self.health(), SHARDED_SERVICE, shard_count, replica_count)
         )
 
     async def move(self, shard: ShardId, source: int, target: int) -> None:
         """Start moving a shard's replica between two nodes. Automatic balancing skips the shard until `rebalance`."""
-        await self._submit(lambda store: decisions.plan_requested_move(store, self._health(), shard, source, target))
+        await self._submit(lambda store: decisions.plan_requested_move(store, self.health(), shard, source, target))
 
     async def rebalance(self, dry_run: bool = False) -> list[ReplicaMove]:
         """Start evening out the replica counts, unless `dry_run` is set. Return the expected moves."""
         moves: list[ReplicaMove] = []
 
         def plan(store: ClusterStore) -> Rebalance | None:
-            moves[:] = decisions.plan_rebalance(store, self._health())
+            moves[:] = decisions.plan_rebalance(store, self.health())
             return None if dry_run else Rebalance()
 
         await self._submit(plan)
@@ -70,7 +70,7 @@ class ShardOperations:
 
         def plan(store: ClusterStore) -> Drain | None:
             if not cancel and node not in store.sharding.draining:
-                decisions.check_drain(store, self._health(), node)
+                decisions.check_drain(store, self.health(), node)
             return None if dry_run else Drain(node, is_draining=not cancel)
 
         await self._submit(plan)
@@ -85,7 +85,8 @@ class ShardOperations:
         if frontend is None:
             raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, "this node is not a member of a cluster yet")
         if not await _catch_up(frontend):
-            raise ClusterChangeError(ClusterErrorCode.NOT_LEADER, "the cluster group has no leader with a quorum")
+            message = "the cluster group has no leader with a quorum: check `quorate status`, and try again"
+            raise ClusterChangeError(ClusterErrorCode.NOT_LEADER, message)
         for _ in range(MAX_ATTEMPTS):
             try:
                 # A member of an older release could not decode the command.

@@ -31,7 +31,7 @@ from quorate.cli.ops.config_template import (
     start_command,
 )
 from quorate.cli.run.node import EPILOG
-from quorate.node.config.address import parse_address
+from quorate.node.config.address import Address, parse_address
 from quorate.node.config.config import (
     NodeConfig,
     check_exposed_listeners,
@@ -198,3 +198,13 @@ def test_status_warns_of_a_node_that_still_trusts_an_old_ca() -> None:
         result = CliRunner().invoke(main, ["status", "--endpoint", admins[0]])
     assert result.exit_code == 0
     assert re.findall(r"node (\d) is more open than nodes 0, 2: it trusts another", result.output) == ["1"]
+
+
+@pytest.mark.parametrize(("host", "expected"), [("10.0.0.1", ("db-1", "eu-1")), ("10.0.0.2", ("", ""))])
+def test_placement_labels_are_copied_only_to_the_same_machine(host: str, expected: tuple[str, str]) -> None:
+    members = {0: Address("10.0.0.1", 3181), 1: Address(host, 3182)}
+    template = {"node": 0, "members": {"0": str(members[0])}, "listen": {}}
+    template["placement"] = {"host": "db-1", "zone": "eu-1"}
+    printed = render_node_config(NodeSpec("c", 1, "d", "raft", ["etcd"], members), template)
+    placement = tomllib.loads(printed)["placement"]
+    assert (placement["host"], placement["zone"]) == expected

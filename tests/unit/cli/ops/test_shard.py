@@ -72,3 +72,25 @@ def test_rejections_and_failures_are_explained(cluster: Cluster, shard: Shard) -
     assert shard("leader-zone").exit_code == 2
     cluster.nodes.kill(3)
     assert "node 3 does not respond" in shard("list").stdout
+
+
+def test_commands_do_not_wait_for_a_full_node(cluster: Cluster, shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cluster.nodes.nodes[3]._snapshots, "lacks_space", lambda: True)
+    cluster.sleep(2)
+    assert "node 3 is full" in shard("rebalance", "--timeout", "5").stdout
+    result = shard("reshard", "--shards", "2", "--replicas", "4", "--timeout", "5")
+    assert "will reach 4 replicas once enough nodes can take one\nnode 3 is full" in result.stdout
+
+
+def test_reshard_follows_the_same_one_that_started_after_its_listing(
+    cluster: Cluster, shard: Shard, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    operations = cluster.nodes.nodes[0].shard_operations
+    reshard = operations.reshard
+
+    async def lose_race(shard_count: int, replica_count: int | None) -> None:
+        await reshard(shard_count, replica_count)
+        await reshard(shard_count, replica_count)
+
+    monkeypatch.setattr(operations, "reshard", lose_race)
+    assert shard("reshard", "--shards", "3").stdout.endswith("the cluster has 3 shards\n")

@@ -8,6 +8,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -16,6 +17,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from quorate.cli.main import main
+from quorate.cli.ops import snapshot as snapshot_module
 from quorate.storage.backup import inspect
 from quorate.storage.datadir.metadata import Identity, UnfinishedRecoveryError
 from quorate.storage.disk.posix import PosixDisk
@@ -35,12 +37,13 @@ def content(tmp_path: Path) -> bytes:
 
 
 @contextmanager
-def serve_backup(response: bytes) -> Iterator[str]:
+def serve_backup(response: bytes, delay_s: float = 0) -> Iterator[str]:
     """Start a fake node that responds to `GET /backup` with `response`, and yield its address."""
     admins: list[str] = []
 
     def respond(request: bytes) -> bytes:
         if request.startswith(b"GET /backup "):
+            time.sleep(delay_s)
             return response
         return http_response(json.dumps(make_node_status(0, admins)).encode())
 
@@ -70,6 +73,22 @@ def test_save_writes_backup_and_prints_summary(tmp_path: Path, content: bytes) -
     assert file_names(tmp_path) == ["lab.quorate"]
     assert f"saved {file}: " in result.output
     assert f"cluster lab (id {CLUSTER_ID}, raft), saved 2023-11-14 22:13:20 UTC by Quorate 0.1.0" in result.output
+
+
+def test_save_waits_while_a_live_node_writes_its_snapshots(
+    tmp_path: Path, content: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshot_module, "NODE_CHECK_INTERVAL_S", 0.5)
+    with serve_backup(streamed_response(content), delay_s=1.2) as admin:
+        result = snapshot("save", tmp_path / "lab.quorate", "--endpoint", admin)
+    assert result.exit_code == 0, result.output
+
+
+def test_save_prints_the_reason_for_a_rejection_as_text(tmp_path: Path) -> None:
+    body = json.dumps({"done": False, "lines": [], "problem": "shard 2 has no leader"}).encode()
+    with serve_backup(http_response(body, "503 Service Unavailable")) as admin:
+        result = snapshot("save", tmp_path / "lab.quorate", "--endpoint", admin)
+    assert "backup: shard 2 has no leader; nothing was saved" in result.output
 
 
 def test_save_accepts_chunked_encoding(tmp_path: Path, content: bytes) -> None:
