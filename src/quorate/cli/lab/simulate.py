@@ -175,10 +175,11 @@ class CountRange(click.ParamType[range]):
 
     def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> range:
         first, dash, last = value.partition("-")
-        low, high = (
-            self._count.convert(click.INT.convert(text, param, ctx), param, ctx)
-            for text in ((first, last) if first and dash else 2 * [value])
-        )
+        try:
+            counts = (int(first), int(last)) if first and dash else (int(value), int(value))
+        except ValueError:
+            self.fail(f"{value!r} is not a valid integer or range.", param, ctx)
+        low, high = (self._count.convert(count, param, ctx) for count in counts)
         if low > high:
             self.fail(f"the range {value} is empty; write the smaller number first.", param, ctx)
         return range(low, high + 1)
