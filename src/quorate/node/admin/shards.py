@@ -28,6 +28,7 @@ from quorate.node.replication.messages import ServiceReport
 from quorate.node.sharding.decisions import shards_to_repair, unavailable_reason
 from quorate.node.sharding.description import describe_placement
 from quorate.node.sharding.operations import SHARDED_SERVICE, ShardOperations
+from quorate.runtime.format_version import SHARDING_FORMAT
 from quorate.services.api import ClusterChangeError, ClusterErrorCode
 from quorate.services.membership.placement import ReplicaMove
 
@@ -95,6 +96,11 @@ class ShardRoutes:
         # A deposed leader may not know it yet, so the highest term wins.
         claims = [(node, led) for node, report in reports.items() if report is not None for led in report.led_shards]
         leaders = {led.group: (node, led.stats) for node, led in sorted(claims, key=lambda claim: claim[1].term)}
+        if self._node.local_identity().format < SHARDING_FORMAT:
+            # A leader of the previous release reports no shards, but every member still holds the only one.
+            for group in self._node.groups():
+                if group.group_id == router.group_id and (leader := group.leadership.leader) is not None:
+                    leaders.setdefault(group.group_id, (leader, group.store.stats()))
         health = self._operations.health()
         to_repair = shards_to_repair(store, health)
         for shard in listing["shards"]:

@@ -8,7 +8,7 @@ import os
 import signal
 import subprocess
 import sys
-import time
+import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -37,14 +37,17 @@ def content(tmp_path: Path) -> bytes:
 
 
 @contextmanager
-def serve_backup(response: bytes, delay_s: float = 0) -> Iterator[str]:
+def serve_backup(response: bytes, after_status_requests: int = 0) -> Iterator[str]:
     """Start a fake node that responds to `GET /backup` with `response`, and yield its address."""
     admins: list[str] = []
+    status_requests = threading.Semaphore(0)
 
     def respond(request: bytes) -> bytes:
         if request.startswith(b"GET /backup "):
-            time.sleep(delay_s)
+            for _ in range(after_status_requests):
+                assert status_requests.acquire(timeout=30)
             return response
+        status_requests.release()
         return http_response(json.dumps(make_node_status(0, admins)).encode())
 
     with fake_listener(respond) as port:
@@ -79,9 +82,27 @@ def test_save_waits_while_a_live_node_writes_its_snapshots(
     tmp_path: Path, content: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot_module, "NODE_CHECK_INTERVAL_S", 0.5)
-    with serve_backup(streamed_response(content), delay_s=1.2) as admin:
+    with serve_backup(streamed_response(content), after_status_requests=2) as admin:
         result = snapshot("save", tmp_path / "lab.quorate", "--endpoint", admin)
     assert result.exit_code == 0, result.output
+
+
+def test_save_gives_up_on_a_node_that_stops_responding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot_module, "NODE_CHECK_INTERVAL_S", 0.05)
+    responses = [http_response(json.dumps(make_node_status(0, ["127.0.0.1:1"])).encode())]
+    has_given_up = threading.Event()
+
+    def respond(request: bytes) -> bytes:
+        if responses:
+            return responses.pop()
+        has_given_up.wait(30)
+        return b""
+
+    with fake_listener(respond) as port:
+        result = snapshot("save", tmp_path / "lab.quorate", "--endpoint", f"127.0.0.1:{port}")
+        has_given_up.set()
+    assert "no response within 0.05 s; nothing was saved" in result.output
+    assert file_names(tmp_path) == []
 
 
 def test_save_prints_the_reason_for_a_rejection_as_text(tmp_path: Path) -> None:
