@@ -12,6 +12,7 @@ from typing import Final
 
 from quorate.node.sharding import decisions
 from quorate.node.sharding.decisions import NodeHealth
+from quorate.runtime.format_version import SHARDING_FORMAT
 from quorate.services.api import ClusterChangeError, ClusterErrorCode
 from quorate.services.common.shard_map import ShardId
 from quorate.services.membership.commands import AnyCommand, Drain, InvalidChangeError, Rebalance, SetLeaderZone
@@ -22,6 +23,7 @@ from quorate.services.membership.store import ClusterStore
 
 SHARDED_SERVICE: Final = "objects"
 TIMEOUT_S: Final = 10.0
+START_TIMEOUT_S: Final = 3.0
 MAX_ATTEMPTS: Final = 5
 """How often a request is planned. A plan becomes stale whenever any replica move starts or ends."""
 
@@ -84,6 +86,7 @@ class ShardOperations:
         frontend = self._frontend()
         if frontend is None:
             raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, "this node is not a member of a cluster yet")
+        await _wait_until_started(frontend)
         if not await _catch_up(frontend):
             message = "the cluster group has no leader with a quorum: check `quorate status`, and try again"
             raise ClusterChangeError(ClusterErrorCode.NOT_LEADER, message)
@@ -106,6 +109,19 @@ class ShardOperations:
             if problem != STALE_PLAN:
                 raise ClusterChangeError(ClusterErrorCode.FORBIDDEN, problem)
         raise ClusterChangeError(ClusterErrorCode.CONFLICT, STALE_PLAN)
+
+
+async def _wait_until_started(frontend: ClusterFrontend) -> None:
+    """Give a cluster that has just been started a moment to elect a leader, adopt its format and list its groups."""
+    loop, store = asyncio.get_running_loop(), frontend.store
+    deadline_s = loop.time() + START_TIMEOUT_S
+    while loop.time() < deadline_s and not (  # noqa: ASYNC110
+        frontend.leadership.leader is not None
+        and frontend.group.format() >= SHARDING_FORMAT
+        and store.directory.version
+        and not (store.version == 1 and store.pending_groups())
+    ):
+        await asyncio.sleep(0.05)
 
 
 async def _catch_up(frontend: ClusterFrontend) -> bool:
