@@ -282,12 +282,12 @@ class Store:
     def _check_data(self, commit: Commit) -> Aborted | None:
         """Check that everything that the commit touches is owned and not locked, and that its reads are current."""
         objects, ownership = self.objects, self.ownership
-        if not ownership.owns_all or self.prepared:
+        if not ownership.owns_all or self.locks:
             completed = [task for task_id in commit.completed_tasks if (task := self.get_task(task_id.encode()))]
             for slot, key in (*slots_of(commit), *((task_slot(task), b"") for task in completed)):
                 if not ownership.owns(slot):
                     return Aborted(AbortReason.WRONG_SHARD, key, slot)
-            if self.prepared and (locked := self.locks.find_conflict(locks_of(commit, completed))) is not None:
+            if self.locks and (locked := self.locks.find_conflict(locks_of(commit, completed))) is not None:
                 return Aborted(AbortReason.LOCKED, locked)
         for task in commit.tasks:
             if task.role is TaskRole.CLAIM and not self.has_task(self.find_replaced_task(task) or b""):

@@ -252,7 +252,8 @@ class TransactionExecutor:
         backoff_s = INITIAL_BACKOFF_S
         while True:
             txn.attempt_start_ms = self._group.now_ms()
-            await txn.coordinator.wait_for_leaders()
+            if txn.coordinator.awaited_shards:
+                await txn.coordinator.wait_for_leaders()
             is_contended = bool(txn.conflict_key) and self._call_queues.is_leader()
             locks = AdvisoryLocks(self._replica, txn.coordinator) if is_contended else None
             try:
