@@ -44,6 +44,8 @@ STATEMENT_BYTES = 2_000
 MAX_LATENCY_RATIO = 3.0
 MAX_MEMORY_RATIO = 0.45
 TARGET_CPU_RATIO = 0.5
+LATENCY_ROUNDS = 10
+"""The latency cases take turns, so that a change in the machine's speed affects them equally."""
 SETTLE_S = 3.0
 """The leaders count as balanced once none has changed for this long."""
 
@@ -178,19 +180,27 @@ def measure_throughput(options: argparse.Namespace, results: dict[str, Any]) -> 
 
 
 def measure_latency(options: argparse.Namespace, results: dict[str, Any]) -> bool:
-    def median_ms(cluster: ShardedCluster, source: str, target: str) -> float:
-        leader = cluster.leader_of_shard[cluster.shard_of(source)]
-        [stats] = cluster.load(lambda _: transfer(source, target), {leader: 1}, options.seconds)
-        return round(statistics.median(stats.latencies_s) * 1000, 2)
+    def account(tag: str) -> str:
+        return f"{{{tag}}}{random.randrange(ACCOUNTS)}"
 
-    with start_cluster(3, 1) as cluster:
-        results["unsharded"] = median_ms(cluster, "a", "b")
-    with start_cluster(3, 4) as cluster:
-        # Use accounts whose shards have different leaders, which is the slower case.
-        first, second, *_ = (keys[0] for keys in cluster.keys_by_leader([str(n) for n in range(100)]).values())
-        results["one shard"] = median_ms(cluster, f"{{{first}}}a", f"{{{first}}}b")
-        results["two shards"] = median_ms(cluster, f"{{{first}}}a", f"{{{second}}}b")
-        results["two shards, no hash tag"] = median_ms(cluster, first, second)
+    with start_cluster(3, 1) as unsharded, start_cluster(3, 4) as sharded:
+        # Use shards with different leaders, which is the slower case.
+        first, second, *_ = (keys[0] for keys in sharded.keys_by_leader([str(n) for n in range(100)]).values())
+        cases: dict[str, tuple[ShardedCluster, RequestBuilder]] = {
+            "unsharded": (unsharded, lambda _: transfer(account(first), account(first))),
+            "one shard": (sharded, lambda _: transfer(account(first), account(first))),
+            "two shards": (sharded, lambda _: transfer(account(first), account(second))),
+            # Each transfer has to wait until the previous one has released its lock.
+            "two shards, same objects": (sharded, lambda _: transfer(f"{{{first}}}", f"{{{second}}}")),
+            # The primary is then a random shard, which is often a third one.
+            "two shards, no hash tag": (sharded, lambda _: transfer(first, second)),
+        }
+        latencies_s = defaultdict(list)
+        for _, (case, (cluster, build)) in itertools.product(range(LATENCY_ROUNDS), cases.items()):
+            leader = cluster.leader_of_shard[cluster.shard_of(first)]
+            [stats] = cluster.load(build, {leader: 1}, options.seconds / LATENCY_ROUNDS)
+            latencies_s[case] += stats.latencies_s
+    results.update({case: round(statistics.median(values) * 1000, 2) for case, values in latencies_s.items()})
     for case, latency_ms in results.items():
         print(f"{case:24} p50 {latency_ms:6.2f} ms ({latency_ms / results['one shard']:4.2f}x)")
     print(f"target for two shards: at most {MAX_LATENCY_RATIO:g}x")
@@ -213,8 +223,7 @@ def measure_busiest_node(node_count: int, shard_count: int, options: argparse.Na
         time.sleep(SETTLE_S)
         memory_mib = max(after - idle for after, idle in zip(cluster.per_node(_resident_mib), idle_mib, strict=True))
         before_s = cluster.per_node(cpu_seconds)
-        # Each leader gets the same number of connections as a single leader, as it would on its own machine.
-        stats = run_bank(cluster, "calls", options.connections * len(missing), options.seconds)
+        stats = run_bank(cluster, "calls", options.connections * node_count, options.seconds)
         cpu_s = max(after - before for after, before in zip(cluster.per_node(cpu_seconds), before_s, strict=True))
     return {"cpu_us": round(cpu_s * 1e6 / sum(len(s.latencies_s) for s in stats), 1), "memory_mib": round(memory_mib)}
 

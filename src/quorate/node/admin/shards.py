@@ -13,6 +13,7 @@ node holds all shards, so that listing asks each member about the shards that it
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from typing import Any
@@ -27,7 +28,7 @@ from quorate.node.admin.server import Body, Handler, Route
 from quorate.node.replication.messages import ServiceReport
 from quorate.node.sharding.decisions import shards_to_repair, unavailable_reason
 from quorate.node.sharding.description import describe_placement
-from quorate.node.sharding.operations import SHARDED_SERVICE, ShardOperations
+from quorate.node.sharding.operations import SHARDED_SERVICE, START_TIMEOUT_S, ShardOperations
 from quorate.runtime.format_version import SHARDING_FORMAT
 from quorate.services.api import ClusterChangeError, ClusterErrorCode
 from quorate.services.membership.placement import ReplicaMove
@@ -81,7 +82,16 @@ class ShardRoutes:
             ("POST", "/shards/leader-zone"): self._set_leader_zone,
         }
 
+    def _is_starting(self) -> bool:
+        """Return whether the cluster store is empty, or behind the slot map that this node saved before a restart."""
+        store = self._node.members
+        map_version = 0 if store.shard_map is None else store.shard_map.version
+        return not store.version or any(map_version < router.shard_map().version for router in self._node.routers())
+
     async def _list(self, body: Body) -> Response:
+        deadline_s = asyncio.get_running_loop().time() + START_TIMEOUT_S
+        while self._is_starting() and asyncio.get_running_loop().time() < deadline_s:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
         reports = await self._collect_reports()
         store = self._node.members
         router = next((router for router in self._node.routers() if router.service_name == SHARDED_SERVICE), None)
@@ -89,7 +99,7 @@ class ShardRoutes:
             problem = f"this node does not serve {SHARDED_SERVICE}, the only service that has shards"
             advice = "start the nodes with `quorate serve`, and check `quorate service list`"
             return json_response({"problem": f"{problem}: {advice}"}, HTTPStatus.CONFLICT)
-        if not store.version or (store.shard_map.version if store.shard_map else 0) < router.shard_map().version:
+        if self._is_starting():
             problem = "this node has just started, and the cluster group has not confirmed the placement yet"
             return json_response({"problem": problem}, HTTPStatus.SERVICE_UNAVAILABLE)
         listing: dict[str, Any] = msgspec.to_builtins(describe_placement(store, router.group_id))
