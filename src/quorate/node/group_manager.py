@@ -337,6 +337,7 @@ class GroupManager:
             self._driver.persist(CLUSTER_GROUP, [SaveMetadata(msgspec.msgpack.encode(topology or version))])
             if topology is not None and (router := self.routers.get(topology.first_group)) is not None:
                 router.set_topology(topology)
+                self._divide_limits(topology.service)
 
     def _new_directory(self) -> GroupDirectory | None:
         directory = self._current_directory()
@@ -548,10 +549,11 @@ class GroupManager:
         return group
 
     def _divide_limits(self, service: str) -> None:
-        """Divide the limits of one group among the service's shards on this node, so that memory does not multiply."""
+        """Divide the limits of one group among the service's shards, so that memory does not multiply."""
+        known = self._topology if self._topology is not None and self._topology.service == service else None
         shards = [group for group in self._groups.values() if group.service_name == service and group.shard is not None]
         for group in shards:
-            group.local_shards = len(shards)
+            group.shard_count = max(len(shards), len(known.shard_map.groups) if known is not None else 1)
             group.proposals.set_uncommitted_limit(self._node.config.limits.max_uncommitted_bytes // len(shards))
 
     def _create_frontend(self, hosted: HostedService, group: ReplicatedGroup) -> Frontend:

@@ -112,7 +112,7 @@ class Compacted(msgspec.Struct, frozen=True, gc=False):
 
     index: int
     cache_sharers: int = 1
-    """The number of replicas on this node, including this one, that divide `max_log_cache_bytes` among them."""
+    """The number of groups, including this one, that divide `max_log_cache_bytes` among them."""
 
 
 class SnapshotReceived(msgspec.Struct, frozen=True, gc=False):

@@ -144,7 +144,7 @@ class LimitsConfig(ClientLimits):
     """
     max_log_cache_bytes: int = int_setting(32 << 20, 64 << 10, 4 << 30)
     """The maximum number of bytes of committed log entries that are kept in memory for lagging peers. A peer that falls
-    further behind receives a snapshot instead. A node's shards share this limit.
+    further behind receives a snapshot instead. It is divided by the number of shards.
     """
     leader_wait_timeout_ms: int = int_setting(3_000, 0, 60_000)
     """Milliseconds that a write waits for a leader to be elected before it is rejected."""

@@ -96,8 +96,8 @@ class ReplicatedGroup:
         self.store = store
         self.shard: int | None = None
         """The ID of the shard that the group replicates, or None if its service cannot be sharded."""
-        self.local_shards = 1
-        """The number of the service's shards on this node, which divide its memory limits among them."""
+        self.shard_count = 1
+        """The number of the service's shards. Each gets that part of the writes, and keeps that part of the log."""
         self.replica_set: ReplicaSet | None = None
         """The group's explicit replica set as far as this node knows, or None if all members hold a replica."""
         self.leadership = Leadership(Role.FOLLOWER, None, 0)

@@ -129,7 +129,7 @@ class Snapshotter:
             if self.start(groups[group_id]):
                 return
         for group in candidates:
-            due_bytes = max(self._threshold_bytes // group.local_shards, group.snapshot_bytes // 2)
+            due_bytes = max(self._threshold_bytes // group.shard_count, group.snapshot_bytes // 2)
             if group.bytes_since_snapshot >= due_bytes:
                 self.start(group)
                 return
@@ -299,7 +299,7 @@ class Snapshotter:
             raise
         group.on_snapshot_taken(info.index, info.size_bytes)
         self._clear_corruption(info)
-        self._host.step(group.group_id, Compacted(index, group.local_shards))
+        self._host.step(group.group_id, Compacted(index, group.shard_count))
         # Until the WAL has durably recorded the compaction, a restart would still need the previous snapshot.
         self._host.when_durable(lambda: self._clean_up(group.group_id, index))
         _log.info(

@@ -220,7 +220,7 @@ def test_full_disks_block_only_the_shards_that_lose_their_quorum() -> None:
     for peer in (2, 3, 4):
         tracker.on_disk_status(peer, True)
     assert [tracker.rejects_writes(group) for group in cluster.shard_groups.values()] == [False, True, False]
-    assert {group.local_shards for group in cluster.shards(1)} == {3}
+    assert {group.shard_count for group in cluster.shards(1)} == {3}
 
 
 def test_shard_without_a_quorum_does_not_pin_the_wal() -> None:
