@@ -195,7 +195,7 @@ def measure_latency(options: argparse.Namespace, results: dict[str, Any]) -> boo
             # The primary is then a random shard, which is often a third one.
             "two shards, no hash tag": (sharded, lambda _: transfer(first, second)),
         }
-        latencies_s = defaultdict(list)
+        latencies_s: dict[str, list[float]] = defaultdict(list)
         for _, (case, (cluster, build)) in itertools.product(range(LATENCY_ROUNDS), cases.items()):
             leader = cluster.leader_of_shard[cluster.shard_of(first)]
             [stats] = cluster.load(build, {leader: 1}, options.seconds / LATENCY_ROUNDS)
