@@ -384,7 +384,8 @@ def test_interactive_watch(sessions: list[Session]) -> None:
             watch.write("nonsense")
             watch.write("watch")
             watch.write("progress")
-            watch.wait_for("progress notify: ")
+            # Each of the three watches prints a line.
+            watch.wait_for(f"progress notify: {session.revision()}\n" * 3)
             watch.write(f"watch --rev={session.base_revision + 4} other")
             watch.wait_for("PUT\nother\n4\n")
             code = watch.close_input()

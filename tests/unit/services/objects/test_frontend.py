@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
+import os
 import warnings
 from collections.abc import Iterator
 from functools import partial
@@ -333,6 +334,7 @@ def test_task_is_retried_until_its_method_exists(cluster: Cluster, monkeypatch: 
     assert cluster.add(0, PEARS, 0).value == b"7"
 
 
+@pytest.mark.skipif("QUORATE_COMPILED" in os.environ, reason="constants of compiled modules cannot be patched")
 def test_transaction_that_reads_too_much_is_rejected(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster.add(0, APPLES, 5)
     monkeypatch.setattr(attempt, "MAX_READ_BYTES", 1)

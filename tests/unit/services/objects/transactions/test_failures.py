@@ -9,7 +9,7 @@ import pytest
 
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.shard import ShardFrontend
-from quorate.services.objects.transactions.attempt import TransactionAttempt
+from quorate.services.objects.transactions.executor import TransactionExecutor
 from tests.unit.services.objects.transactions.bank import Bank, Gate
 
 STEPS: dict[str, Callable[[ShardFrontend, ShardFrontend], object]] = {
@@ -128,7 +128,7 @@ def test_transactions_that_start_before_the_first_reshard_finish_after_it(monkey
     """Two of the three nodes also lose their replica of the first shard."""
     bank = Bank(shard_count=1)
     keys = [str(number) for number in range(6)]
-    gate = Gate(monkeypatch, TransactionAttempt, "_serve_read")
+    gate = Gate(monkeypatch, TransactionExecutor, "_execute")
     requests = [
         bank.start("add", bank.request_id(0), node=number % 3, amounts=dict.fromkeys(keys, 1)) for number in range(6)
     ]
