@@ -2,14 +2,15 @@
 
 User code need not be deterministic, because it never runs in the state machine. A worker process executes it, and only
 the result is replicated, together with the revisions that it read. The store rejects the result if one of those
-revisions has changed. See section 11 of docs/internals/design.md.
+revisions has changed. See sections 11 and 13 of docs/internals/design.md.
 
 Start with `router`, which runs once on every node, and `shard`, which runs once for each replica. They connect these
 parts:
 
 - `http` parses client requests. `audit` logs them, and `browse` serves the console's data browser.
 - `routing` finds the shard and the node for each request.
-- `execution` batches, retries and commits calls and transactions.
+- `execution` batches, retries and commits calls, and serves reads.
+- `transactions` runs transactions, with two-phase commit if they span several shards.
 - `tasks` runs scheduled calls, transactions and HTTP requests.
 - `resharding` moves slots to other shards.
 - `workers` starts and supervises the worker processes, and sends them work.
@@ -24,7 +25,4 @@ A call such as `POST /stock/apples/take` takes this path:
 4. `workers.client` sends the batch to a worker process, where `quorate.objects.worker.executor` runs the method.
 5. The leader proposes the new state and the results as one `Commit`, through `execution.commits`.
 6. Every replica applies the commit in `store.store`. The leader then responds, through the node that received the call.
-
-Transactions start on the node that received them (`transactions`), and reads are served there
-(`execution.read_only_calls`).
 """

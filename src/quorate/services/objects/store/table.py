@@ -22,7 +22,7 @@ CHUNK_ROWS: Final = 1000
 """The maximum number of rows in a snapshot chunk or a checksum range. They take about a millisecond to process."""
 CHUNK_BYTES: Final = 128 << 10
 """A chunk or range ends with the row that reaches this size."""
-SHARD_COUNT: Final = 64
+BUCKET_COUNT: Final = 64
 """Rows are spread over this many dicts by `crc32(key)`, so resizing one causes only a short stall at a million rows."""
 
 
@@ -30,9 +30,9 @@ class Table:
     """A sorted in-memory table of the objects store, from keys to revision and data, with copy-on-write snapshots."""
 
     __slots__ = (
+        "_buckets",
         "_keys",
         "_preimages",
-        "_shards",
         "_snapshot_cursor",
         "chunk_rows",
         "key_bytes",
@@ -41,7 +41,7 @@ class Table:
     )
 
     def __init__(self) -> None:
-        self._shards: list[dict[bytes, Row]] = [{} for _ in range(SHARD_COUNT)]
+        self._buckets: list[dict[bytes, Row]] = [{} for _ in range(BUCKET_COUNT)]
         self._keys = SortedKeys()
         self._preimages: dict[bytes, Row | None] | None = None
         """The original versions of changed rows, while a snapshot is open. A value of None means that the row did not
@@ -62,15 +62,15 @@ class Table:
         return len(self._keys)
 
     def get(self, key: bytes) -> Row | None:
-        return self._shards[crc32(key) % SHARD_COUNT].get(key)
+        return self._buckets[crc32(key) % BUCKET_COUNT].get(key)
 
     def keys(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
         """Return the first `limit` keys in [start, end). If `end` is None, the range has no upper bound."""
         return self._keys.take(start, end, limit)
 
     def put(self, key: bytes, revision: int, data: bytes) -> None:
-        shard = self._shards[crc32(key) % SHARD_COUNT]
-        old_row = shard.get(key)
+        bucket = self._buckets[crc32(key) % BUCKET_COUNT]
+        old_row = bucket.get(key)
         if self._preimages is not None:
             self._save_preimage(key, old_row)
         if old_row is None:
@@ -79,13 +79,13 @@ class Table:
         else:
             self.size_bytes -= len(old_row[1])
         self.size_bytes += len(data)
-        shard[key] = (revision, data)
+        bucket[key] = (revision, data)
         if self.observer is not None:
             self.observer(key, None if old_row is None else old_row[1], data)
 
     def delete(self, key: bytes) -> None:
         """Delete a row, which must exist."""
-        old_row = self._shards[crc32(key) % SHARD_COUNT].pop(key)
+        old_row = self._buckets[crc32(key) % BUCKET_COUNT].pop(key)
         if self._preimages is not None:
             self._save_preimage(key, old_row)
         self.size_bytes -= len(old_row[1])
@@ -97,7 +97,7 @@ class Table:
     def load(self, rows: Rows) -> None:
         """Insert rows in bulk. The keys must be new, and no snapshot may be open."""
         for key, revision, data in rows:
-            self._shards[crc32(key) % SHARD_COUNT][key] = (revision, data)
+            self._buckets[crc32(key) % BUCKET_COUNT][key] = (revision, data)
             self.size_bytes += len(data)
             self.key_bytes += len(key)
         self._keys.add_all(sorted(key for key, _, _ in rows))
