@@ -1,4 +1,4 @@
-"""Takes a consistent cut of the shards and the cluster group, and reads its snapshots from the groups' leaders.
+"""Coordinates a backup of a sharded cluster, which snapshots all groups at one logical instant (a *consistent cut*).
 
     coordinator                        leader of each group
     RESERVE                       ->   wakes the group, and keeps other snapshots of it from starting

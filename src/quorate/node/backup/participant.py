@@ -1,4 +1,4 @@
-"""A leader's side of a consistent cut: it freezes its group, pins a snapshot, and serves that to the coordinator.
+"""Runs a group leader's part of a sharded backup: it pauses writes, takes a snapshot, and serves it to the coordinator.
 
 See `coordinator` for the protocol. One task serves each group of each cut. The task owns the freeze, the pinned state
 and the open file, so cancelling it releases all three. It also ends by itself if the coordinator falls silent.

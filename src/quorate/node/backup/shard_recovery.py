@@ -1,4 +1,4 @@
-"""Checks that the shards in a surviving data directory fit together, and gives them a common revision.
+"""Checks during disaster recovery that the shards match the slot map, and gives them a common revision.
 
 A backup is a consistent cut. A survivor's logs are not: as a follower, the node may have received more of one shard's
 log than of another's. Such a difference can leave a slot with no owner or with two, which is detected and refused. It

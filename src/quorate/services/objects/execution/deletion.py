@@ -1,4 +1,4 @@
-"""Deletes an object, with a commit that needs no user code."""
+"""Executes a request to delete a replicated object, by committing the deletion without running user code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Moves a shard's slots to other shards, on its leader, whenever the slot map's next move starts at this shard.
+"""Runs on a shard's leader during a reshard, and transfers the shard's outgoing slots and their rows to other shards.
 
 The slots move in batches that are small enough for a short freeze. For each batch the mover:
 

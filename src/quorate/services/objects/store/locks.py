@@ -1,4 +1,4 @@
-"""The locks that prepared transactions hold, which keep their validation true until they are resolved.
+"""The read and write locks that a transaction holds on a shard between the two phases of two-phase commit.
 
 A lock is shared (a *read lock*) or exclusive (a *write lock*). A command that meets a conflicting lock fails without
 waiting, so there are no deadlocks. Three kinds of things can be locked, whether or not they exist:

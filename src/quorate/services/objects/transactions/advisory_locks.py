@@ -1,4 +1,4 @@
-"""Lets the transactions that contend for objects take turns, on whichever shards those objects are.
+"""Queues conflicting transactions with advisory locks on any shard, so that they do not keep aborting each other.
 
 Two-phase commit never waits for a lock, so under contention optimistic attempts would keep aborting each other. After a
 conflict, a transaction therefore first queues for the objects that it read (`TransactionLock`). It visits the shards in
