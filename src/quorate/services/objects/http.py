@@ -63,7 +63,7 @@ from quorate.services.objects.execution.result import (
     shard_failure,
     unavailable,
 )
-from quorate.services.objects.routing.listing import MAX_PAGE_SIZE
+from quorate.services.objects.routing.listing import MAX_PAGE_SIZE, weakest_consistency
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.web import load_page
 
@@ -515,9 +515,11 @@ class HttpListener:
             if state.revision  # skip objects that were deleted in the meantime
         ]
         next_path = f"/{type_name}?after={quote(page.keys[-1], safe='')}&limit={limit}" if page.has_more else None
-        return _ok_response(
-            msgspec.json.encode({"objects": objects, "next": next_path}), replace(page.result, token=token)
-        )
+        result = replace(page.result, token=token)
+        if read_options.level is ConsistencyLevel.EVENTUAL:
+            # The states may come from other replicas than the keys did.
+            result = replace(result, age_ms=weakest_consistency([result, *states]).age_ms)
+        return _ok_response(msgspec.json.encode({"objects": objects, "next": next_path}), result)
 
     # --- catalogue lookups -----------------------------------------------------------------------------
 

@@ -141,6 +141,9 @@ class ReadOnlyCalls:
         elif store.locks.is_write_locked(key) and read.read_options.level is not ConsistencyLevel.EVENTUAL:
             read.on_release = callback = partial(self._on_release, read, read_info)
             store.locks.watch(key, callback)
+        elif store.locks.is_write_locked(key):
+            # The transaction may have committed long ago, however recent this replica is.
+            self._read_row(read, store.objects.get(key), ReadInfo(read_info.level, None, read_info.token))
         else:
             self._read_row(read, store.objects.get(key), read_info)
 

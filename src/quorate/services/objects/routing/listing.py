@@ -87,7 +87,7 @@ class KeyLister:
                     break
                 keys.append(parse_object_key(key).key)
                 budget_bytes -= size_bytes
-        return KeyPage(tuple(keys), _weakest(results), start is not None)
+        return KeyPage(tuple(keys), weakest_consistency(results), start is not None)
 
     async def scan(self, request: ScanKeys, deadline_s: float, slots: range = ALL_SLOTS) -> ScannedKeys:
         """Return all keys of these slots from `request.start` up to the result's `resume_key`, in order.
@@ -160,6 +160,8 @@ class KeyLister:
             keys = store.objects.keys(start, end, limit + 1)
             if len(keys) > limit:
                 end = keys.pop()
+        # An eventual scan may have passed the lock of a transaction that committed long ago.
+        age_ms = None if store.locks and request.options.level is ConsistencyLevel.EVENTUAL else info.age_ms
         ownership = store.ownership
         if not ownership.owns_all:
             # The store also holds rows that were released but not purged yet, and rows that are still being adopted.
@@ -168,7 +170,7 @@ class KeyLister:
             {key: len((store.objects.get(key) or (0, b""))[1]) for key in keys},
             None if end == request.end else end,
             tuple([(first, stop) for first, stop, _ in ownership.ranges()]),
-            RequestResult(token=session_token(store, shard.group), level=info.level, age_ms=info.age_ms),
+            RequestResult(token=session_token(store, shard.group), level=info.level, age_ms=age_ms),
         )
 
 
@@ -180,11 +182,11 @@ def _merge(responses: Sequence[ScannedKeys], slots: range) -> ScannedKeys:
     resume_key = min([response.resume_key for response in responses if response.resume_key is not None], default=None)
     sizes = {key: size_bytes for response in responses for key, size_bytes in response.sizes.items()}
     keys = sorted([key for key in sizes if resume_key is None or key < resume_key])
-    result = _weakest([response.result for response in responses])
+    result = weakest_consistency([response.result for response in responses])
     return ScannedKeys({key: sizes[key] for key in keys}, resume_key, ((slots.start, slots.stop),), result)
 
 
-def _weakest(results: Sequence[RequestResult]) -> RequestResult:
+def weakest_consistency(results: Sequence[RequestResult]) -> RequestResult:
     """Return the consistency that all of these reads have met, with a session token that covers them all."""
     token, level = NO_TOKEN, ConsistencyLevel.STRONG
     for result in results:

@@ -240,7 +240,10 @@ def test_calls_reads_and_listings_wait_for_a_prepared_transaction(
         cluster.start(node, cluster.frontend(node).call(created, "count", b"{}")),
     ]
     write, listing = cluster.start_add(node, read_locked), cluster.start(node, cluster.frontend(node).list("cell"))
-    assert cluster.result_of(cluster.start_count(node, created, EVENTUAL)).value == b"0"
+    stale = cluster.result_of(cluster.start_count(node, created, EVENTUAL))
+    assert (stale.value, stale.age_ms) == (b"0", None), "a read past a write lock cannot know its staleness"
+    stale_page = cluster.result_of(cluster.start(node, cluster.frontend(node).list("cell", read_options=EVENTUAL)))
+    assert stale_page.result.age_ms is None
     cluster.sleep(0.05)
     index = cluster.shard(cluster.leader_of(1), 1).group.session_token()
     code, shard, message = failure_of(cluster.result_of(cluster.start_add(node, created, timeout_s=0.3)))
