@@ -30,8 +30,8 @@ CHANGES = {
     "services/zookeeper/store/store.py": {
         # From the next format on, the store's time has a resolution of one second, which clients see in each znode's
         # Stat.
-        "self.time_ms = time_ms\n": (
-            f"self.time_ms = time_ms if self.cluster_format < {NEXT} else time_ms // 1000 * 1000\n"
+        "self._frequent.time_ms = time_ms\n": (
+            f"self._frequent.time_ms = time_ms if self.cluster_format < {NEXT} else time_ms // 1000 * 1000\n"
         ),
         "self.zxid, self.time_ms)\n": f"self.zxid, self.time_ms, self.cluster_format >= {NEXT})\n",
     },
