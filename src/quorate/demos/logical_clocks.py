@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final
 
+from quorate.crdt.clocks import CausalOrder, LamportClock, LamportStamp
 from quorate.demos.api import Outcome
 from quorate.simulation.runtime.scheduler import Simulation
 from quorate.simulation.tracing.trace import FAULTS_PLACE, Trace, TraceEvent
-from quorate.textbook.logical_clocks import CausalOrder, LamportClock, LamportStamp
 
 CLOCK_OFFSETS_MS: Final = MappingProxyType({"node-0": 0, "node-1": -300, "node-2": 0})
 DELAY_S: Final = 0.01

@@ -32,6 +32,9 @@ APPLIED_INDEX_FORMAT: Final = 6
 SHARDING_FORMAT: Final = 7
 """The format that added shards, cross-shard transactions and node labels."""
 
+EVENTUAL_FORMAT: Final = 8
+"""The format that added eventually consistent objects."""
+
 UNVERSIONED: Final = 3
 """The format that is assumed for entries, snapshots and peers that do not state one."""
 

@@ -7,7 +7,7 @@ sends each request to the right shard. The frontend of a shard serves no clients
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
@@ -18,16 +18,46 @@ from quorate.services.common.browse import DataBrowser
 from quorate.services.common.shard_map import ShardId, ShardMap, SlotMove
 
 
+class LocalLog(Protocol):
+    """The interface of a router's durable log on its own node, for state that is replicated without consensus."""
+
+    def append(self, record: bytes) -> None:
+        """Log a record that the router has just applied to its `LocalState`. It becomes durable soon."""
+        ...
+
+    def when_durable(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once all records so far are durable. Callbacks run in order, and possibly at once."""
+        ...
+
+    def is_full(self) -> bool:
+        """Return whether the router must refuse new data, because the disk is full or far behind."""
+        ...
+
+
+class LocalState(Protocol):
+    """The interface of the state that a router keeps in its `LocalLog`. The node loads it before the router starts."""
+
+    def replay(self, record: bytes) -> None:
+        """Apply a slice of the newest snapshot, or a later record. Raises `ValueError` if it cannot be decoded."""
+        ...
+
+    def snapshot(self) -> Iterator[bytes]:
+        """Return records that recreate the state as of this call. It may keep changing while they are read."""
+        ...
+
+
 class RouterHost(Protocol):
     """The interface through which a router learns where the shards are, and reaches the routers of other nodes.
 
     Attributes:
         node_id: The ID of this node.
         random: The source of randomness to use, so that simulations are reproducible.
+        local_log: Stores the router's `local_state`. It may be used from `Router.start` on.
     """
 
     node_id: NodeId
     random: RandomSource
+    local_log: LocalLog
 
     def shard_map(self) -> ShardMap:
         """Return the newest slot map that this node knows. It may be stale, but its version never decreases."""
@@ -79,6 +109,8 @@ class Router(Protocol):
 
     The node calls `start`, `open` and `stop`, in that order, as it does for a `Frontend`.
     """
+
+    local_state: LocalState
 
     def create_frontend(self, shard: ShardId, store: Any, group: Group) -> Frontend:
         """Return the frontend for a replica that is starting on this node. Its `stop` detaches it from the router.

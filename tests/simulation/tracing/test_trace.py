@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from quorate.crdt.clocks import CausalOrder
 from quorate.simulation.tracing.trace import Trace, TraceError, TraceEvent, is_noise, relevant
-from quorate.textbook.logical_clocks import CausalOrder
 from tests.support.simulation.random_traces import play, runs, steps
 
 

@@ -135,6 +135,8 @@ class CallBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="cal
     calls: tuple[Call, ...]
     cache_tag: int = 0
     """The `BatchResult.cache_tag` of the execution that produced the state to use."""
+    replica: str = ""
+    """For an eventually consistent object, the node's replica ID. See `quorate.objects.protocol.eventual`."""
 
 
 class CallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -258,6 +260,8 @@ class Catalogue(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="cat
     """The OpenAPI 3.1 document, as JSON."""
     disabled: tuple[tuple[str, str], ...] = ()
     """The (class, operation) pairs that callers may not use. The operations are "read", "list" and "delete"."""
+    eventual: tuple[str, ...] = ()
+    """The names in `type_names` that belong to eventually consistent classes."""
 
 
 ToWorker: TypeAlias = CallBatch | RunTransaction | ObjectState | CancelWork | OutboundRequest

@@ -9,10 +9,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from quorate.crdt.clocks import CausalOrder
 from quorate.simulation.tracing.diagram import DiagramLayout, lay_out
 from quorate.simulation.tracing.diagram_svg import COLORS, SvgDiagram, escape
 from quorate.simulation.tracing.trace import FAULTS_PLACE, TraceEvent
-from quorate.textbook.logical_clocks import CausalOrder
 
 PAGE_HEAD: Final = """<!DOCTYPE html>
 <html xmlns="http://www.w3.org/1999/xhtml" lang="en">

@@ -1,7 +1,7 @@
 """The trace of a run: every event in simulation order, stamped with Lamport and vector clocks.
 
 Each event occurs at a "place", which is a machine ("node-0", "client-3") or "faults". A place is a process in the sense
-of `quorate.textbook.logical_clocks`. It keeps its clocks across a crash and a restart, because its later behavior
+of `quorate.crdt.clocks`. It keeps its clocks across a crash and a restart, because its later behavior
 depends on what its disk retained. A message is received when its bytes arrive, which can be shortly before the process
 reads them. The clocks may therefore show an influence slightly too early, but never too late.
 
@@ -27,7 +27,7 @@ from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
-from quorate.textbook.logical_clocks import CausalOrder, LamportClock, LamportStamp, VectorClock
+from quorate.crdt.clocks import CausalOrder, LamportClock, LamportStamp, VectorClock
 
 FAULTS_PLACE: Final = "faults"
 """The pseudo-place at which injected faults are recorded."""

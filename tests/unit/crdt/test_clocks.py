@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from quorate.textbook.logical_clocks import CausalOrder, LamportClock, LamportStamp, VectorClock
+from quorate.crdt.clocks import CausalOrder, LamportClock, LamportStamp, VectorClock
 
 PROCESSES = ("p", "q", "r", "s")
 

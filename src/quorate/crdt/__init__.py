@@ -1,0 +1,1 @@
+"""Conflict-free replicated data types (CRDTs): values that replicas change independently, and that always converge."""

@@ -1,0 +1,1 @@
+"""Replicates eventually consistent objects without consensus."""

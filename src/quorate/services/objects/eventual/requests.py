@@ -1,0 +1,54 @@
+"""The options and results of client requests for eventually consistent objects."""
+
+from __future__ import annotations
+
+import enum
+
+import msgspec
+
+from quorate.objects.protocol.causal_token import SlotVector
+from quorate.objects.protocol.messages import Problem
+
+
+class Replicas(enum.Enum):
+    """How many of an object's replicas must respond to a request."""
+
+    ONE = "one"
+    QUORUM = "quorum"
+    ALL = "all"
+
+    def count(self, replica_count: int) -> int:
+        """Return the number of responses that are needed, including that of the replica that runs the request."""
+        if self is Replicas.ONE:
+            return 1
+        return replica_count if self is Replicas.ALL else replica_count // 2 + 1
+
+
+class EventualOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The guarantees that a client requests."""
+
+    replicas: Replicas = Replicas.ONE
+    required: tuple[SlotVector, ...] = ()
+    """The session token. The request sees at least these updates, or fails."""
+    timeout_s: float = 10.0
+
+
+class EventualResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The return value or the error of a call, a read or a deletion."""
+
+    value: bytes = b""
+    """The return value, as JSON. For a deletion, it says whether the object existed."""
+    problem: Problem | None = None
+    observed: tuple[SlotVector, ...] = ()
+    """The updates that the request has seen or made. The client merges them into its session token."""
+    revision: int = 0
+    """For a read of the fields, a hash of the state, or 0 if the object does not exist."""
+
+
+class EventualPage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One page of a class's keys, in sorted order. It may name objects that a read then finds deleted."""
+
+    keys: tuple[str, ...] = ()
+    has_more: bool = False
+    problem: Problem | None = None
+    observed: tuple[SlotVector, ...] = ()
