@@ -34,7 +34,7 @@ from quorate.node.monitoring.metrics import NodeMetrics, PrometheusExporter
 from quorate.objects.protocol.messages import Problem
 from quorate.runtime.memory import READS, MemoryBudget
 from quorate.runtime.scheduler import Scheduler
-from quorate.services.objects.http import STATUS_BY_CODE
+from quorate.services.objects.http_common import STATUS_BY_CODE
 from quorate.services.registry import SERVICES
 
 MARKER: Final = re.compile(r"^<!-- generate: (\S+) -->$", re.MULTILINE)

@@ -34,6 +34,7 @@ Raised by replicated objects (`quorate.Object`):
     ObjectNotFound      the object does not exist
     ObjectExists        the object already exists
   CallFailed            the code raised an unexpected exception or exceeded a resource limit
+  SessionLost           no replica has the writes that this client saw in eventually consistent objects
 ```
 """
 
@@ -164,6 +165,14 @@ class ObjectNotFound(ObjectError):
 
 class ObjectExists(ObjectError):
     """The object cannot be created because it already exists."""
+
+
+class SessionLost(QuorateError):
+    """Writes to eventually consistent objects that this client has made or seen no longer exist on any replica.
+
+    Their only replica was wiped, or the cluster was restored from a backup. The request was not executed. The client
+    has started a new session, so later requests succeed without those writes.
+    """
 
 
 class CallFailed(QuorateError):

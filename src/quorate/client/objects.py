@@ -36,6 +36,7 @@ from quorate.errors import (
     ObjectNotFound,
     OutcomeUnknown,
     QuorateError,
+    SessionLost,
     Unavailable,
 )
 from quorate.net.http1.client import NOT_SENT, ClientResponse, HttpClient
@@ -44,8 +45,9 @@ from quorate.objects.model.deferred_calls import build_path, encode_call, encode
 from quorate.objects.model.object import Object
 from quorate.objects.model.reflection import decode_custom_type, function_type_hints, object_type_of
 from quorate.objects.model.transaction import Transaction
+from quorate.objects.protocol.causal_token import parse_client_token
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, make_request_id
-from quorate.objects.protocol.session_token import NO_TOKEN, parse_token
+from quorate.objects.protocol.session_token import NO_TOKEN
 from quorate.objects.protocol.slots import key_slot, primary_slot
 
 O = TypeVar("O", bound=Object)  # noqa: E741
@@ -82,6 +84,7 @@ ERROR_TYPES_BY_CODE: Final[Mapping[str, type[QuorateError]]] = MappingProxyType(
         "conflict": Conflict,
         "unavailable": Unavailable,
         "unknown": OutcomeUnknown,
+        "session_lost": SessionLost,
     }
 )
 """The exception for each problem code. Any other code is the caller's mistake and raises `InvalidCommand`."""
@@ -453,7 +456,9 @@ class AsyncObjects:
                 probe_timer.cancel()
         # An error such as "out of stock" also reveals a state that later session reads must not precede.
         if token := response.headers.get("quorate-token"):
-            self._session_token = self._slots.without_dropped_shards(self._session_token.merge(parse_token(token)))
+            self._session_token = self._slots.without_dropped_shards(
+                self._session_token.merge(parse_client_token(token).strong)
+            )
         if (shard := response.headers.get("quorate-shard")) and not self._closed:
             self._slots.on_response(node, shard)
         return response

@@ -16,7 +16,7 @@ import quorate.testing
 from quorate.cli.main import main
 from quorate.node.config.config import _KNOWN_KEYS
 from quorate.node.config.security import LISTENERS
-from quorate.services.objects.http import STATUS_BY_CODE
+from quorate.services.objects.http_common import STATUS_BY_CODE
 from scripts.docs import python_api, reference
 from tests.support.paths import DOCS, ROOT
 

@@ -34,6 +34,8 @@ class ObjectName(msgspec.Struct, frozen=True, array_like=True, gc=False, order=T
 
 UNKNOWN_TARGET: Final = "Unknown"
 """The `Problem.name` for a class, method or transaction that does not exist."""
+NO_DEDUPLICATION: Final = "NoDeduplication"
+"""The `Problem.name` for a write to an eventually consistent object that may be a retry, and is therefore rejected."""
 
 
 class Problem(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -52,8 +54,11 @@ class Problem(msgspec.Struct, frozen=True, array_like=True, gc=False):
     - "failed": The code raised an unexpected exception or ran out of memory. The node's log has the details.
     - "too_long": The call ran for longer than `objects.call_timeout_ms` and was stopped.
     - "conflict": Other requests kept changing the same objects until the deadline. The field `object` names one.
-    - "unavailable": There is no leader, or the disk or a quota is full.
-    - "unknown": The deadline passed, and the request may have taken effect. A retry with the same request id is safe.
+    - "unavailable": There is no leader, too few replicas are reachable, or the disk or a quota is full.
+    - "unknown": The deadline passed, and the request may have taken effect. A retry with the same request id is safe,
+      except for an eventually consistent object.
+    - "session_lost": No replica has the writes that the session token names, because of a wipe or a restore. The
+      response's token starts a new session.
     - "unauthorized": The bearer token is missing or invalid, or the certificate is an observer's.
     - "forbidden": The class does not allow callers to read, list or delete its objects.
     - "unsupported": The content type of a POST is not `application/json`.

@@ -7,7 +7,8 @@ revisions has changed. See sections 11 and 13 of docs/internals/design.md.
 Start with `router`, which runs once on every node, and `shard`, which runs once for each replica. They connect these
 parts:
 
-- `http` parses client requests. `audit` logs them, and `browse` serves the console's data browser.
+- `http` parses client requests, with `http_common` and `http_eventual`. `audit` logs them, and
+  `browse` serves the console's data browser.
 - `routing` finds the shard and the node for each request.
 - `execution` batches, retries and commits calls, and serves reads.
 - `transactions` runs transactions, with two-phase commit if they span several shards.

@@ -21,7 +21,8 @@ A POST must have `content-type: application/json`. The other request headers are
 
 A successful response includes `quorate-token`, and `quorate-consistency` with the level that was achieved and the
 maximum staleness in seconds. The `etag` of an object is its revision. The token includes that of the request, so a
-client can simply send the last one that it has received.
+client can simply send the last one that it has received. Eventually consistent classes use the same routes, with the
+consistency levels and retry rules of `http_eventual`.
 
 In a sharded service, a response for one object or transaction also says where to send the next such request:
 
@@ -31,24 +32,21 @@ In a sharded service, a response for one object or transaction also says where t
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import lru_cache, partial
 from http import HTTPStatus
-from types import MappingProxyType
 from typing import Final, Protocol
-from urllib.parse import parse_qsl, quote, unquote
+from urllib.parse import unquote
 
-import msgspec
 from msgspec.structs import replace
 
 from quorate.consensus.api.replica import NodeId
 from quorate.net.http1.messages import DeferredResponse, HandlerResult, Request, Response, json_response
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
+from quorate.objects.protocol.causal_token import NO_CLIENT_TOKEN, ClientToken, SlotVector, format_vectors
 from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem
-from quorate.objects.protocol.request_id import MAX_TIMEOUT_S
-from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken, parse_token
+from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slots import key_slot, primary_slot
 from quorate.security.principal import OBSERVER_DENIED_MESSAGE, AuthMethod, Principal
 from quorate.services.api import ConsistencyLevel, FrontendConfig
@@ -63,62 +61,37 @@ from quorate.services.objects.execution.result import (
     shard_failure,
     unavailable,
 )
-from quorate.services.objects.routing.listing import MAX_PAGE_SIZE, weakest_consistency
-from quorate.services.objects.routing.locator import ShardLocator
+from quorate.services.objects.http_common import (
+    DEFAULT_TIMEOUT_S,
+    LIST_READ_BATCH_SIZE,
+    MAX_CONCURRENT_LISTS,
+    READ_FIELDS,
+    CallOptions,
+    ListQuery,
+    RequestError,
+    encoding_failure_response,
+    parse_request_id,
+    parse_seconds,
+    problem_response,
+    step_timeout_s,
+)
+from quorate.services.objects.http_eventual import EventualHost, EventualRoutes, reject_replica_count
+from quorate.services.objects.routing.listing import weakest_consistency
 from quorate.web import load_page
 
-_log = logging.getLogger(__name__)
-
-DEFAULT_TIMEOUT_S: Final = 10.0
 KEEP_ALIVE_S: Final = 75.0
 DRAIN_TIMEOUT_S: Final = 1.0
 """How long in-flight requests may take to finish when the node stops."""
-MAX_CONCURRENT_LISTS: Final = 2
-"""This limit applies per consistency level, so that strong lists that wait for a leader do not block the others."""
-LIST_READ_BATCH_SIZE: Final = 50
-"""The number of objects that a list reads in one event loop iteration, which takes about a millisecond."""
-LIST_TIME_FRACTION: Final = 0.95
-"""The fraction of a list's remaining time that each step may use, so that its error can name the shard."""
-
-STATUS_BY_CODE: Final[Mapping[str, HTTPStatus]] = MappingProxyType(
-    {
-        "object_error": HTTPStatus.CONFLICT,
-        "exists": HTTPStatus.CONFLICT,
-        "not_found": HTTPStatus.NOT_FOUND,
-        "invalid": HTTPStatus.BAD_REQUEST,
-        "too_large": HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
-        "too_old": HTTPStatus.BAD_REQUEST,
-        "failed": HTTPStatus.INTERNAL_SERVER_ERROR,
-        "too_long": HTTPStatus.INTERNAL_SERVER_ERROR,
-        "conflict": HTTPStatus.SERVICE_UNAVAILABLE,
-        "unavailable": HTTPStatus.SERVICE_UNAVAILABLE,
-        "unknown": HTTPStatus.GATEWAY_TIMEOUT,
-        "unauthorized": HTTPStatus.UNAUTHORIZED,
-        "forbidden": HTTPStatus.FORBIDDEN,
-        "unsupported": HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
-        "misdirected": HTTPStatus.MISDIRECTED_REQUEST,
-        "method_not_allowed": HTTPStatus.METHOD_NOT_ALLOWED,
-    }
-)
-"""Maps each `Problem.code` to an HTTP status."""
-
 LOOPBACK_HOSTS: Final = frozenset({"localhost", "127.0.0.1", "[::1]", "::1"})
 
 
-_READ_FIELDS: Final = Call("", b"{}")
-"""A call with an empty method name returns the object's fields."""
-
-
-class RequestExecutor(Protocol):
+class RequestExecutor(EventualHost, Protocol):
     """The operations on replicated objects that the HTTP listener needs from `ObjectsRouter`."""
 
     @property
     def catalogue(self) -> Catalogue | None:
         """The classes and transactions of the user's code, or None until the code is loaded."""
         ...
-
-    @property
-    def locator(self) -> ShardLocator: ...
 
     def awaited_shards(self) -> Collection[ShardId]: ...
 
@@ -152,28 +125,6 @@ class RequestExecutor(Protocol):
     ) -> RequestResult: ...
 
 
-class _RequestError(Exception):
-    """Rejects an HTTP request before it is executed, and carries the problem for the error response."""
-
-    def __init__(self, code: str, message: str) -> None:
-        super().__init__(message)
-        self.problem = Problem(code, "BadRequest", message)
-
-
-class _CallOptions:
-    """The request id, retry flag, timeout and session token of a call, parsed from its HTTP headers."""
-
-    __slots__ = ("headers", "is_retry", "request_id", "timeout_s", "token")
-
-    def __init__(self, request: Request) -> None:
-        """Parse the headers. Raises `_RequestError` if one is invalid."""
-        self.headers = request.headers
-        self.request_id = _parse_request_id(request)
-        self.is_retry = _is_retry(request)
-        self.timeout_s = _parse_timeout_s(request)
-        self.token = _parse_token(request)
-
-
 class HttpListener:
     """An HTTP server that authenticates requests for objects, and translates them into frontend operations."""
 
@@ -186,6 +137,7 @@ class HttpListener:
         """
         self._executor = executor
         self._locator = executor.locator
+        self._eventual = EventualRoutes(executor)
         self._authenticate = authenticate
         self._config = config
         self._is_loopback_only = config.host in LOOPBACK_HOSTS
@@ -206,7 +158,7 @@ class HttpListener:
         self._pages = load_page("objects")
         """The static pages. Their paths cannot clash with a class, because no class name begins with a dash."""
         self._list_semaphores = {level: asyncio.Semaphore(MAX_CONCURRENT_LISTS) for level in ConsistencyLevel}
-        self._last_options: _CallOptions | None = None
+        self._last_options: CallOptions | None = None
         """The options of the previous POST, reused because the next usually has the same headers (see
         `SimpleRequestParser`).
         """
@@ -258,12 +210,12 @@ class HttpListener:
     def _handle_request(self, request: Request) -> HandlerResult:
         try:
             if request.principal.is_observer:
-                raise _RequestError("unauthorized", OBSERVER_DENIED_MESSAGE)
+                raise RequestError("unauthorized", OBSERVER_DENIED_MESSAGE)
             if request.method == "POST":
                 options = self._last_options
                 if options is None or request.headers is not options.headers or self._authenticate is not None:
                     self._check_headers(request)
-                    options = self._last_options = _CallOptions(request)
+                    options = self._last_options = CallOptions(request)
                 return self._reject_if_leaderless(request) or self._post(request, options)
             self._check_headers(request)
             if rejection := self._reject_if_leaderless(request):
@@ -272,8 +224,8 @@ class HttpListener:
                 return self._get(request)
             if request.method == "DELETE":
                 return self._delete(request)
-            raise _RequestError("method_not_allowed", f"{request.method} is not supported: use GET, POST or DELETE")
-        except _RequestError as error:
+            raise RequestError("method_not_allowed", f"{request.method} is not supported: use GET, POST or DELETE")
+        except RequestError as error:
             if error.problem.code == "unauthorized" and (audit := self._config.audit) is not None:
                 call, origin = f"{request.method} {request.path}", f"{request.client_host}:{request.client_port}"
                 audit.record_denial("objects", request.principal, origin, call, "unauthorized")
@@ -291,21 +243,21 @@ class HttpListener:
         return request.principal if owner is None else Principal(owner, AuthMethod.TOKEN)
 
     def _check_headers(self, request: Request) -> None:
-        """Raise `_RequestError` unless the host, bearer token and content type are acceptable.
+        """Raise `RequestError` unless the host, bearer token and content type are acceptable.
 
         The host and content type checks prevent another site from using a visitor's browser to change objects.
         """
         host = request.headers.get("host", "")
         name = host if host.endswith("]") else host.rpartition(":")[0] or host
         if self._is_loopback_only and name.lower() not in LOOPBACK_HOSTS and not name.endswith(".localhost"):
-            raise _RequestError(
+            raise RequestError(
                 "misdirected", f"this node listens only on a loopback address, and does not serve the host {name}"
             )
         if self._authenticate is not None and self._token_owner(request) is None and request.path not in self._pages:
-            raise _RequestError("unauthorized", "a valid token is required: -H 'authorization: Bearer TOKEN'")
+            raise RequestError("unauthorized", "a valid token is required: -H 'authorization: Bearer TOKEN'")
         content_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
         if request.method == "POST" and content_type != "application/json":
-            raise _RequestError("unsupported", "the content type must be JSON: -H 'content-type: application/json'")
+            raise RequestError("unsupported", "the content type must be JSON: -H 'content-type: application/json'")
 
     def _reject_if_leaderless(self, request: Request) -> Response | None:
         """Return a 503 response if the caller would rather try another node than wait here for a leader."""
@@ -313,11 +265,18 @@ class HttpListener:
             return None
         if not self._locator.is_sharded:
             is_leaderless = self._locator.known_leader(FIRST_SHARD) is None
-            return _to_response(unavailable("this node has no leader")) if is_leaderless else None
+            if is_leaderless and not self._is_eventual(request):
+                return _to_response(unavailable("this node has no leader"))
+            return None
         for shard in self._shards_of(request):
-            if self._locator.is_leaderless(shard):
+            if self._locator.is_leaderless(shard) and not self._is_eventual(request):
                 return _to_response(shard_failure(shard, no_quorum_reason(shard)))
         return None
+
+    def _is_eventual(self, request: Request) -> bool:
+        """Return whether a request is for an eventually consistent class, which needs no leader."""
+        catalogue, parts = self._executor.catalogue, _split_path(request.path)
+        return catalogue is not None and bool(parts) and parts[0] in catalogue.eventual
 
     def _shards_of(self, request: Request) -> Iterable[ShardId]:
         """Return the shards that a request is known to need."""
@@ -342,7 +301,7 @@ class HttpListener:
             return None
         if len(parts) > 1:
             return key_slot(parts[1])
-        request_id = _parse_request_id(request)
+        request_id = parse_request_id(request)
         slot = primary_slot(request.body, request_id)
         return slot if request_id or slot != key_slot("") else None
 
@@ -351,11 +310,11 @@ class HttpListener:
         shard_map = self._locator.map
         return observed.merge(token.without_dropped(shard_map.version, shard_map.groups))
 
-    def _respond(self, result: RequestResult, token: SessionToken, slot: int | None) -> Response:
+    def _respond(self, result: RequestResult, token: ClientToken, slot: int | None) -> Response:
         """Return the response for a result, given the request's session token and its `_slot_of`."""
-        if token is not NO_TOKEN:
-            result = replace(result, token=self._extend_token(token, result.token))
-        response = _to_response(result)
+        if token is not NO_CLIENT_TOKEN:
+            result = replace(result, token=self._extend_token(token.strong, result.token))
+        response = _to_response(result, token.vectors)
         if slot is None:
             return response
         shard = self._locator.owner(slot)
@@ -365,7 +324,7 @@ class HttpListener:
         return replace(response, headers=(*response.headers, header))
 
     def _complete_response(
-        self, pending: DeferredResponse, token: SessionToken, slot: int | None, result: RequestResult
+        self, pending: DeferredResponse, token: ClientToken, slot: int | None, result: RequestResult
     ) -> None:
         """Complete a pending response.
 
@@ -374,14 +333,11 @@ class HttpListener:
         try:
             response = self._respond(result, token, slot)
         except Exception as error:
-            _log.error("cannot build a response for %r", result, exc_info=error)
-            response = problem_response(
-                Problem("failed", type(error).__name__, "cannot build the response; see the node's log")
-            )
+            response = encoding_failure_response(result, error)
         pending.resolve(response)
 
     async def _await_response(
-        self, pending: Awaitable[RequestResult], token: SessionToken, slot: int | None
+        self, pending: Awaitable[RequestResult], token: ClientToken, slot: int | None
     ) -> Response:
         try:
             result = await pending
@@ -401,34 +357,44 @@ class HttpListener:
         if request.path == "/-/shards":
             return self._describe_shards()
         parts = _split_path(request.path)
-        read_options = _parse_read_options(request)
+        options = CallOptions(request)
         if len(parts) == 2:
-            target = self._parse_target(parts)
-            self._check_allowed(target.type_name, "read")
-            return self._submit_call(
-                target, _READ_FIELDS, False, read_options, _parse_timeout_s(request), read_options.token
-            )
+            target = _parse_target(catalogue := self._require_catalogue(), parts)
+            _check_allowed(catalogue, target.type_name, "read")
+            if target.type_name in catalogue.eventual:
+                return self._eventual.call(target, READ_FIELDS, options)
+            read_options = _parse_read_options(target.type_name, options)
+            return self._submit_call(target, READ_FIELDS, False, read_options, options.timeout_s, options.token)
         if len(parts) == 1:
-            self._parse_target([*parts, "-"])
-            self._check_allowed(parts[0], "list")
-            return self._list(parts[0], dict(parse_qsl(request.query)), read_options, _parse_timeout_s(request))
-        raise _RequestError("not_found", f"cannot GET {request.path}: use POST to call a method")
+            _parse_target(catalogue := self._require_catalogue(), [*parts, "-"])
+            _check_allowed(catalogue, parts[0], "list")
+            query = ListQuery(parts[0], request.query)
+            if query.type_name in catalogue.eventual:
+                return self._eventual.list(query, options)
+            return self._list(query, _parse_read_options(query.type_name, options), options)
+        raise RequestError("not_found", f"cannot GET {request.path}: use POST to call a method")
 
-    def _post(self, request: Request, options: _CallOptions) -> HandlerResult:
+    def _post(self, request: Request, options: CallOptions) -> HandlerResult:
         parts = _split_path(request.path)
         if len(parts) == 3 and parts[2]:
-            target = self._parse_target(parts)
+            target = _parse_target(catalogue := self._require_catalogue(), parts)
             if parts[2][0] == "_":
-                raise _RequestError(
+                raise RequestError(
                     "not_found", f"{parts[0]} has no public method {parts[2]}: only tasks can call private ones"
                 )
+            if parts[0] in catalogue.eventual:
+                return self._eventual.call(target, Call(parts[2], request.body or b"{}"), options)
+            if options.consistency is not None:
+                reject_replica_count(parts[0], options.consistency)
             call = Call(parts[2], request.body or b"{}", options.request_id)
             return self._submit_call(target, call, options.is_retry, None, options.timeout_s, options.token)
         if len(parts) == 1:
             if parts[0] not in (available := self._require_catalogue().transactions):
-                raise _RequestError(
+                raise RequestError(
                     "not_found", f"there is no transaction {parts[0]}; available: {_format_names(available)}"
                 )
+            if options.consistency is not None:
+                reject_replica_count(parts[0], options.consistency)
             pending = self._executor.run(
                 parts[0],
                 request.body or b"{}",
@@ -437,7 +403,7 @@ class HttpListener:
                 timeout_s=options.timeout_s,
             )
             return self._await_response(pending, options.token, self._slot_of(request, parts))
-        raise _RequestError("not_found", f"POST {request.path}: expected /CLASS/KEY/METHOD or /TRANSACTION")
+        raise RequestError("not_found", f"POST {request.path}: expected /CLASS/KEY/METHOD or /TRANSACTION")
 
     def _submit_call(
         self,
@@ -446,7 +412,7 @@ class HttpListener:
         is_retry: bool,
         read_options: ObjectReadOptions | None,
         timeout_s: float,
-        token: SessionToken,
+        token: ClientToken,
     ) -> DeferredResponse:
         pending = DeferredResponse()
         on_result = partial(
@@ -463,35 +429,34 @@ class HttpListener:
     def _delete(self, request: Request) -> HandlerResult:
         parts = _split_path(request.path)
         if len(parts) != 2:
-            raise _RequestError("not_found", f"DELETE {request.path}: expected /CLASS/KEY")
-        target, options = self._parse_target(parts), _CallOptions(request)
-        self._check_allowed(target.type_name, "delete")
+            raise RequestError("not_found", f"DELETE {request.path}: expected /CLASS/KEY")
+        target, options = _parse_target(catalogue := self._require_catalogue(), parts), CallOptions(request)
+        _check_allowed(catalogue, target.type_name, "delete")
+        if target.type_name in catalogue.eventual:
+            return self._eventual.delete(target, options)
+        if options.consistency is not None:
+            reject_replica_count(target.type_name, options.consistency)
         pending = self._executor.delete(
             target, request_id=options.request_id, is_retry=options.is_retry, timeout_s=options.timeout_s
         )
         return self._await_response(pending, options.token, self._slot_of(request, parts))
 
-    async def _list(
-        self, type_name: str, query: dict[str, str], read_options: ObjectReadOptions, timeout_s: float
-    ) -> Response:
-        limit = query.get("limit", "100")
-        if not limit.isascii() or not limit.isdigit() or len(limit) > 9 or not 1 <= int(limit) <= MAX_PAGE_SIZE:
-            return problem_response(
-                Problem("invalid", "BadRequest", f"limit={limit}: must be from 1 to {MAX_PAGE_SIZE}")
-            )
-        deadline_s = asyncio.get_running_loop().time() + timeout_s
+    async def _list(self, query: ListQuery, read_options: ObjectReadOptions, options: CallOptions) -> Response:
+        deadline_s = asyncio.get_running_loop().time() + options.timeout_s
         try:
             async with asyncio.timeout_at(deadline_s), self._list_semaphores[read_options.level]:
-                return await self._build_page(type_name, query.get("after", ""), int(limit), read_options, deadline_s)
+                return await self._build_page(query, read_options, options.token.vectors, deadline_s)
         except TimeoutError:
             return _to_response(unavailable("the request timed out"))
 
     async def _build_page(
-        self, type_name: str, after: str, limit: int, read_options: ObjectReadOptions, deadline_s: float
+        self, query: ListQuery, read_options: ObjectReadOptions, vectors: tuple[SlotVector, ...], deadline_s: float
     ) -> Response:
-        page = await self._executor.list(type_name, after, limit, read_options, _step_timeout_s(deadline_s))
+        page = await self._executor.list(
+            query.type_name, query.after, query.limit, read_options, step_timeout_s(deadline_s)
+        )
         if page.result.problem is not None:
-            return _to_response(page.result)
+            return _to_response(page.result, vectors)
         token = self._extend_token(read_options.token, page.result.token)
         if read_options.level is not ConsistencyLevel.EVENTUAL:
             # Read states that are at least as recent as the list of keys.
@@ -499,63 +464,49 @@ class HttpListener:
         states: list[RequestResult] = []
         while len(states) < len(page.keys):
             batch = page.keys[len(states) : len(states) + LIST_READ_BATCH_SIZE]
-            read = partial(self._executor.submit_call, read_options=read_options, timeout_s=_step_timeout_s(deadline_s))
+            read = partial(self._executor.submit_call, read_options=read_options, timeout_s=step_timeout_s(deadline_s))
             results = await asyncio.gather(
-                *(await_result(partial(read, ObjectName(type_name, key), _READ_FIELDS)) for key in batch)
+                *(await_result(partial(read, ObjectName(query.type_name, key), READ_FIELDS)) for key in batch)
             )
             for state in results:
                 if state.problem is not None and state.problem.code != "not_found":
-                    return _to_response(state)  # fail instead of returning an incomplete list
+                    return _to_response(state, vectors)  # fail instead of returning an incomplete list
             for state_token in dict.fromkeys([state.token for state in results]):
                 token = token.merge(state_token)
             states += results
-        objects = [
-            {"key": key, "revision": state.revision, "state": msgspec.Raw(state.value)}
-            for key, state in zip(page.keys, states, strict=True)
-            if state.revision  # skip objects that were deleted in the meantime
-        ]
-        next_path = f"/{type_name}?after={quote(page.keys[-1], safe='')}&limit={limit}" if page.has_more else None
         result = replace(page.result, token=token)
         if read_options.level is ConsistencyLevel.EVENTUAL:
             # The states may come from other replicas than the keys did.
             result = replace(result, age_ms=weakest_consistency([result, *states]).age_ms)
-        return _ok_response(msgspec.json.encode({"objects": objects, "next": next_path}), result)
-
-    # --- catalogue lookups -----------------------------------------------------------------------------
+        return _to_response(replace(result, value=query.encode_page(page.keys, states, page.has_more)), vectors)
 
     def _require_catalogue(self) -> Catalogue:
-        """Return the catalogue, or raise `_RequestError` if the code is not loaded."""
+        """Return the catalogue, or raise `RequestError` if the code is not loaded."""
         catalogue = self._executor.catalogue
         if catalogue is None:
-            raise _RequestError(
-                "unavailable", "this node has not loaded its classes yet; if this persists, see its log"
-            )
+            raise RequestError("unavailable", "this node has not loaded its classes yet; if this persists, see its log")
         return catalogue
 
-    def _check_allowed(self, type_name: str, operation: str) -> None:
-        """Raise `_RequestError` if the class disables this built-in operation."""
-        if (type_name, operation) in self._require_catalogue().disabled:
-            raise _RequestError(
-                "forbidden", f"the class {type_name} does not allow callers to {operation} objects: use its methods"
-            )
 
-    def _parse_target(self, parts: list[str]) -> ObjectName:
-        """Return the object that the path segments name. Raises `_RequestError` for an unknown class or invalid key."""
-        if parts[0] not in (available := (catalogue := self._require_catalogue()).type_names):
-            if parts[0] in catalogue.transactions:
-                raise _RequestError("not_found", f"{parts[0]} is a transaction: run it with POST /{parts[0]}")
-            raise _RequestError("not_found", f"there is no class {parts[0]}; available: {_format_names(available)}")
-        if not parts[1]:
-            raise _RequestError("not_found", f"an object of {parts[0]} needs a key: /{parts[0]}/KEY")
-        if len(parts[1]) > MAX_KEY_BYTES // 4 and (size_bytes := len(parts[1].encode())) > MAX_KEY_BYTES:
-            raise _RequestError(
-                "invalid", f"an object's key can be at most {MAX_KEY_BYTES} bytes long, not {size_bytes}"
-            )
-        return ObjectName(parts[0], parts[1])
+def _check_allowed(catalogue: Catalogue, type_name: str, operation: str) -> None:
+    """Raise `RequestError` if the class disables this built-in operation."""
+    if (type_name, operation) in catalogue.disabled:
+        raise RequestError(
+            "forbidden", f"the class {type_name} does not allow callers to {operation} objects: use its methods"
+        )
 
 
-def _step_timeout_s(deadline_s: float) -> float:
-    return (deadline_s - asyncio.get_running_loop().time()) * LIST_TIME_FRACTION
+def _parse_target(catalogue: Catalogue, parts: list[str]) -> ObjectName:
+    """Return the object that the path segments name. Raises `RequestError` for an unknown class or invalid key."""
+    if parts[0] not in (available := catalogue.type_names):
+        if parts[0] in catalogue.transactions:
+            raise RequestError("not_found", f"{parts[0]} is a transaction: run it with POST /{parts[0]}")
+        raise RequestError("not_found", f"there is no class {parts[0]}; available: {_format_names(available)}")
+    if not parts[1]:
+        raise RequestError("not_found", f"an object of {parts[0]} needs a key: /{parts[0]}/KEY")
+    if len(parts[1]) > MAX_KEY_BYTES // 4 and (size_bytes := len(parts[1].encode())) > MAX_KEY_BYTES:
+        raise RequestError("invalid", f"an object's key can be at most {MAX_KEY_BYTES} bytes long, not {size_bytes}")
+    return ObjectName(parts[0], parts[1])
 
 
 def _format_names(available: tuple[str, ...]) -> str:
@@ -563,88 +514,53 @@ def _format_names(available: tuple[str, ...]) -> str:
 
 
 def _split_path(path: str) -> list[str]:
-    """Split a path into percent-decoded segments. Raises `_RequestError` if they are not valid UTF-8."""
+    """Split a path into percent-decoded segments. Raises `RequestError` if they are not valid UTF-8."""
     parts = path.split("/")[1:]
     try:
         return [unquote(part, errors="strict") for part in parts] if "%" in path else parts
     except UnicodeDecodeError as error:
-        raise _RequestError("invalid", f"{path}: percent-encoded bytes must be valid UTF-8") from error
+        raise RequestError("invalid", f"{path}: percent-encoded bytes must be valid UTF-8") from error
 
 
-def _parse_request_id(request: Request) -> str:
-    """Return the idempotency key, or an empty string. The IETF draft requires quotes, but few clients send them."""
-    return request.headers.get("idempotency-key", "").strip('"')
-
-
-def _is_retry(request: Request) -> bool:
-    """Return whether the key may have been sent before, which is assumed unless the client marks its first attempt."""
-    return "idempotency-key" in request.headers and request.headers.get("quorate-attempt") != "1"
-
-
-def _parse_timeout_s(request: Request) -> float:
-    """Return the request's timeout in seconds. Raises `_RequestError` if the header is invalid."""
-    text = request.headers.get("quorate-timeout")
-    return DEFAULT_TIMEOUT_S if text is None else _parse_seconds("quorate-timeout", text, MAX_TIMEOUT_S)
-
-
-def _parse_read_options(request: Request) -> ObjectReadOptions:
-    """Parse the consistency level and the session token. Raises `_RequestError` if either is invalid."""
-    level, max_age_ms = _parse_consistency(request.headers.get("quorate-consistency", "strong"))
-    return ObjectReadOptions(level, max_age_ms, _parse_token(request))
-
-
-def _parse_token(request: Request) -> SessionToken:
-    text = request.headers.get("quorate-token")
-    try:
-        return NO_TOKEN if text is None else parse_token(text)
-    except ValueError:
-        raise _RequestError(
-            "invalid", f"quorate-token: {(text or '')[:80]}: must be the token from a previous response"
-        ) from None
+def _parse_read_options(type_name: str, options: CallOptions) -> ObjectReadOptions:
+    """Return the options for reading a strongly consistent class. Raises `RequestError` if the level is invalid."""
+    text = "strong" if options.consistency is None else options.consistency
+    reject_replica_count(type_name, text)
+    level, max_age_ms = _parse_consistency(text)
+    return ObjectReadOptions(level, max_age_ms, options.token.strong)
 
 
 @lru_cache(maxsize=64)
 def _parse_consistency(text: str) -> tuple[ConsistencyLevel, int]:
-    """Return the level and the maximum staleness in milliseconds. Raises `_RequestError` if the header is invalid."""
+    """Return the level and the maximum staleness in milliseconds. Raises `RequestError` if the header is invalid."""
     name, _, option = (part.strip() for part in text.partition(";"))
     try:
         level = ConsistencyLevel(name)
     except ValueError:
         available = ", ".join(level.value for level in ConsistencyLevel)
-        raise _RequestError("invalid", f"quorate-consistency: {name}: must be one of {available}") from None
+        raise RequestError("invalid", f"quorate-consistency: {name}: must be one of {available}") from None
     max_age_ms = 0
     if level is ConsistencyLevel.BOUNDED:
         if not option.startswith("max-age="):
-            raise _RequestError(
+            raise RequestError(
                 "invalid", "quorate-consistency: bounded needs a maximum age, as in `bounded; max-age=0.5`"
             )
-        max_age_ms = int(_parse_seconds("max-age", option.removeprefix("max-age="), 1e6) * 1000)
+        max_age_ms = int(parse_seconds("max-age", option.removeprefix("max-age="), 1e6) * 1000)
     return level, max_age_ms
-
-
-def _parse_seconds(name: str, text: str, max_s: float) -> float:
-    try:
-        value = float(text)
-    except ValueError:
-        value = -1.0
-    if not 0 <= value <= max_s:
-        raise _RequestError("invalid", f"{name}: {text}: must be a number of seconds from 0 to {max_s:g}")
-    return value
 
 
 def _invalid_id_response(error: ValueError) -> Response:
     return problem_response(Problem("invalid", "BadRequest", f"idempotency-key: {error}"))
 
 
-def _to_response(result: RequestResult) -> Response:
-    return (
-        _ok_response(result.value, result) if result.problem is None else problem_response(result.problem, result.token)
-    )
-
-
-def _ok_response(body: bytes, result: RequestResult) -> Response:
+def _to_response(result: RequestResult, vectors: tuple[SlotVector, ...] = ()) -> Response:
+    """Return the response for a result. `vectors` is the eventual part of the request's token, which is passed on."""
+    if result.problem is not None:
+        return problem_response(result.problem, ClientToken(result.token, () if result.token == NO_TOKEN else vectors))
     headers = _response_headers(result.token, result.level, result.age_ms, result.revision)
-    return Response(HTTPStatus.OK, "application/json", (body or b"null") + b"\n", headers)
+    if vectors:
+        headers = (("quorate-token", headers[0][1] + format_vectors(vectors)), *headers[1:])
+    return Response(HTTPStatus.OK, "application/json", (result.value or b"null") + b"\n", headers)
 
 
 @lru_cache(maxsize=64)
@@ -658,21 +574,3 @@ def _response_headers(
         ("quorate-consistency", f"{level.value}{age}"),
         *((("etag", f'"{revision}"'),) if revision else ()),
     )
-
-
-def problem_response(problem: Problem, token: SessionToken = NO_TOKEN) -> Response:
-    """Return an RFC 9457 error response. An error that is based on stored state has that state's session token."""
-    status = STATUS_BY_CODE.get(problem.code, HTTPStatus.INTERNAL_SERVER_ERROR)
-    document = {
-        "type": f"urn:quorate:problem:{problem.code}",
-        "title": status.phrase,
-        "status": status.value,
-        "detail": problem.message,
-        "code": problem.code,
-        "error": problem.name,
-        **msgspec.json.decode(problem.details),
-    }
-    headers: tuple[tuple[str, str], ...] = (("quorate-token", str(token)),) if token != NO_TOKEN else ()
-    if status is HTTPStatus.UNAUTHORIZED:
-        headers += (("www-authenticate", "Bearer"),)
-    return Response(status, "application/problem+json", msgspec.json.encode(document) + b"\n", headers)

@@ -8,7 +8,8 @@ import json
 from quorate.net.http1.client import HttpClient
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.api import FrontendConfig
-from quorate.services.objects.http import LIST_READ_BATCH_SIZE, MAX_CONCURRENT_LISTS, HttpListener
+from quorate.services.objects.http import HttpListener
+from quorate.services.objects.http_common import LIST_READ_BATCH_SIZE, MAX_CONCURRENT_LISTS
 from quorate.simulation.harness.cluster import node_host
 from tests.support.objects_cluster import Cluster
 

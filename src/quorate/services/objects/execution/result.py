@@ -6,7 +6,7 @@ import asyncio
 import json
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeVar
 from urllib.parse import quote
 
 import msgspec
@@ -19,6 +19,8 @@ from quorate.services.api import ConsistencyLevel, Group
 from quorate.services.common.shard_map import ShardId
 from quorate.services.objects.store.commands import CachedResult, parse_object_key
 from quorate.services.objects.store.store import Store
+
+R = TypeVar("R")
 
 OVER_QUOTA: Final = "OverQuota"
 """The `Problem.name` of a request that was rejected because the quota is exhausted."""
@@ -72,11 +74,11 @@ def is_retryable(problem: Problem) -> bool:
     return problem.code in ("failed", "too_long", "too_large", "invalid") or problem.name == UNKNOWN_TARGET
 
 
-async def await_result(start: Callable[[Callable[[RequestResult], None]], None]) -> RequestResult:
+async def await_result(start: Callable[[Callable[[R], None]], None]) -> R:
     """Call `start` with a callback, and wait for the result that is passed to the callback."""
-    future: asyncio.Future[RequestResult] = asyncio.get_running_loop().create_future()
+    future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
 
-    def on_result(result: RequestResult) -> None:
+    def on_result(result: R) -> None:
         if not future.done():
             future.set_result(result)
 

@@ -124,6 +124,13 @@ class ShardLocator:
             self._moved_slots[slot] = final_owner
         return True
 
+    def nearest_replica(self, shard: ShardId) -> NodeId | None:
+        """Return this node if it holds a replica of the shard, and otherwise a connected node that does."""
+        replicas = self._host.replicas(shard)
+        if self.node_id in replicas:
+            return self.node_id
+        return next((node for node in replicas if self._host.is_connected(node)), None)
+
     # --- leaders ---------------------------------------------------------------------------------------
 
     def known_leader(self, shard: ShardId) -> NodeId | None:

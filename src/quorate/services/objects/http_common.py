@@ -1,0 +1,181 @@
+"""The parts of the objects HTTP API that both consistency models share: request headers, list pages and errors."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+from types import MappingProxyType
+from typing import Final
+from urllib.parse import parse_qsl, quote
+
+import msgspec
+
+from quorate.net.http1.messages import Request, Response
+from quorate.objects.protocol.causal_token import MAX_VECTORS_CHARS, NO_CLIENT_TOKEN, ClientToken, parse_client_token
+from quorate.objects.protocol.messages import Call, Problem
+from quorate.objects.protocol.request_id import MAX_TIMEOUT_S
+from quorate.services.objects.eventual.requests import EventualResult
+from quorate.services.objects.execution.result import RequestResult
+from quorate.services.objects.routing.listing import MAX_PAGE_SIZE
+
+_log = logging.getLogger(__name__)
+
+DEFAULT_TIMEOUT_S: Final = 10.0
+MAX_CONCURRENT_LISTS: Final = 2
+"""This limit applies per consistency level, so that strong lists that wait for a leader do not block the others."""
+LIST_READ_BATCH_SIZE: Final = 50
+"""The number of objects that a list reads in one event loop iteration, which takes about a millisecond."""
+LIST_TIME_FRACTION: Final = 0.95
+"""The fraction of a list's remaining time that each step may use, so that its error can name the shard."""
+
+STATUS_BY_CODE: Final[Mapping[str, HTTPStatus]] = MappingProxyType(
+    {
+        "object_error": HTTPStatus.CONFLICT,
+        "exists": HTTPStatus.CONFLICT,
+        "not_found": HTTPStatus.NOT_FOUND,
+        "invalid": HTTPStatus.BAD_REQUEST,
+        "too_large": HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+        "too_old": HTTPStatus.BAD_REQUEST,
+        "failed": HTTPStatus.INTERNAL_SERVER_ERROR,
+        "too_long": HTTPStatus.INTERNAL_SERVER_ERROR,
+        "conflict": HTTPStatus.SERVICE_UNAVAILABLE,
+        "unavailable": HTTPStatus.SERVICE_UNAVAILABLE,
+        "unknown": HTTPStatus.GATEWAY_TIMEOUT,
+        "session_lost": HTTPStatus.GONE,
+        "unauthorized": HTTPStatus.UNAUTHORIZED,
+        "forbidden": HTTPStatus.FORBIDDEN,
+        "unsupported": HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
+        "misdirected": HTTPStatus.MISDIRECTED_REQUEST,
+        "method_not_allowed": HTTPStatus.METHOD_NOT_ALLOWED,
+    }
+)
+"""Maps each `Problem.code` to an HTTP status."""
+
+READ_FIELDS: Final = Call("", b"{}")
+"""A call with an empty method name returns the object's fields."""
+
+
+class RequestError(Exception):
+    """Rejects an HTTP request before it is executed, and carries the problem for the error response."""
+
+    def __init__(self, code: str, message: str, name: str = "BadRequest") -> None:
+        super().__init__(message)
+        self.problem = Problem(code, name, message)
+
+
+class CallOptions:
+    """The request id, retry flag, timeout, consistency level and session token in a request's HTTP headers."""
+
+    __slots__ = ("consistency", "headers", "is_retry", "request_id", "timeout_s", "token")
+
+    def __init__(self, request: Request) -> None:
+        """Parse the headers. Raises `RequestError` if one is invalid."""
+        self.headers = request.headers
+        self.request_id = parse_request_id(request)
+        self.is_retry = _is_retry(request)
+        self.timeout_s = _parse_timeout_s(request)
+        self.token = _parse_token(request)
+        self.consistency = request.headers.get("quorate-consistency")
+        """Not validated yet, because the valid levels depend on the class."""
+
+
+class ListQuery:
+    """The class, starting point and page size of a list request."""
+
+    __slots__ = ("after", "limit", "type_name")
+
+    def __init__(self, type_name: str, query: str) -> None:
+        """Parse the query string. Raises `RequestError` if it is invalid."""
+        parameters = dict(parse_qsl(query))
+        limit = parameters.get("limit", "100")
+        if not limit.isascii() or not limit.isdigit() or len(limit) > 9 or not 1 <= int(limit) <= MAX_PAGE_SIZE:
+            raise RequestError("invalid", f"limit={limit}: must be from 1 to {MAX_PAGE_SIZE}")
+        self.type_name = type_name
+        self.after = parameters.get("after", "")
+        self.limit = int(limit)
+
+    def encode_page(
+        self, keys: Sequence[str], states: Sequence[RequestResult | EventualResult], has_more: bool
+    ) -> bytes:
+        """Return the response body, given the result of reading each key."""
+        objects = [
+            {"key": key, "revision": state.revision, "state": msgspec.Raw(state.value)}
+            for key, state in zip(keys, states, strict=True)
+            if state.revision  # skip objects that were deleted in the meantime
+        ]
+        next_path = f"/{self.type_name}?after={quote(keys[-1], safe='')}&limit={self.limit}" if has_more else None
+        return msgspec.json.encode({"objects": objects, "next": next_path})
+
+
+def step_timeout_s(deadline_s: float) -> float:
+    return (deadline_s - asyncio.get_running_loop().time()) * LIST_TIME_FRACTION
+
+
+def parse_request_id(request: Request) -> str:
+    """Return the idempotency key, or an empty string. The IETF draft requires quotes, but few clients send them."""
+    return request.headers.get("idempotency-key", "").strip('"')
+
+
+def _is_retry(request: Request) -> bool:
+    """Return whether the key may have been sent before, which is assumed unless the client marks its first attempt."""
+    return "idempotency-key" in request.headers and request.headers.get("quorate-attempt") != "1"
+
+
+def _parse_timeout_s(request: Request) -> float:
+    """Return the request's timeout in seconds. Raises `RequestError` if the header is invalid."""
+    text = request.headers.get("quorate-timeout")
+    return DEFAULT_TIMEOUT_S if text is None else parse_seconds("quorate-timeout", text, MAX_TIMEOUT_S)
+
+
+def _parse_token(request: Request) -> ClientToken:
+    text = request.headers.get("quorate-token")
+    if text is None:
+        return NO_CLIENT_TOKEN
+    if (length := len(text.partition("~")[2])) > MAX_VECTORS_CHARS:
+        raise RequestError(
+            "invalid",
+            f"quorate-token: the part for eventually consistent objects has {length} characters, and at most "
+            f"{MAX_VECTORS_CHARS} are allowed; start a new session, or keep one token per object",
+        )
+    try:
+        return parse_client_token(text)
+    except ValueError:
+        raise RequestError(
+            "invalid", f"quorate-token: {text[:80]}: must be the token from a previous response"
+        ) from None
+
+
+def parse_seconds(name: str, text: str, max_s: float) -> float:
+    try:
+        value = float(text)
+    except ValueError:
+        value = -1.0
+    if not 0 <= value <= max_s:
+        raise RequestError("invalid", f"{name}: {text}: must be a number of seconds from 0 to {max_s:g}")
+    return value
+
+
+def encoding_failure_response(result: object, error: Exception) -> Response:
+    """Log that a result could not be encoded, and return a 500 response."""
+    _log.error("cannot build a response for %r", result, exc_info=error)
+    return problem_response(Problem("failed", type(error).__name__, "cannot build the response; see the node's log"))
+
+
+def problem_response(problem: Problem, token: ClientToken = NO_CLIENT_TOKEN) -> Response:
+    """Return an RFC 9457 error response. An error that is based on stored state has that state's session token."""
+    status = STATUS_BY_CODE.get(problem.code, HTTPStatus.INTERNAL_SERVER_ERROR)
+    document = {
+        "type": f"urn:quorate:problem:{problem.code}",
+        "title": status.phrase,
+        "status": status.value,
+        "detail": problem.message,
+        "code": problem.code,
+        "error": problem.name,
+        **msgspec.json.decode(problem.details),
+    }
+    headers: tuple[tuple[str, str], ...] = (("quorate-token", str(token)),) if token != NO_CLIENT_TOKEN else ()
+    if status is HTTPStatus.UNAUTHORIZED:
+        headers += (("www-authenticate", "Bearer"),)
+    return Response(status, "application/problem+json", msgspec.json.encode(document) + b"\n", headers)
