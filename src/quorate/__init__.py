@@ -4,6 +4,7 @@ The main entry points are:
 
 - `Client` and `AsyncClient`, for keys, watches, locks, queues and other recipes on a Quorate or etcd cluster.
 - `Object`, `Objects` and `AsyncObjects`, to define and call replicated objects.
+- `EventualObject` and the `crdt` package, for objects that accept writes during a network partition.
 - `StateMachine`, `Replicated` and `AsyncReplicated`, to embed a replicated state machine in your own program.
 - `Server`, to run a server in tests.
 
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
         StateMachineFailed,
         Unavailable,
     )
+    from quorate.objects.model.eventual_object import EventualObject
     from quorate.objects.model.object import Object
     from quorate.objects.model.transaction import Transaction, transaction
     from quorate.statemachine.base import StateMachine, command
@@ -83,6 +85,7 @@ _MODULE_BY_NAME = MappingProxyType(
         "Change": "quorate.client.shared.values",
         "Client": "quorate.client.sync_client",
         "Entry": "quorate.client.shared.values",
+        "EventualObject": "quorate.objects.model.eventual_object",
         "Job": "quorate.client.recipes.job",
         "Lock": "quorate.client.recipes.lock",
         "Object": "quorate.objects.model.object",
@@ -115,6 +118,7 @@ __all__ = [
     "Compacted",
     "Conflict",
     "Entry",
+    "EventualObject",
     "InvalidCommand",
     "InvalidState",
     "Job",

@@ -24,7 +24,7 @@ LAZY_IMPORT_EXCEPTIONS = {("quorate", "importlib")}
 """Allowed (module, import) pairs. The root package uses `importlib` to load its public names on first access."""
 
 PURE_PATTERN = re.compile(
-    r"quorate\.(consensus|textbook|errors|net\.http2|services\.\w+\.(store|mvcc))\b.*"
+    r"quorate\.(consensus|crdt|textbook|errors|net\.http2|services\.\w+\.(store|mvcc))\b.*"
     r"|quorate\.statemachine\.(base|commands|state_codec|store)"
 )
 """Modules that must be deterministic and free of I/O, as must all the modules that they import."""

@@ -102,6 +102,7 @@ SOURCE_PATHS: Final = (
     "errors.py",
     "compilation",
     "consensus",
+    "crdt",
     "net",
     "node",
     "objects",

@@ -1,4 +1,4 @@
-"""Lamport clocks and vector clocks, which order the events of a distributed system without physical time.
+"""Lamport, vector and hybrid logical clocks, which order the events of a distributed system.
 
 **Happens before** (L. Lamport, "Time, Clocks, and the Ordering of Events in a Distributed System", CACM 21(7), 1978).
 An execution is a set of events, each of which occurs at one process. Event a *happens before* event b, written a → b,
@@ -11,7 +11,7 @@ if
 Two distinct events are *concurrent* if neither happens before the other. This says nothing about physical time:
 concurrent events may be an hour apart. It means that neither can have influenced the other, because no chain of
 messages connects them. Conversely, a → b means that a *may* have influenced b, not that it did. The relation → is a
-partial order, and the two clocks in this module assign timestamps that are consistent with it.
+partial order, and the clocks in this module assign timestamps that are consistent with it.
 
 **A Lamport clock** is one counter per process. Every event increments the counter. Every message carries the sender's
 counter, and the receiver first advances its own counter to at least that value. This gives the clock condition:
@@ -37,14 +37,18 @@ one component is enough: a → b if and only if V(a)[p] ≤ V(b)[p] and a is not
 every message. This is optimal, because vectors that characterize → exactly need as many components as there are
 processes (B. Charron-Bost, 1991).
 
-**Limitations.** Neither clock measures elapsed time or shows whether a possible cause was a real one. They also miss
+**A hybrid logical clock** is a Lamport clock that also advances to the physical time at every event (S. Kulkarni et
+al., "Logical Physical Clocks", OPODIS 2014). The clock condition holds however wrong the physical clocks are. If they
+are roughly right, the later of two concurrent events also has the larger timestamp, as "the last writer wins" requires.
+
+**Limitations.** No logical clock measures elapsed time or shows whether a possible cause was a real one. They also miss
 causality that bypasses the timestamped messages, for example through a shared disk or a phone call between users.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final, NamedTuple, final
@@ -85,6 +89,24 @@ class LamportClock:
         """Advance the clock for the receipt of a message and return the timestamp of the receive event."""
         self.time = max(self.time, message_stamp.time)
         return self.tick()
+
+
+@final
+@dataclass(slots=True)
+class HybridClock:
+    """The hybrid logical clock of one process. A timestamp is milliseconds times 65,536, plus a logical counter."""
+
+    now_ms: Callable[[], int]
+    time: int = 0
+
+    def tick(self) -> int:
+        """Advance the clock for a local or send event and return its timestamp."""
+        self.time = max(self.time + 1, self.now_ms() << 16)
+        return self.time
+
+    def observe(self, timestamp: int) -> None:
+        """Ensure that all later events get a larger timestamp than one that was received."""
+        self.time = max(self.time, timestamp)
 
 
 @final

@@ -87,6 +87,8 @@ class CodecBuilder:
 
     def __init__(self) -> None:
         self._record_codecs: dict[Any, RecordCodec] = {}
+        self.has_mutable_types = False
+        """Whether any annotation so far contains a list, a dict, or a record that is not frozen and hashable."""
 
     def codec_for(self, annotation: Any) -> TypeCodec:
         """Return the codec for `annotation`. If it is unsupported, raise a `TypeError` that suggests an alternative."""
@@ -127,6 +129,7 @@ class CodecBuilder:
         if issubclass(declared_type, enum.Enum):
             return type_codecs.EnumCodec(declared_type, self.codec_for)
         if declared_type in (list, abc.MutableSequence):
+            self.has_mutable_types = True
             return type_codecs.ListCodec(self.codec_for(type_args[0]), self.codec_for)
         if declared_type in _SEQUENCE_TYPES:
             return self._union_codec((list[type_args[0]], tuple[type_args[0], ...]))  # type: ignore[valid-type]
@@ -135,6 +138,7 @@ class CodecBuilder:
                 return type_codecs.VariadicTupleCodec(self.codec_for(type_args[0]), self.codec_for)
             return type_codecs.FixedTupleCodec([*map(self.codec_for, type_args)], self.codec_for)
         if declared_type in _DICT_TYPES:
+            self.has_mutable_types = True
             key, item = (type_args[0], int) if declared_type is collections.Counter else type_args
             return type_codecs.DictCodec(
                 self.codec_for(key), self.codec_for(item), _DICT_TYPES[declared_type], self.codec_for
@@ -159,6 +163,7 @@ class CodecBuilder:
     def _record_codec(self, declared_type: type, annotation: Any) -> TypeCodec:
         if annotation not in self._record_codecs:
             record = self._record_codecs[annotation] = RecordCodec(declared_type, self.codec_for)
+            self.has_mutable_types |= not record.has_value_semantics
             try:
                 hints = self._field_hints(annotation)
                 record.set_field_codecs(

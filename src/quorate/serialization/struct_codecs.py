@@ -115,7 +115,7 @@ class RecordCodec(TypeCodec):
             frozen = record_type.__dataclass_params__.frozen  # type: ignore[attr-defined]
             has_value_semantics = frozen and record_type.__hash__ is not object.__hash__
             self._to_dicts = _copy_attributes if _has_dict(record_type) else None
-        self._has_value_semantics = has_value_semantics
+        self.has_value_semantics = has_value_semantics
         """Whether equal instances are interchangeable, so that sharing does not need to be preserved."""
         self._field_names: tuple[str, ...] = ()
         self._defaults: dict[str, Callable[[], Any]] = {}
@@ -149,7 +149,7 @@ class RecordCodec(TypeCodec):
             return super().encode_many(values, seen, labels)
         plain_values = [*self._to_dicts(values)]
         if {*map(tuple, plain_values)} != {self._field_names} or not (
-            self._has_value_semantics or register_if_all_new(values, seen)
+            self.has_value_semantics or register_if_all_new(values, seen)
         ):
             return super().encode_many(values, seen, labels)
         try:
@@ -169,14 +169,14 @@ class RecordCodec(TypeCodec):
         ):
             return super().decode_many(plain_values, decoded)
         instances = [self._new_instance() for _ in plain_values]
-        if not self._has_value_semantics:
+        if not self.has_value_semantics:
             decoded += instances
         for name, codec, column in self._fields.columns(plain_values):
             _exhaust(map(self._set_field, instances, repeat(name), codec.decode_many(column, decoded)))
         return instances
 
     def _encode(self, value: Any, seen: SeenObjects) -> Plain:
-        reference = None if self._has_value_semantics else back_reference(value, seen)
+        reference = None if self.has_value_semantics else back_reference(value, seen)
         if reference is not None:
             return reference
         values = getattr(value, "__dict__", {})
@@ -194,7 +194,7 @@ class RecordCodec(TypeCodec):
 
     def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
         instance = self._new_instance()
-        if not self._has_value_semantics:
+        if not self.has_value_semantics:
             decoded.append(instance)
         if self._tag is not None:
             plain = (

@@ -29,6 +29,13 @@ class RevisionNotAssigned(BaseException):
     """Abandons a method or transaction that reads a `PendingRevision`.  Callers never see this exception."""
 
 
+class UnsupportedOperation(TypeError):
+    """Raised when user code does something that eventually consistent objects do not support.
+
+    Callers see the message, so it contains names from the code but no data.
+    """
+
+
 class PendingRevision:
     """Placeholder for the revision of a replicated object whose latest state is not committed yet.
 
@@ -55,7 +62,7 @@ class PendingTask:
 
 
 class ObjectBase:
-    """The base class of `quorate.Object`, which holds an instance's key, revision and scheduled tasks."""
+    """The base class of `Object` and `EventualObject`, which holds an instance's key, revision and tasks."""
 
     __slots__ = ("__dict__", "__weakref__", "_key", "_quorate_tasks", "_revision")
 
@@ -63,13 +70,14 @@ class ObjectBase:
     _revision: int | PendingRevision
     _quorate_tasks: list[PendingTask]
     """The tasks that the current call has scheduled. The prefix avoids a collision with a field of a subclass."""
+    _quorate_is_eventual: ClassVar[bool] = False
     _quorate_version: ClassVar[int] = 1
     _quorate_disabled: ClassVar[frozenset[str]] = frozenset()
     """The built-in operations ("read", "list" and "delete") that callers may not use."""
 
 
 def public_base(cls: type[ObjectBase]) -> type:
-    """Return `quorate.Object`, given that class or one of its subclasses."""
+    """Return `quorate.Object` or `quorate.EventualObject`, given that class or one of its subclasses."""
     return next(base for base in cls.__mro__ if ObjectBase in base.__bases__)
 
 

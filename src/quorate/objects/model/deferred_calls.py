@@ -11,7 +11,7 @@ from urllib.parse import quote
 import msgspec
 
 from quorate.errors import InvalidCommand
-from quorate.objects.model.base import OWNER_ATTR, PendingTask, is_transaction
+from quorate.objects.model.base import OWNER_ATTR, PendingTask, UnsupportedOperation, is_transaction
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.protocol.messages import TaskSpec
 
@@ -157,6 +157,11 @@ class TaskBuilder:
             self.later(60).call(Stock.add, "apples", 3)
             ```
         """
+        owner = getattr(method, OWNER_ATTR, None)
+        if owner is not None and owner._quorate_is_eventual:
+            raise UnsupportedOperation(
+                f"{owner.__name__} is eventually consistent, so a task cannot call it: a retry would repeat the call"
+            )
         self._schedule(*encode_call(method, key, args, kwargs))
 
     def run(

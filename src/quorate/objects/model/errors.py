@@ -10,8 +10,10 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.crdt import CounterOverflowError, TypeMismatchError
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
-from quorate.objects.model.reflection import RemoteFunction, SchemaMismatchError, TooLarge
+from quorate.objects.model.base import UnsupportedOperation
+from quorate.objects.model.reflection import ObjectType, RemoteFunction, SchemaMismatchError, TooLarge
 from quorate.objects.protocol.messages import UNKNOWN_TARGET, Problem
 from quorate.serialization.type_codecs import SerializationError
 
@@ -39,8 +41,12 @@ def problem_from_exception(error: BaseException, label: str) -> Problem:
     if isinstance(error, ObjectError):
         codes = {ObjectNotFound: "not_found", ObjectExists: "exists"}
         return Problem(codes.get(type(error), "object_error"), name, _safe_str(error), _encode_details(error))
-    if isinstance(error, TooLarge):
+    if isinstance(error, TooLarge | CounterOverflowError):
         return Problem("too_large", name, f"{label}: {error}")
+    if isinstance(error, UnsupportedOperation):
+        return Problem("failed", name, f"{label}: {error}")
+    if isinstance(error, TypeMismatchError):
+        return Problem("failed", name, f"{error}: restore the field's type, and give the new type to a new field")
     if isinstance(error, SchemaMismatchError):
         return Problem("failed", name, f"{error.summary}; {SEE_LOG}")
     if isinstance(error, SerializationError):
@@ -60,6 +66,17 @@ def invalid_arguments(error: Exception, label: str, function: RemoteFunction) ->
 def unknown_target(message: str, available: Any) -> Problem:
     """Return the response for a class, method or transaction that does not exist, with a list of those that do."""
     return Problem("not_found", UNKNOWN_TARGET, f"{message}; available: {', '.join(available) or 'none'}")
+
+
+def wrong_base_class(object_type: ObjectType[Any]) -> Problem:
+    """Return the response for a call that treats an eventually consistent class as a strong one, or the reverse."""
+    expected, actual = ("Object", "EventualObject") if object_type.is_eventual else ("EventualObject", "Object")
+    return Problem(
+        "failed",
+        SchemaMismatchError.__name__,
+        f"{object_type.cls.__name__} was called as a quorate.{expected}, but is a quorate.{actual} on this node: run "
+        "the same code on all nodes",
+    )
 
 
 def _safe_str(value: object) -> str:

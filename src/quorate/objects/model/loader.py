@@ -11,9 +11,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, cast
 
-from quorate.objects.model.base import is_transaction
+from quorate.objects.model.base import ObjectBase, is_transaction, public_base
 from quorate.objects.model.errors import is_user_file
-from quorate.objects.model.object import Object
 from quorate.objects.model.openapi import build_openapi
 from quorate.objects.model.reflection import ObjectType, RemoteFunction, object_type_of
 from quorate.objects.protocol.messages import Catalogue
@@ -35,9 +34,9 @@ class UserCode:
         self.object_types: dict[str, ObjectType[Any]] = {}
         self.transactions: dict[str, RemoteFunction] = {}
         for definition in definitions:
-            if isinstance(definition, type) and issubclass(definition, Object):
+            if isinstance(definition, type) and issubclass(definition, ObjectBase):
                 if (
-                    definition is not Object
+                    definition is not public_base(definition)
                     and not definition.__name__.startswith("_")
                     and not inspect.isabstract(definition)
                 ):
@@ -55,9 +54,9 @@ class UserCode:
             for name, object_type in self.object_types.items()
             for operation in sorted(object_type.disabled)
         )
-        self.catalogue = Catalogue(
-            digest, tuple(self.object_types), tuple(public), build_openapi(title, self.object_types, public), disabled
-        )
+        eventual = tuple(name for name, object_type in self.object_types.items() if object_type.is_eventual)
+        openapi = build_openapi(title, self.object_types, public)
+        self.catalogue = Catalogue(digest, tuple(self.object_types), tuple(public), openapi, disabled, eventual)
 
     def _add_type(self, object_type: ObjectType[Any]) -> None:
         existing = self.object_types.setdefault(object_type.name, object_type)
@@ -98,7 +97,7 @@ def load(file: Path, source: bytes | None = None) -> UserCode:
     except BaseException as error:  # user code may raise anything, including SystemExit
         raise LoadError(_describe_error(file, error)) from error
     if not code.object_types:
-        raise LoadError(f"{file} defines no subclass of quorate.Object")
+        raise LoadError(f"{file} defines no subclass of quorate.Object or quorate.EventualObject")
     return code
 
 

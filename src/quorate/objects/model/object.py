@@ -77,24 +77,8 @@ class Object(ObjectBase):
         super().__init_subclass__(**kwargs)
         if not isinstance(version, int) or version < 1:
             raise TypeError(f"{cls.__name__}: version={version!r} must be an integer of at least 1")
-        for name in ("__init__", "__post_init__"):
-            if name in vars(cls):
-                raise TypeError(f"{cls.__name__}.{name} would never be called: give the fields default values instead")
         cls._quorate_version = version
-        cls._quorate_disabled = _disabled_operations(
-            cls, {"read": allow_read, "list": allow_list, "delete": allow_delete}
-        )
-        for name in dir(cls):
-            method = inspect.getattr_static(cls, name)
-            if name.startswith("__") or name in RESERVED_NAMES or not isinstance(method, FunctionType):
-                continue
-            if name.startswith("_") and name != method.__name__:
-                continue  # a mangled name or an alias: a task could not find the method by its `__name__`
-            # Copy an inherited method, so that `Stock.take` records `Stock` as its owner and not the base class.
-            if name not in vars(cls) or hasattr(method, OWNER_ATTR):
-                method = _copy_function(method)
-                setattr(cls, name, method)
-            setattr(method, OWNER_ATTR, cls)
+        prepare_subclass(cls, {"read": allow_read, "list": allow_list, "delete": allow_delete})
 
     def __init__(self, **fields: Any) -> None:
         """Create a local, unreplicated instance, for example to unit test the class without a cluster.
@@ -179,9 +163,33 @@ class Object(ObjectBase):
         return f"{type(self).__name__}({self._key!r}{fields})"
 
 
-def _disabled_operations(cls: type[Object], allowed: dict[str, bool | None]) -> frozenset[str]:
+def prepare_subclass(cls: type[ObjectBase], allowed: dict[str, bool | None]) -> None:
+    """Record a new class's disabled operations and mark its methods. Raises `TypeError` if the class is invalid."""
+    if sum(ObjectBase in base.__bases__ for base in cls.__mro__) > 1:
+        raise TypeError(f"{cls.__name__} cannot be both a quorate.Object and a quorate.EventualObject")
+    for name in ("__init__", "__post_init__"):
+        if name in vars(cls):
+            advice = (
+                "a CRDT always starts empty" if cls._quorate_is_eventual else "give the fields default values instead"
+            )
+            raise TypeError(f"{cls.__name__}.{name} would never be called: {advice}")
+    cls._quorate_disabled = _disabled_operations(cls, allowed)
+    for name in dir(cls):
+        method = inspect.getattr_static(cls, name)
+        if name.startswith("__") or name in RESERVED_NAMES or not isinstance(method, FunctionType):
+            continue
+        if name.startswith("_") and name != method.__name__:
+            continue  # a mangled name or an alias: a task could not find the method by its `__name__`
+        # Copy an inherited method, so that `Stock.take` records `Stock` as its owner and not the base class.
+        if name not in vars(cls) or hasattr(method, OWNER_ATTR):
+            method = _copy_function(method)
+            setattr(cls, name, method)
+        setattr(method, OWNER_ATTR, cls)
+
+
+def _disabled_operations(cls: type[ObjectBase], allowed: dict[str, bool | None]) -> frozenset[str]:
     """Return the operations that a class or its bases disable. Raises TypeError for invalid class arguments."""
-    disabled = {name for base in cls.__bases__ if issubclass(base, Object) for name in base._quorate_disabled}
+    disabled = {name for base in cls.__bases__ if issubclass(base, ObjectBase) for name in base._quorate_disabled}
     for name, is_allowed in allowed.items():
         if is_allowed is True:
             disabled.discard(name)

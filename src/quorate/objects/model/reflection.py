@@ -20,6 +20,7 @@ from typing import Any, ClassVar, Final, Generic, TypeVar, cast, get_args, get_o
 
 import msgspec
 
+from quorate.crdt.datatypes import CRDT, is_crdt
 from quorate.objects.model.base import OWNER_ATTR, RESERVED_NAMES, ObjectBase, init_metadata, public_base, to_url_name
 from quorate.serialization.codec import AttributesCodec
 from quorate.serialization.plain_values import PlainState
@@ -134,6 +135,7 @@ class ObjectType(Generic[O]):
         self.name = to_url_name(cls.__name__)
         self.version = cls._quorate_version
         self.disabled = cls._quorate_disabled
+        self.is_eventual = cls._quorate_is_eventual
         if "__init__" in vars(cls):
             raise TypeError(f"{cls.__name__} has an `__init__` that would never be called: remove @dataclass")
         hints = resolve_hints(cls, cls.__name__)
@@ -143,6 +145,22 @@ class ObjectType(Generic[O]):
         }
         """The type of each state field."""
         _check_attributes(cls, hints)
+        self._inspect_fields()
+        self.methods = {
+            name: RemoteFunction(method, f"{cls.__name__}.{name}") for name, method in _public_methods(cls).items()
+        }
+        self._stored_decoder = msgspec.msgpack.Decoder(_StoredObject)
+        self._private_methods: dict[str, RemoteFunction] = {}
+
+    def _inspect_fields(self) -> None:
+        """Check the types and defaults of the fields, and build their codec."""
+        cls = self.cls
+        for name, hint in self.hints.items():
+            if any(map(is_crdt, walk_types([hint]))):
+                raise TypeError(
+                    f"{cls.__name__}.{name} is a CRDT, which only a quorate.EventualObject can have: change the base "
+                    "class, or use a plain type"
+                )
         self._codec = AttributesCodec(self.hints, f"{cls.__name__}.")
         self.declaration = f"{self.version} {self._codec.schema_text}"
         self.has_mutable_fields = not self._codec.is_immutable
@@ -163,11 +181,6 @@ class ObjectType(Generic[O]):
                 raise TypeError(
                     f"{cls.__name__}: a default value does not match the type of its field: {error}"
                 ) from error
-        self.methods = {
-            name: RemoteFunction(method, f"{cls.__name__}.{name}") for name, method in _public_methods(cls).items()
-        }
-        self._stored_decoder = msgspec.msgpack.Decoder(_StoredObject)
-        self._private_methods: dict[str, RemoteFunction] = {}
 
     def private_method(self, name: str) -> RemoteFunction:
         """Return a method whose name begins with `_`. Only tasks may call it.
@@ -326,7 +339,7 @@ def object_type_of(cls: type[O]) -> ObjectType[O]:
     if object_type is None:
         if not isinstance(cls, type) or not issubclass(cls, ObjectBase) or cls is public_base(cls):
             raise TypeError(f"{cls!r} is not a subclass of quorate.Object")
-        object_type = ObjectType(cls)
+        object_type = getattr(cls, "_quorate_type_class", ObjectType)(cls)
         setattr(cls, _OBJECT_TYPE_ATTR, object_type)
     return cast("ObjectType[O]", object_type)
 
@@ -356,10 +369,12 @@ def decode_custom_type(hint: Any, value: Any) -> Any:
     return object_type_of(origin).from_plain("", value)
 
 
-def encode_custom_type(value: Any) -> dict[str, Any]:
-    """Encode an object as a dict of its fields. This is an `enc_hook` for msgspec."""
+def encode_custom_type(value: Any) -> Any:
+    """Encode an object as a dict of its fields, and a CRDT as its content. This is an `enc_hook` for msgspec."""
     if isinstance(value, ObjectBase):
         return vars(value)
+    if isinstance(value, CRDT):
+        return value.to_plain()
     raise TypeError(f"the return value contains a {type(value).__name__}, which cannot be encoded as JSON")
 
 
@@ -433,7 +448,7 @@ def _check_attributes(cls: type[ObjectBase], hints: Mapping[str, Any]) -> None:
         attribute, label = inspect.getattr_static(cls, name), f"{cls.__name__}.{name}"
         if name in RESERVED_NAMES:
             is_upgrade = name == "upgrade" and isinstance(attribute, classmethod)
-            if name in hints or not (is_upgrade or attribute is vars(public_base(cls))[name]):
+            if name in hints or not (is_upgrade or attribute is vars(public_base(cls)).get(name)):
                 raise TypeError(f"{label}: the name `{name}` is reserved by quorate.Object; choose another name")
         elif name in hints:
             if inspect.ismemberdescriptor(attribute):
@@ -441,9 +456,10 @@ def _check_attributes(cls: type[ObjectBase], hints: Mapping[str, Any]) -> None:
         elif isinstance(attribute, cached_property) or hasattr(attribute, "cache_clear"):
             raise TypeError(f"{label} would return a stale result after the object changes: remove the cache")
         elif isinstance(attribute, PLAIN_TYPES) and not name.isupper():
+            field = "crdt.Register[...]" if cls._quorate_is_eventual else f"{type(attribute).__name__} = ..."
             raise TypeError(
                 f"{label} has no type annotation, so it would not be stored: write `{name}: "
-                f"{type(attribute).__name__} = ...`, or `{name}: ClassVar = ...` for a class constant"
+                f"{field}`, or `{name}: ClassVar = ...` for a class constant"
             )
 
 

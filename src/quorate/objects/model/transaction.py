@@ -9,7 +9,13 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 import msgspec
 
 from quorate.errors import ObjectExists, ObjectNotFound
-from quorate.objects.model.base import TRANSACTION_ATTR, PendingRevision, PendingTask, take_pending_tasks
+from quorate.objects.model.base import (
+    TRANSACTION_ATTR,
+    PendingRevision,
+    PendingTask,
+    UnsupportedOperation,
+    take_pending_tasks,
+)
 from quorate.objects.model.deferred_calls import TaskBuilder, validate_key
 from quorate.objects.model.object import Object
 from quorate.objects.model.reflection import ObjectType, object_type_of
@@ -207,6 +213,11 @@ class Transaction:
 
     async def _load(self, cls: type[Object], key: str) -> _TrackedObject:
         object_type = object_type_of(cls)
+        if object_type.is_eventual:
+            raise UnsupportedOperation(
+                f"{cls.__name__} is eventually consistent, so a transaction cannot use it: call it from the client, "
+                "and pass the result to the transaction"
+            )
         name = ObjectName(object_type.name, validate_key(cls, key))
         if name not in self._tracked:
             state = await self._read(name)

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from quorate.crdt.context import Dot
-from quorate.crdt.entries import Entries
+from quorate.crdt.entries import Entries, Entry
 
 FIRST_PROVISIONAL_DOT: Final = 1 << 61
 NO_ENTRIES: Final = b"\x80"
@@ -36,3 +36,20 @@ decode_changes: Final = msgspec.msgpack.Decoder(Changes).decode
 def encode_entries(entries: Entries) -> bytes:
     """Encode an object's entries. Equal entries produce equal bytes, so replicas can compare them by their hashes."""
     return _encode(entries if len(entries) < 2 else dict(sorted(entries.items())))
+
+
+def encode_changes(originals: dict[Dot, Entry | None], entries: Entries) -> bytes | None:
+    """Encode a batch's `Changes`, or return None if it has none.
+
+    Args:
+        originals: For each dot that the batch touched, its entry before the batch, or None if the dot is new.
+        entries: The entries after the batch.
+    """
+    changed: Entries = {}
+    removed: list[Dot] = []
+    for dot, original in originals.items():
+        if dot in entries:
+            changed[dot] = entries[dot]
+        elif original is not None:
+            removed.append(dot)
+    return _encode(Changes(changed, removed)) if changed or removed else None

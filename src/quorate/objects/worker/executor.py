@@ -16,20 +16,32 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
 import msgspec
 
+from quorate.crdt import TypeMismatchError
+from quorate.crdt.context import Dot
+from quorate.crdt.entries import Entry
+from quorate.crdt.entry_store import EntryStore
 from quorate.errors import ObjectError, ObjectNotFound
 from quorate.objects.model.base import PendingRevision, PendingTask, RevisionNotAssigned, take_pending_tasks
-from quorate.objects.model.errors import SEE_LOG, invalid_arguments, problem_from_exception, unknown_target
+from quorate.objects.model.errors import (
+    SEE_LOG,
+    invalid_arguments,
+    problem_from_exception,
+    unknown_target,
+    wrong_base_class,
+)
+from quorate.objects.model.eventual_object import EventualObject, EventualType
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.object import Object
 from quorate.objects.model.reflection import ObjectType, RemoteFunction, SchemaMismatchError, TooLarge
 from quorate.objects.model.transaction import Transaction
+from quorate.objects.protocol.eventual import FIRST_PROVISIONAL_DOT, NO_ENTRIES, decode_entries, encode_changes
 from quorate.objects.protocol.messages import (
     BatchResult,
     Call,
@@ -163,6 +175,10 @@ class UserCodeExecutor:
             return _fail_batch(
                 batch, unknown_target(f"there is no class {batch.target.type_name}", self._code.object_types)
             )
+        if object_type.is_eventual != bool(batch.replica):
+            return _fail_batch(batch, wrong_base_class(object_type))
+        if isinstance(object_type, EventualType):
+            return self._execute_eventual_batch(object_type, batch)
         start_s = self._environment.clock_s()
         try:
             self._environment.on_progress(batch.work_id, 0)
@@ -243,28 +259,11 @@ class UserCodeExecutor:
     ) -> CallResult | None:
         """Run one call.  Return None, and leave the state unchanged, if the call read a pending revision."""
         if not call.method:
-            try:
-                return CallResult(object_type.to_json(cached.instance))
-            except (TypeError, ValueError, RecursionError) as error:
-                self._report_error(error, f"reading {object_type.cls.__name__} {target.key!r}")
-                message = f"{object_type.cls.__name__} {target.key} cannot be encoded as JSON; {SEE_LOG}"
-                return CallResult(problem=Problem("failed", type(error).__name__, message))
-        label = f"{object_type.cls.__name__}.{call.method}"
-        method = object_type.methods.get(call.method)
-        if method is None:
-            try:
-                # Only tasks get here: the frontend rejects these names.
-                method = object_type.private_method(call.method)
-            except TypeError:
-                return CallResult(
-                    problem=unknown_target(
-                        f"{object_type.cls.__name__} has no method {call.method}", object_type.methods
-                    )
-                )
-        try:
-            args, kwargs = method.decode_arguments(call.arguments)
-        except BaseException as error:
-            return CallResult(problem=self._argument_problem(error, label, method))
+            return self._read_fields(object_type, cached.instance)
+        decoded = self._decode_call(object_type, call)
+        if isinstance(decoded, Problem):
+            return CallResult(problem=decoded)
+        method, args, kwargs = decoded
         cached.instance._revision = revision
         thread_count, reference_count = threading.active_count(), sys.getrefcount(cached.instance)
         try:
@@ -277,6 +276,7 @@ class UserCodeExecutor:
             if isinstance(revision, PendingRevision) and revision.was_read:
                 cached.instance = object_type.decode_state(target.key, 0, cached.state)
                 return None
+            label = f"{object_type.cls.__name__}.{call.method}"
             can_free_memory = isinstance(error, MemoryError) and bool(self._cache)
             if not can_free_memory:
                 self._report_error(error, f"{label} of {target.key!r}")
@@ -294,6 +294,71 @@ class UserCodeExecutor:
             # now change at any time, so later calls get a fresh one.
             cached.instance = object_type.decode_state(target.key, 0, state)
         return CallResult(value, None, has_changed, self._assign_due_times(tasks) if tasks else ())
+
+    def _execute_eventual_batch(self, object_type: EventualType, batch: CallBatch) -> BatchResult:
+        """Run calls on the entries that the batch carries. Merges change them at any time, so nothing is cached."""
+        environment = self._environment
+        start_s = environment.clock_s()
+        environment.on_progress(batch.work_id, 0)
+        entries = decode_entries(batch.state or NO_ENTRIES)
+        store = EntryStore(batch.replica, FIRST_PROVISIONAL_DOT - 1, entries, environment.now_ms)
+        instance = object_type.bind(object.__new__(object_type.cls), batch.target.key, store)
+        originals: dict[Dot, Entry | None] = {}
+        results: list[CallResult] = []
+        for index, call in enumerate(batch.calls):
+            environment.on_progress(batch.work_id, index)
+            results.append(self._run_eventual_call(object_type, instance, store, call))
+            for dot, entry in store.take_journal().items():
+                originals.setdefault(dot, entry)
+        state = encode_changes(originals, store.entries)
+        return BatchResult(batch.work_id, tuple(results), state, duration_s=environment.clock_s() - start_s)
+
+    def _run_eventual_call(
+        self, object_type: EventualType, instance: EventualObject, store: EntryStore, call: Call
+    ) -> CallResult:
+        """Run one call, and leave its changes in the store's journal unless it fails."""
+        if not call.method:
+            return self._read_fields(object_type, instance)
+        decoded = self._decode_call(object_type, call)
+        if isinstance(decoded, Problem):
+            return CallResult(problem=decoded)
+        method, args, kwargs = decoded
+        try:
+            value = method.encode_result(method.run(instance, *args, **kwargs))
+        except BaseException as error:  # user code may raise anything, including SystemExit
+            label = f"{object_type.cls.__name__}.{call.method}"
+            self._report_error(error, f"{label} of {instance.key!r}")
+            store.roll_back()
+            return CallResult(problem=problem_from_exception(error, label))
+        return CallResult(value, None, bool(store.journal))
+
+    def _read_fields(self, object_type: ObjectType[Any], instance: Object | EventualObject) -> CallResult:
+        name = object_type.cls.__name__
+        try:
+            return CallResult(object_type.to_json(instance))
+        except (TypeError, ValueError, RecursionError, TypeMismatchError) as error:
+            self._report_error(error, f"reading {name} {instance.key!r}")
+            if isinstance(error, TypeMismatchError):
+                return CallResult(problem=problem_from_exception(error, name))
+            message = f"{name} {instance.key} cannot be encoded as JSON; {SEE_LOG}"
+            return CallResult(problem=Problem("failed", type(error).__name__, message))
+
+    def _decode_call(
+        self, object_type: ObjectType[Any], call: Call
+    ) -> tuple[RemoteFunction, Sequence[Any], Mapping[str, Any]] | Problem:
+        """Return the call's method with its positional and keyword arguments, or the reason why it cannot run."""
+        method = object_type.methods.get(call.method)
+        if method is None:
+            try:
+                # Only tasks get here: the frontend rejects these names.
+                method = object_type.private_method(call.method)
+            except TypeError:
+                return unknown_target(f"{object_type.cls.__name__} has no method {call.method}", object_type.methods)
+        try:
+            args, kwargs = method.decode_arguments(call.arguments)
+        except BaseException as error:
+            return self._argument_problem(error, f"{object_type.cls.__name__}.{call.method}", method)
+        return method, args, kwargs
 
     def _argument_problem(self, error: BaseException, label: str, function: RemoteFunction) -> Problem:
         """Return the response for arguments that did not decode.  Decoding runs user code, such as `__post_init__`."""

@@ -1,0 +1,129 @@
+"""Checks the values and keys that users write against their declared types, and converts them to the stored form.
+
+A server decodes and encodes entries without knowing their types, and replicas compare the resulting bytes. A stored
+value is therefore a scalar: None, a boolean, a number or a string stands for itself, and any other value is stored as
+the bytes of its MessagePack encoding.
+
+Only immutable types are allowed. A change to a list that was read from a register could not be detected or replicated.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Iterable
+from types import NoneType
+from typing import Annotated, Any, Final, Literal, NewType, get_args, get_origin
+
+import msgspec
+
+from quorate.serialization.schema import CodecBuilder
+
+_SELF_ENCODING_TYPES: Final = frozenset({NoneType, bool, int, float, str})
+_KEY_CLASS_NAMES: Final = frozenset({"builtins.str", "builtins.int", "uuid.UUID", "datetime.date"})
+"""Classes whose equal values have equal encodings. Deterministic code must not import `uuid` or `datetime`."""
+_CODEC_ERRORS: Final = (TypeError, ValueError, LookupError, AttributeError, OverflowError, RecursionError)
+
+
+class TypeMismatchError(Exception):
+    """Raised when stored or merged data was written with a type other than the declared one."""
+
+
+class ValueCodec:
+    """Converts the values of one immutable type to and from their stored form."""
+
+    def __init__(self, hint: Any, label: str) -> None:
+        """Build the codec. `label` names the field in error messages. Raises `TypeError` for an unsupported type."""
+        self.hint = hint
+        self._label = label
+        self._base = _base_type(hint)
+        advice = "use a string, a number, an enum, a date, a tuple or a frozen dataclass"
+        if (get_origin(self._base) or self._base) in (set, frozenset):
+            raise TypeError(f"{label}: a set cannot be an element or a value; {advice}")
+        builder = CodecBuilder()
+        try:
+            self._codec = builder.codec_for(hint)
+        except TypeError as error:
+            raise TypeError(f"{label}: {error}") from error
+        if builder.has_mutable_types:
+            raise TypeError(f"{label}: {format_type(hint)} is mutable, so changes to a value would be lost; {advice}")
+        self.schema_text = f"{hint} {builder.record_fields()}"
+        """A description of all names and types, which is equal for equal declarations."""
+        self._trusted_type = hint if hint in (str, int, bool) else None
+
+    def is_key_type(self) -> bool:
+        """Return whether equal values have the same stored form, and can be the keys of a JSON object."""
+        base = self._base
+        if get_origin(base) is Literal:
+            return {*map(type, get_args(base))} in ({str}, {int})
+        return isinstance(base, type) and (
+            issubclass(base, enum.Enum) or f"{base.__module__}.{base.__qualname__}" in _KEY_CLASS_NAMES
+        )
+
+    def encode(self, value: Any) -> Any:
+        """Return the stored form of a value. Raises `TypeError` if the value does not match the type."""
+        if type(value) is str and self._trusted_type is str and value.isascii():
+            return value
+        try:
+            value = self._without_subclass(value)
+            plain = self._codec.encode(value, None)
+            packed = msgspec.msgpack.encode(plain)  # also rejects a string that is not valid Unicode
+            stored = plain if type(plain) in _SELF_ENCODING_TYPES else packed
+            if type(value) is not self._trusted_type:
+                if not _is_finite(msgspec.to_builtins(value)):
+                    raise ValueError("JSON cannot represent infinity or NaN")
+                if self.decode(stored) not in {value}:
+                    raise ValueError("a copy of the value is not equal to it")
+        except _CODEC_ERRORS as error:
+            raise TypeError(f"{self._label} cannot store this {type(value).__name__}: {error}") from error
+        return stored
+
+    def decode(self, stored: Any) -> Any:
+        """Return the value that has this stored form. Raises `TypeMismatchError`."""
+        if type(stored) is self._trusted_type:
+            return stored
+        try:
+            return self._codec.decode(msgspec.msgpack.decode(stored) if type(stored) is bytes else stored, [])
+        except _CODEC_ERRORS as error:
+            raise TypeMismatchError(
+                f"{self._label} holds a value that was not written as {format_type(self.hint)}"
+            ) from error
+
+    def decode_sorted(self, stored_values: Iterable[Any]) -> list[Any]:
+        """Return the distinct values in ascending order, or in the order of their encodings if they have no order."""
+        if self._trusted_type is not None:
+            return sorted({*map(self.decode, stored_values)})
+        # Equal values can differ, as 1.0 and 1 do. Sorting the encodings makes every replica choose the same one.
+        values = [*dict.fromkeys(map(self.decode, sorted(stored_values, key=msgspec.msgpack.encode)))]
+        try:
+            return sorted(values)
+        except TypeError:
+            return values
+
+    def _without_subclass(self, value: Any) -> Any:
+        """Convert a value such as `True` or a `StrEnum` member to the declared class, so that equal keys match."""
+        if self._base is str and isinstance(value, str):
+            return str.__str__(value)
+        if self._base is int and isinstance(value, int):
+            return int(value)
+        if self._base is float and isinstance(value, int | float):
+            return float(value)
+        return value
+
+
+def format_type(hint: Any) -> str:
+    """Return an annotation as text for an error message."""
+    return hint.__name__ if isinstance(hint, type) else str(hint).replace("quorate.crdt.datatypes.", "crdt.")
+
+
+def _base_type(hint: Any) -> Any:
+    """Return the type without `Annotated` and `NewType`."""
+    if get_origin(hint) is Annotated:
+        return _base_type(get_args(hint)[0])
+    return _base_type(hint.__supertype__) if isinstance(hint, NewType) else hint
+
+
+def _is_finite(plain: Any) -> bool:
+    if isinstance(plain, dict | list | tuple):
+        return all(map(_is_finite, plain.values() if isinstance(plain, dict) else plain))
+    return not isinstance(plain, float) or math.isfinite(plain)
