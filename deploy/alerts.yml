@@ -97,6 +97,22 @@ groups:
           summary: "{{ $labels.instance }} has {{ $value }} unapplied entries for service {{ $labels.service }}"
           description: "The node cannot keep up with the load and, unless the service is sharded, fails its readiness check."
           runbook: docs/operations/troubleshoot.md#a-node-is-not-ready
+      - alert: QuorateEventualReplicationLag
+        expr: quorate_eventual_replication_lag_seconds > 60
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has eventually consistent writes that a replica has not confirmed for {{ $value | humanizeDuration }}"
+          description: "Clients may read stale data. Writes that only this node holds are lost if its disk fails."
+          runbook: docs/operations/troubleshoot.md#eventual-replicas-do-not-converge
+      - alert: QuorateEventualNotConverging
+        expr: quorate_eventual_divergent_slots + quorate_eventual_handoff_slots > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value }} slots of eventually consistent objects that await repair or handoff"
+          description: "Anti-entropy cannot finish, usually because a replica is down or partitioned."
+          runbook: docs/operations/troubleshoot.md#eventual-replicas-do-not-converge
       - alert: QuorateNodeResynced
         expr: sum by (cluster) (increase(quorate_member_resyncs_total[1h])) > 0
         labels: {severity: warning}

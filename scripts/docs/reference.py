@@ -207,6 +207,9 @@ def node_metrics() -> Iterator[str]:
     status |= {"version": "", "protocol": "", "members": [], "groups": [group], "certificate_expiry_s": {"etcd": 0}}
     status["membership"] = {"version": 0, "pending_groups": {}}
     status["routers"] = [{"service": "objects", "map_version": 1, "shards": {"0": 3}, "remaining_slots": 0}]
+    eventual = ["objects", "bytes", "lag_ms", "divergent_slots", "handoff_slots"]
+    eventual += ["writes", "repaired_objects", "read_repairs", "sync_bytes"]
+    status["routers"][0]["frontend"] = {f"eventual_{name}": 0 for name in eventual}
     memory = MemoryBudget()
     memory.child("etcd").for_use(READS)
     exporter = PrometheusExporter(

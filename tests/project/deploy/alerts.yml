@@ -102,3 +102,19 @@ tests:
           - {labels: '{alertname="QuorateShardNoLeader", shard="1"}', value: 1}
           - {labels: '{alertname="QuorateShardNoLeader", shard="2"}', value: 1}
           - {labels: '{alertname="QuorateTransactionStuck", shard="0"}', value: 1}
+
+  - name: Node db0 cannot replicate its eventually consistent writes, db1 cannot hand off, and db2 is only busy
+    interval: 1m
+    input_series:
+      - {series: 'quorate_eventual_replication_lag_seconds{cluster="shop", instance="db0"}', values: "0+60x20"}
+      - {series: 'quorate_eventual_replication_lag_seconds{cluster="shop", instance="db2"}', values: "0.2x20"}
+      - {series: 'quorate_eventual_divergent_slots{cluster="shop", instance="db1"}', values: "0x20"}
+      - {series: 'quorate_eventual_handoff_slots{cluster="shop", instance="db1"}', values: "1024x20"}
+      - {series: 'quorate_eventual_divergent_slots{cluster="shop", instance="db2"}', values: "0x17 9x2"}
+      - {series: 'quorate_eventual_handoff_slots{cluster="shop", instance="db2"}', values: "0x20"}
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="QuorateEventualReplicationLag", instance="db0"}', value: 1}
+          - {labels: '{alertname="QuorateEventualNotConverging", instance="db1"}', value: 1}

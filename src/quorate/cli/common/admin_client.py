@@ -277,6 +277,10 @@ class NodeStatus(msgspec.Struct, frozen=True):
         """Return the names of the groups' services and of those that the node only routes."""
         return [*dict.fromkeys(part.service for parts in (self.groups, self.routers) for part in parts)]
 
+    def eventual_stats(self) -> Mapping[str, int] | None:
+        """Return the router's statistics if the node has eventually consistent classes or data, otherwise None."""
+        return next((router.frontend for router in self.routers if "eventual_objects" in router.frontend), None)
+
     def code_hash(self) -> int | None:
         """Return the hash of the node's object classes, 0 if they are not loaded, or None if it serves no objects."""
         frontends = [router.frontend for router in self.routers] + [group.frontend for group in self.groups]

@@ -38,6 +38,9 @@ Columns:
   lag         how far `applied` is behind the highest `committed` of all nodes
 
 A sharded service has one row per node, which shows how many of the node's shards it leads and their largest lag.
+
+Eventually consistent objects have their own table. Its lag is the age of the node's oldest write that some replica has
+not confirmed. Divergent slots await repair, and slots in handoff await their new replicas.
 """
 
 
@@ -134,9 +137,30 @@ def format_status(view: ClusterView) -> str:
         "",
         render_table(headers, rows, right_aligned=numeric_columns),
     ]
+    if eventual_table := _format_eventual_table(view):
+        lines += ["", eventual_table]
     if warnings := list(_collect_warnings(view)):
         lines += ["", *warnings]
     return "\n".join(lines)
+
+
+def _format_eventual_table(view: ClusterView) -> str:
+    """Format one row for each node with eventually consistent objects. The result is empty if there is none."""
+    headers = ["node", "eventual objects", "size", "lag", "divergent slots", "slots in handoff", "repairs"]
+    rows = [
+        [
+            str(status.node),
+            f"{stats['eventual_objects']:,}",
+            format_bytes(stats["eventual_bytes"]),
+            f"{stats['eventual_lag_ms'] / 1000:,.1f} s",
+            f"{stats['eventual_divergent_slots']:,}",
+            f"{stats['eventual_handoff_slots']:,}",
+            f"{stats['eventual_repaired_objects'] + stats['eventual_read_repairs']:,}",
+        ]
+        for status in view.statuses()
+        if (stats := status.eventual_stats()) is not None
+    ]
+    return render_table(headers, rows, right_aligned=frozenset(headers[1:])) if rows else ""
 
 
 def _format_headline(view: ClusterView, cluster: str, protocol: str) -> str:

@@ -8,12 +8,15 @@ There are three checks because each failure calls for a different reaction:
 
 A node without a quorum still counts as live, because restarting it would not help. A node of a sharded service
 stays ready while a shard has no leader, because every other node would fail the same requests, and only those.
+Eventually consistent objects need no leader at all, so their traffic has its own readiness check, `readyz_eventual`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, TypeAlias
+
+from quorate.runtime.format_version import EVENTUAL_FORMAT
 
 MAX_LAG_ENTRIES: Final = 10_000
 """A node with more committed but unapplied entries than this is not ready, because reads would have to wait."""
@@ -36,7 +39,22 @@ def readyz(status: Mapping[str, Any]) -> CheckResult:
     return not reasons, {"ready": not reasons, "reasons": reasons}
 
 
-def _not_ready_reasons(status: Mapping[str, Any]) -> list[str]:
+def readyz_eventual(status: Mapping[str, Any]) -> CheckResult:
+    """Check that the node can serve eventually consistent objects, which it also can without a quorum."""
+    reasons = _node_reasons(status)
+    routers = [router for router in status.get("routers", ()) if "eventual_objects" in router["frontend"]]
+    if not routers:
+        reasons.append("this node has loaded no eventually consistent classes")
+    elif status["format"] < EVENTUAL_FORMAT:
+        reasons.append(f"the cluster has not adopted format {EVENTUAL_FORMAT} yet")
+    for router in routers:
+        if not router["serving"] or not router["frontend"]["code_hash"]:
+            reasons.append(f"{router['service']}: {_closed_reason(router['frontend'])}")
+    return not reasons, {"ready": not reasons, "reasons": reasons}
+
+
+def _node_reasons(status: Mapping[str, Any]) -> list[str]:
+    """Return the reasons why the node is not ready that do not depend on a service."""
     reasons = []
     if status["failure"] is not None:
         reasons.append(f"the node has failed: {status['failure']}")
@@ -45,6 +63,13 @@ def _not_ready_reasons(status: Mapping[str, Any]) -> list[str]:
         reasons.append(f"the node is {status['state']}{waiting}")
     if any(member["node"] == status["node"] and member["resyncing"] for member in status["members"]):
         reasons.append("the node lost its data and is resyncing from its peers")
+    if status["disk_full"]:
+        reasons.append("the disk is full: writes are rejected")
+    return reasons
+
+
+def _not_ready_reasons(status: Mapping[str, Any]) -> list[str]:
+    reasons = _node_reasons(status)
     sharded = {router["service"]: router for router in status.get("routers", ()) if router["map_version"]}
     if [group["service"] for group in status["groups"]] == [CLUSTER_SERVICE] and not sharded:
         reasons.append("no service runs on this node: it has just joined, or none is enabled")
@@ -60,8 +85,6 @@ def _not_ready_reasons(status: Mapping[str, Any]) -> list[str]:
             reasons += [f"{group['service']}: {reason}" for reason in _unavailable_reasons(group)]
         if status["node"] in group["divergent_voters"]:
             reasons.append(f"{_name(group)}: this node's data differs from that of other voters")
-    if status["disk_full"]:
-        reasons.append("the disk is full: writes are rejected")
     return reasons
 
 

@@ -5,7 +5,7 @@ routes:
 
     GET /status    the node's status document, as JSON
     GET /members   the membership part of the status
-    GET /health, /livez, /readyz   200 or 503, with reasons (see `health`)
+    GET /health, /livez, /readyz, /readyz/eventual   200 or 503, with reasons (see `health`)
     GET /metrics   Prometheus metrics (see `node.monitoring.metrics`)
     GET /          the web console (see `console`)
 
@@ -56,7 +56,7 @@ Handler: TypeAlias = Callable[[Body], HandlerResult]
 Route: TypeAlias = tuple[str, str]
 """An HTTP method and a path."""
 
-PROBE_PATHS: Final = ("/livez", "/readyz")
+PROBE_PATHS: Final = ("/livez", "/readyz", "/readyz/eventual")
 """Paths that need no authentication, because supervisors and load balancers have no credentials."""
 OPERATOR_ONLY_PATHS: Final = ("/backup",)
 """Read-only paths that still require an operator, because they expose all data."""
@@ -86,6 +86,7 @@ def read_only_routes(status: Callable[[], dict[str, Any]], metrics: Callable[[],
         ("GET", "/health"): lambda _: _health_response(health.health(status())),
         ("GET", "/livez"): lambda _: _health_response(health.livez(status())),
         ("GET", "/readyz"): lambda _: _health_response(health.readyz(status())),
+        ("GET", "/readyz/eventual"): lambda _: _health_response(health.readyz_eventual(status())),
         ("GET", "/metrics"): lambda _: Response(HTTPStatus.OK, CONTENT_TYPE, metrics()),
     }
 

@@ -209,6 +209,33 @@ _SHARD_COUNTERS: Final = MappingProxyType(
         "moved_slots": ("shard_moved_slots", "Slots that this node moved out of the shard."),
     }
 )
+# A router's statistics of eventually consistent objects. They cover all shards of the node.
+_EVENTUAL_GAUGES: Final = MappingProxyType(
+    {
+        "eventual_objects": ("eventual_objects", "Eventually consistent objects on this node."),
+        "eventual_bytes": ("eventual_size_bytes", "Size of the eventually consistent objects on this node."),
+        "eventual_lag_ms": (
+            "eventual_replication_lag_seconds",
+            "Age of this node's oldest eventually consistent write that some replica has not confirmed, or 0.",
+        ),
+        "eventual_divergent_slots": (
+            "eventual_divergent_slots",
+            "Slots in which this node and another replica are known or presumed to differ, beyond replication delay.",
+        ),
+        "eventual_handoff_slots": (
+            "eventual_handoff_slots",
+            "Slots that this node no longer replicates, and keeps until their current replicas have its data.",
+        ),
+    }
+)
+_EVENTUAL_COUNTERS: Final = MappingProxyType(
+    {
+        "eventual_writes": ("eventual_writes", "Writes to eventually consistent objects that this node executed."),
+        "eventual_repaired_objects": ("eventual_repaired_objects", "Objects that anti-entropy repaired on this node."),
+        "eventual_read_repairs": ("eventual_read_repairs", "Repairs of stale replicas that this node's requests made."),
+        "eventual_sync_bytes": ("eventual_anti_entropy_sent_bytes", "Bytes that this node sent for anti-entropy."),
+    }
+)
 
 
 class PrometheusExporter:
@@ -259,6 +286,7 @@ def _create_collector(
             routers = [router for router in document.get("routers", ()) if router["map_version"]]
             yield from _service_metrics([*oldest.values(), *routers])
             yield from _slot_map_metrics(routers)
+            yield from _eventual_metrics(document.get("routers", ()))
             yield from _counter_metrics(metrics)
             yield from _flow_control_metrics(scheduler, memory)
 
@@ -412,9 +440,17 @@ def _service_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
             for key, value in group.get(part, {}).items():
                 if key in families:
                     families[key].add_metric(values, float(value))
-                else:
+                elif key not in _EVENTUAL_GAUGES and key not in _EVENTUAL_COUNTERS:
                     service_values.add_metric([part, key, *values], float(value))
     yield from (*shard_families.values(), service_values)
+
+
+def _eventual_metrics(routers: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
+    for key, family in _statistic_families(_EVENTUAL_GAUGES, _EVENTUAL_COUNTERS).items():
+        for router in routers:
+            if (value := router.get("frontend", {}).get(key)) is not None:
+                family.add_metric([router["service"]], value / 1000 if key.endswith("_ms") else value)
+        yield family
 
 
 def _slot_map_metrics(routers: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:

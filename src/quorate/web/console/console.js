@@ -1,8 +1,9 @@
-// Console entry point: renders the header, the connection alert and one of five views whenever `state` changes.
+// Console entry point: renders the header, the connection alert and one of the views whenever `state` changes.
 
 import { $, make, update } from "./base.js";
 import { showCluster } from "./cluster.js";
 import { showData } from "./data.js";
+import { hasEventualObjects, showEventual } from "./eventual.js";
 import { showLocks } from "./locks.js";
 import { addressOf, followStream, logIn, logOut } from "./node.js";
 import { showSessions } from "./sessions.js";
@@ -10,7 +11,7 @@ import { showShards } from "./shards.js";
 import { scheduleRender, canModify, localReport, setRenderer, state } from "./state.js";
 import { LANGUAGES, language, preferredLanguage, loadLanguage, t } from "./words.js";
 
-const VIEWS = { cluster: showCluster, shards: showShards, data: showData, locks: showLocks, sessions: showSessions };
+const VIEWS = { cluster: showCluster, shards: showShards, eventual: showEventual, data: showData, locks: showLocks, sessions: showSessions };
 const LOGIN_LINK = /^#[\w-]{40}$/;
 const SCHEMES = ["auto", "light", "dark"];
 
@@ -26,12 +27,13 @@ function setScheme(scheme) {
 function header() {
   const scheme = localStorage.getItem("quorate-scheme") ?? "auto";
   const next = SCHEMES[(SCHEMES.indexOf(scheme) + 1) % SCHEMES.length];
+  const views = Object.keys(VIEWS).filter((view) => view !== "eventual" || hasEventualObjects());
   return [
     make("a", { className: "brand", href: "#/cluster" }, make("img", { src: "/-/icon.svg", alt: "" }), make("b", {}, "Quorate"), make("span", { className: "quiet" }, state.hello?.cluster ?? "")),
     make(
       "nav",
       {},
-      Object.keys(VIEWS).map((view) => make("a", { href: `#/${view}`, "aria-current": view === state.view ? "page" : null }, t(`view.${view}`))),
+      views.map((view) => make("a", { href: `#/${view}`, "aria-current": view === state.view ? "page" : null }, t(`view.${view}`))),
     ),
     make(
       "div",

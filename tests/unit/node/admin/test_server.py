@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.net.http1.messages import AnyResponse, BadRequestError, Request, Response, StreamingResponse, json_response
-from quorate.node.admin.health import MAX_LAG_ENTRIES, health, livez, readyz
+from quorate.node.admin.health import MAX_LAG_ENTRIES, health, livez, readyz, readyz_eventual
 from quorate.node.admin.server import HTTP_OPTIONS, AdminListener, AdminRouter, Body, CachedResponse, read_only_routes
 from quorate.node.config.config import make_config
 from quorate.node.security.authorizer import Authorizer
@@ -438,3 +438,18 @@ def test_random_bytes_get_an_http_response_or_none(raw: bytes) -> None:
 @given(body=st.binary(max_size=200))
 def test_random_bodies_cause_no_server_error(body: bytes) -> None:
     assert send_raw(post("/members", body)).startswith((b"HTTP/1.1 400", b"HTTP/1.1 200"))
+
+
+def test_node_without_a_quorum_is_ready_only_for_eventual_traffic() -> None:
+    router = {"service": "objects", "map_version": 0, "serving": True}
+    router["frontend"] = {"eventual_objects": 0, "code_hash": 1}
+    isolated = status(groups=[group(leader=None, role="candidate")], routers=[router], format=8)
+    assert readyz_eventual(isolated)[0] and not readyz(isolated)[0]
+    for change in (
+        {"disk_full": True},
+        {"state": "joining"},
+        {"format": 7},
+        {"routers": [router | {"serving": False}]},
+        {"routers": [router | {"frontend": {"code_hash": 1}}]},
+    ):
+        assert not readyz_eventual(isolated | change)[0], change

@@ -233,6 +233,9 @@ def exported_metrics() -> dict[str, tuple[str, tuple[str, ...]]]:
     shard["frontend"] = {**shard["frontend"], "size_bytes": 9, "calls": 5, "moved_slots": 3}
     shard["frontend"] |= {"cross_shard_transactions": 2, "recovered_transactions": 1}
     router = {"service": "objects", "map_version": 1, "shards": {"0": 3}, "remaining_slots": 0}
+    eventual = ["objects", "bytes", "lag_ms", "divergent_slots", "handoff_slots"]
+    eventual += ["writes", "repaired_objects", "read_repairs", "sync_bytes"]
+    router["frontend"] = {f"eventual_{name}": 1 for name in eventual}
     page = MetricsPage(status(groups=[busy_group, shard], routers=[router]), NodeMetrics(["objects/0"]), process=True)
     for family in page.families:
         assert family.samples, f"{family.name} has no sample here, so its labels cannot be compared"
@@ -262,3 +265,13 @@ def test_names_follow_the_conventions() -> None:
 def test_prometheus_client_is_imported_lazily(module: str) -> None:
     check = f"import sys, {module}; sys.exit('prometheus_client' in sys.modules)"
     subprocess.run([sys.executable, "-c", check], check=True, env=dict(os.environ))
+
+
+@pytest.mark.parametrize("map_version", [0, 1])
+def test_eventual_statistics_are_exported_once_in_base_units(map_version: int) -> None:
+    stats = {"eventual_lag_ms": 2500, "eventual_sync_bytes": 7}
+    router = {"service": "objects", "map_version": map_version, "shards": {}, "remaining_slots": 0, "frontend": stats}
+    page = MetricsPage(status(routers=[router]))
+    assert page("quorate_eventual_replication_lag_seconds", service="objects") == 2.5
+    assert page("quorate_eventual_anti_entropy_sent_bytes_total", service="objects") == 7
+    assert 'name="eventual' not in page.text
