@@ -20,6 +20,7 @@ from quorate.node.config.protocols import (
 from quorate.node.disaster_recovery import apply_entries
 from quorate.node.replication.decode_check import decoding
 from quorate.node.replication.snapshotter import CorruptDataError
+from quorate.node.sharding.local_log import is_local_group
 from quorate.services.membership.store import ClusterStore
 from quorate.services.registry import SERVICES
 from quorate.storage.datadir.metadata import IDENTITY_FILE_NAME, Identity, IdentityMismatchError
@@ -45,6 +46,8 @@ class DataDirectory:
     snapshots: SnapshotStore
     recovered: dict[int, RecoveredState]
     """The state recovered from the WAL, by group ID, until that group starts."""
+    local_logs: dict[int, RecoveredState]
+    """Likewise for the pseudo-groups of `sharding.local_log`."""
     metadata: Mapping[int, bytes]
     """The metadata recovered from the WAL, by group ID (see `group_manager`)."""
     protocols: Mapping[str, str]
@@ -148,12 +151,15 @@ def open_data_dir(
             "the data directory has a WAL but no identity file, so it is unknown which cluster it belongs to"
         )
     snapshots = SnapshotStore(disk)
+    groups = {group: log for group, log in recovery.groups.items() if not is_local_group(group)}
+    local_logs = {group: log for group, log in recovery.groups.items() if is_local_group(group)}
     if stored_identity is not None and stored_identity.cluster_id:
         return DataDirectory(
             stored_identity,
             wal,
             snapshots,
-            recovery.groups,
+            groups,
+            local_logs,
             recovery.metadata,
             protocols,
             recovery.torn_tail,
@@ -162,7 +168,7 @@ def open_data_dir(
     # Create the WAL first, so that an interrupted first start cannot leave an identity file without a WAL.
     _prepare_for_writes(wal, snapshots, recovery.torn_tail)
     identity = Identity.open(disk, config.cluster, config.node, new_incarnation(), format_protocols(protocols))
-    return DataDirectory(identity, wal, snapshots, recovery.groups, {}, protocols, None, is_writable=True)
+    return DataDirectory(identity, wal, snapshots, groups, local_logs, {}, protocols, None, is_writable=True)
 
 
 def _prepare_for_writes(wal: WriteAheadLog, snapshots: SnapshotStore, torn_tail: TornTail | None) -> None:

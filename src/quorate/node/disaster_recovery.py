@@ -26,7 +26,8 @@ A Paxos log may have gaps where only the lost members held an entry. Recovery fi
 leader would. This voids the entries that the previous leader wrote after a gap, because their predecessors are lost.
 
 The node keeps every shard, and placement spreads them as members join. A source that lacks a shard is refused, and so
-is a survivor whose shards may not fit together (see `backup.shard_recovery`).
+is a survivor whose shards may not fit together (see `backup.shard_recovery`). The survivor's local logs
+(see `sharding.local_log`) are kept as they are.
 
 The node also gets a new incarnation, so that it cannot be mistaken for a member of the old cluster, and no former
 member can be mistaken for a member of the new one.
@@ -36,7 +37,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import msgspec
@@ -64,6 +65,7 @@ from quorate.node.config.protocols import (
 from quorate.node.replication.decode_check import check_log, decoding, load_snapshot
 from quorate.node.replication.messages import Batch, Payload, PayloadCodec
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header
+from quorate.node.sharding.local_log import LOCAL_SERVICE, first_group_of, is_local_group, local_group_of
 from quorate.runtime import format_version
 from quorate.services.api import RestorableStore, Store
 from quorate.services.common.shard_map import FIRST_SHARD
@@ -164,6 +166,8 @@ class RecoverySource:
     """The built-in services, by group ID. A restore modifies these stores, so a `RecoverySource` can be used only
     once.
     """
+    local_logs: Mapping[int, RecoveredState] = field(default_factory=dict)
+    """A survivor's local logs, by their own group IDs. The other fields do not include them."""
 
     def records(self) -> dict[int, GroupRecord]:
         """Return the service and protocol of each group, by group ID."""
@@ -327,7 +331,7 @@ async def recover(disk: Disk, source: RecoverySource, options: RecoveryOptions, 
     discard_staged(disk)
     # The staged snapshots replace all old ones, so unchanged snapshots must be copied.
     snapshots, staged = SnapshotStore(disk), []
-    for group, recovered in source.recovered.items():
+    for group, recovered in (*source.recovered.items(), *source.local_logs.items()):
         if group not in source.stores and (info := _base_snapshot(snapshots, group, recovered)) is not None:
             with closing(snapshots.open(info)) as chunks:
                 staged.append(await _stage_snapshot(disk, group, info.index, info.term, info.service, chunks))
@@ -364,6 +368,14 @@ async def restore_store(
     )
     staged = await _stage_snapshot(disk, CLUSTER_GROUP, 1, 1, CLUSTER_SERVICE, _snapshot_chunks(members, 0, b""))
     return await _rebuild_data_dir(disk, source, options, reason, [staged])
+
+
+async def stage_local_records(disk: Disk, first_group: int, records: Iterable[bytes]) -> SnapshotInfo:
+    """Stage records as the local log of the service whose first shard is `first_group`.
+
+    A rebuild that is given the result creates a directory whose router replays these records. Raises `OSError`.
+    """
+    return await _stage_snapshot(disk, local_group_of(first_group), 1, 0, LOCAL_SERVICE, records)
 
 
 def resume_recovery(disk: Disk) -> RecoveryResult | None:
@@ -432,7 +444,15 @@ def inspect_wal(disk: Disk) -> RecoverySource:
     members = _load_members(contents.groups, identity.protocol, snapshots)
     records = group_records(members, identity.protocol)
     # The WAL may still hold records of a dropped group, whose snapshots are already deleted.
-    logs = {group: log for group, log in contents.groups.items() if not members.directory.is_dropped(group)}
+    is_dropped = members.directory.is_dropped
+    logs = {group: log for group, log in contents.groups.items() if not (is_local_group(group) or is_dropped(group))}
+    local_logs = {
+        group: log
+        for group, log in contents.groups.items()
+        if is_local_group(group) and not is_dropped(first_group_of(group))
+    }
+    for group, recovered in local_logs.items():
+        _base_snapshot(snapshots, group, recovered)
     groups = {}
     for group, recovered in logs.items():
         _base_snapshot(snapshots, group, recovered)
@@ -449,6 +469,7 @@ def inspect_wal(disk: Disk) -> RecoverySource:
         identity.addresses,
         logs,
         {},
+        local_logs,
     )
 
 
@@ -522,13 +543,18 @@ async def _rebuild_data_dir(
 ) -> RecoveryResult:
     """Write the new cluster's data directory.
 
-    `staged` has the snapshots of the groups that are not in `source.stores`.
+    `staged` has the snapshots of the groups that are not in `source.stores`. Each snapshot of a local log among them
+    becomes the start of that log.
     """
     node = options.node if options.node is not None else source.node
     assert node is not None
     peer = options.peer or _peer_address(source, node)
     source, prepared = await _stage_stores(disk, source, options.revision_bump)
     recovered = {group: _advance_term(old_state, source.groups[group]) for group, old_state in source.recovered.items()}
+    for info in staged:
+        if is_local_group(info.group):
+            recovered[info.group] = RecoveredState(None, CompactedThrough(info.index, info.term))
+    recovered |= source.local_logs
     cluster = options.cluster or source.cluster
     identity = NewIdentity(
         cluster,

@@ -9,7 +9,8 @@ nor repeat old changes, so it keeps two kinds of metadata in the WAL, where they
   because they could delete a replica that has voted, or create one again without its votes. Once a service is sharded,
   the metadata is the whole `Topology`, with which the node routes requests until the cluster group has caught up.
 
-A sharded service has a router on every member, with or without a local replica (see `sharding.hosted_router`).
+A sharded service has a router on every member, with or without a local replica (see `sharding.hosted_router`). The
+router's local log belongs to the service, and is deleted only when the service is disabled (see `sharding.local_log`).
 
 Until a cluster has a directory, its groups are the *seeds*: the services in the configuration.
 """
@@ -44,8 +45,10 @@ from quorate.node.replication.outbox import Outbox
 from quorate.node.replication.snapshot_header import SnapshotHeader
 from quorate.node.replication.snapshotter import Snapshotter
 from quorate.node.sharding.hosted_router import HostedRouter, RouterEnvironment
+from quorate.node.sharding.local_log import HostedLocalLog, LocalStorage, first_group_of, local_group_of
 from quorate.node.sharding.topology import Topology, shards_by_group, topology_of
 from quorate.runtime.memory import WRITES, MemoryBudget
+from quorate.runtime.scheduler import Scheduler
 from quorate.services.api import Frontend, FrontendConfig
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.frontends import NoFrontend
@@ -129,6 +132,7 @@ class GroupManager:
         host: GroupHost,
         driver: Driver,
         outbox: Outbox,
+        scheduler: Scheduler,
     ) -> None:
         """`groups` is kept filled with the running groups. `seeds` includes the cluster group's service."""
         self._node = node
@@ -156,6 +160,11 @@ class GroupManager:
         """The newest topology that this node has seen, before or after a restart."""
         self.routers: dict[int, HostedRouter] = {}
         """The routers of the sharded services, by the group ID of the first shard."""
+        self.local_logs: dict[int, HostedLocalLog] = {}
+        """The local logs of the routers, and of the services that cannot run here, by their own group IDs."""
+        self._local_storage = LocalStorage(
+            data_dir.wal, data_dir.snapshots, driver, host, scheduler, node.config.storage.snapshot_threshold_bytes
+        )
         self._router_environment = RouterEnvironment(
             self._node_id,
             environment.random,
@@ -193,16 +202,30 @@ class GroupManager:
             self._check_fixed_services(records)
         loaded = [await self._load(record) for record in records]
         await self._find_sharded_service()
+        await self._load_routers([replica for replica in loaded if replica is not None])
         # Modify the data directory only after everything has loaded successfully.
         data_dir.enable_writes()
         if self._version:
             # A crash may have come between discarding a group's log and deleting its snapshots.
-            for group_id in data_dir.snapshots.groups() - {*self._saved, *data_dir.recovered, CLUSTER_GROUP}:
+            local_groups = [group_id for group_id, log in self.local_logs.items() if not log.is_empty()]
+            kept = {*self._saved, *data_dir.recovered, *local_groups, CLUSTER_GROUP}
+            for group_id in data_dir.snapshots.groups() - kept:
                 self._remove_snapshots(group_id)
-        self._add_router_for_topology()
         for replica in (*loaded, cluster):
             if replica is not None:
                 self._run(replica)
+
+    async def _load_routers(self, replicas: Sequence[_LoadedReplica]) -> None:
+        """Create the routers that are known at startup, and replay their local logs."""
+        for group_id in [*self._data_dir.local_logs]:
+            recovered = self._data_dir.local_logs.pop(group_id)
+            self.local_logs[group_id] = HostedLocalLog(group_id, recovered, self._local_storage)
+        self._add_router_for_topology()
+        for replica in replicas:
+            if self._shards.get(replica.record.group, FIRST_SHARD) == FIRST_SHARD:
+                self._add_router(replica.hosted, replica.record.group)
+        for router in self.routers.values():
+            await router.local_log.load(router.router)
 
     def _read_metadata(self) -> None:
         for group_id, data in self._data_dir.metadata.items():
@@ -284,6 +307,8 @@ class GroupManager:
             await group.frontend.stop()
         for router in self.routers.values():
             await router.stop()
+        for local_log in self.local_logs.values():
+            await local_log.stop()
 
     # --- queries -----------------------------------------------------------------------------
 
@@ -417,6 +442,10 @@ class GroupManager:
             by_group.pop(group_id, None)
         if group_id not in self.routers:
             self._problems.pop(group_id, None)
+        await self._discard(group_id)
+
+    async def _discard(self, group_id: int) -> None:
+        """Discard a log that is no longer written, and delete its snapshots."""
         if not self._is_following:
             return
         self._driver.persist(group_id, [DiscardGroup()])
@@ -458,6 +487,11 @@ class GroupManager:
                 await router.stop()
                 del self.routers[router.group_id]
                 self._release_if_unused(router.service_name)
+        for group_id in [group_id for group_id in self.local_logs if directory.is_dropped(first_group_of(group_id))]:
+            local_log = self.local_logs.pop(group_id)
+            await local_log.stop()
+            if not local_log.is_empty():
+                await self._discard(group_id)
         self._problems = {group: found for group, found in self._problems.items() if not directory.is_dropped(group)}
         await self._find_sharded_service()
         if self._is_following:
@@ -483,7 +517,12 @@ class GroupManager:
             known = self._topology
             topology = known if known is not None and known.first_group == first_group else None
             config = self._node.frontend_config(hosted)
-            self.routers[first_group] = HostedRouter(service, config, first_group, topology, self._router_environment)
+            local_group = local_group_of(first_group)
+            if local_group not in self.local_logs:
+                self.local_logs[local_group] = HostedLocalLog(local_group, RecoveredState(), self._local_storage)
+            self.routers[first_group] = HostedRouter(
+                service, config, first_group, topology, self.local_logs[local_group], self._router_environment
+            )
 
     def _router_of(self, group: ReplicatedGroup) -> HostedRouter | None:
         """Return the router whose slot map lists the group."""

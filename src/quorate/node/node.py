@@ -317,6 +317,7 @@ class Node:
             self._host,
             self._driver,
             outbox,
+            self._scheduler,
         )
 
     def _build_placement_controller(self) -> PlacementController:
@@ -502,6 +503,8 @@ class Node:
                 self._check_stalls(now_ms, groups)
                 self._monitor.record_sample(now_ms, groups, self.routers())
             self.snapshotter.tick(now_ms, groups)
+            for local_log in self._group_manager.local_logs.values():
+                local_log.tick(now_ms)
             if self._disk_tracker.tick(now_ms):
                 for group in self._groups.values():
                     group.on_disk_full()

@@ -17,7 +17,7 @@ import msgspec
 from quorate._version import __version__
 
 OLDEST: Final = 3
-NEWEST: Final = 7
+NEWEST: Final = 8
 """The newest supported format. docs/internals/formats.md lists what each format adds."""
 
 DIRECTORY_FORMAT: Final = 5

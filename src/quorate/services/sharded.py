@@ -52,12 +52,15 @@ class RouterHost(Protocol):
     Attributes:
         node_id: The ID of this node.
         random: The source of randomness to use, so that simulations are reproducible.
-        local_log: Stores the router's `local_state`. It may be used from `Router.start` on.
     """
 
     node_id: NodeId
     random: RandomSource
-    local_log: LocalLog
+
+    @property
+    def local_log(self) -> LocalLog:
+        """Stores the router's `local_state`. It may be used from `Router.start` on, and is full until then."""
+        ...
 
     def shard_map(self) -> ShardMap:
         """Return the newest slot map that this node knows. It may be stale, but its version never decreases."""

@@ -39,7 +39,8 @@ term of - means that the last entry before a snapshot was void. Paxos may write 
 entry for an index is the one that counts.
 
 Group 0 is the cluster group, 1 is ZooKeeper, 2 is etcd and 3 is objects. Shards and services that were added later
-have groups from 100 on, which `quorate status --json` lists.
+have groups from 100 on, which `quorate status --json` lists. Groups from 1000000000 on hold this node's
+eventually consistent objects.
 
 A torn tail is an unacknowledged write that a crash cut short. The node removes it automatically at startup. Any
 other error is corruption, and makes this command exit with code 1.
@@ -116,7 +117,7 @@ def _print_wal(disk: PosixDisk, data_dir: Path, wal_dir_name: str, verify_only: 
                 suffix = "" if item.is_started else ", not started"
                 click.echo(f"{data_dir / item.file}: {format_bytes(item.size_bytes)}{suffix}")
                 if item.is_started:
-                    click.echo(f"{'offset':>12} {'group':>6} {'kind':<10}{'index':>12} {'term':>11} {'bytes':>9}")
+                    click.echo(f"{'offset':>12} {'group':>10} {'kind':<10}{'index':>12} {'term':>11} {'bytes':>9}")
         elif isinstance(item, WalCorruption):
             corruptions += 1
             click.echo(f"CORRUPT: {data_dir / item.file} at offset {item.offset}: {item.reason}", err=True)
@@ -155,6 +156,6 @@ def _format_record(record: InspectedRecord, term_formatters: Mapping[int, Callab
     elif record.kind == "compacted":
         term = "-"
     return (
-        f"{record.offset:>12} {record.group:>6} {record.kind:<10}{record.index or '':>12} "
+        f"{record.offset:>12} {record.group:>10} {record.kind:<10}{record.index or '':>12} "
         f"{term:>11} {record.length or '':>9}"
     )

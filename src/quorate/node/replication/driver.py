@@ -110,6 +110,8 @@ class Driver:
         """The block of the last WAL write, whose fsync may still be in flight."""
         self._next_block = _FsyncBatch()
         """The effects that have accumulated since the last WAL write."""
+        self._lazy_records: list[tuple[int, Callable[[], Sequence[WalRecord]]]] = []
+        """The group IDs and functions that were passed to `persist_lazily` for the next block."""
         self._unsaved_applied_indexes: dict[int, int] = {}
         """The applied indexes that have advanced since the last WAL write, by group ID."""
         self._idle_timer: asyncio.TimerHandle | None = None
@@ -162,6 +164,9 @@ class Driver:
         self._outbox.close()
         self._quiescence.stop()
 
+    def is_halted(self) -> bool:
+        return self._halted
+
     async def stop(self) -> None:
         """Halt, cancel the timers, and wait for any fsync or segment allocation in progress."""
         if not (self._halted or self._wal.is_full):
@@ -177,6 +182,12 @@ class Driver:
     def persist(self, group_id: int, records: Sequence[WalRecord]) -> None:
         """Append records of the node's own to the next block, and schedule its write."""
         self._wal.append(group_id, records)
+        self._next_block.has_records = True
+        self.schedule()
+
+    def persist_lazily(self, group_id: int, take_records: Callable[[], Sequence[WalRecord]]) -> None:
+        """Like `persist`, but ask for the records just before the write, so that the caller can keep adding to them."""
+        self._lazy_records.append((group_id, take_records))
         self._next_block.has_records = True
         self.schedule()
 
@@ -417,6 +428,10 @@ class Driver:
     def _try_write(self) -> bool:
         """Write the block to the WAL. If the disk has no space even for that, schedule a retry and return False."""
         self._append_applied_indexes()
+        if self._lazy_records:
+            for group_id, take_records in self._lazy_records:
+                self._wal.append(group_id, take_records())
+            self._lazy_records.clear()
         try:
             self._wal.write()
         except DiskFullError as error:

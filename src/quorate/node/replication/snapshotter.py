@@ -27,7 +27,7 @@ from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.runtime.steps import Steps
 from quorate.services.api import SnapshotChunks, SnapshotLoader, Store
 from quorate.storage.disk.api import DiskFullError, File
-from quorate.storage.snapshots import CorruptSnapshotError, SnapshotInfo, SnapshotStore
+from quorate.storage.snapshots import CorruptSnapshotError, SnapshotInfo, SnapshotStore, SnapshotWriter
 from quorate.storage.wal.log import WriteAheadLog
 
 _log = logging.getLogger(__name__)
@@ -36,6 +36,7 @@ SLOW_CHUNK_S = 0.002
 """After a chunk that took longer than this, the writer sleeps for the same time, because all nodes take their snapshots
 at about the same moment.
 """
+RETRY_DELAY_MS = 30_000
 
 
 class CorruptDataError(Exception):
@@ -255,7 +256,7 @@ class Snapshotter:
         self._snapshot_task = None
         if not task.cancelled() and task.exception() is not None:
             # A failed snapshot costs only WAL space and loses no data, so log the error and retry later.
-            self._retry_at_ms = self._host.now_ms() + 30_000
+            self._retry_at_ms = self._host.now_ms() + RETRY_DELAY_MS
             error = task.exception()
             level = logging.WARNING if isinstance(error, DiskFullError) else logging.ERROR
             exc_info = None if isinstance(error, OSError) else error
@@ -283,15 +284,7 @@ class Snapshotter:
         group.bytes_since_snapshot -= pinned.log_bytes
         try:
             await writer.write(msgspec.msgpack.encode(pinned.header))
-            clock = self._host.clock
-            chunk_start_s = clock()
-            for chunk in pinned.chunks:
-                await writer.write(chunk)
-                elapsed_s = clock() - chunk_start_s
-                if elapsed_s > SLOW_CHUNK_S:
-                    await asyncio.sleep(elapsed_s)
-                await self._scheduler.turn(Priority.BACKGROUND)
-                chunk_start_s = clock()
+            await write_chunks(writer, pinned.chunks, self._host.clock, self._scheduler)
             pinned.close()
             info = await writer.finish()
         except BaseException:
@@ -392,7 +385,7 @@ class Snapshotter:
             CorruptSnapshotError: The snapshot file is corrupt.
             UnknownFormatError: This release cannot decode the snapshot.
         """
-        info = self._find(group_id, index)
+        info = find_snapshot(self._snapshots, group_id, index)
         with decoding(info.path):
             header, loader = await self._load_chunks(store, info)
             loader.finish()
@@ -422,7 +415,7 @@ class Snapshotter:
         await self._cancel_snapshot()
         await self._cancel_reservation(group.group_id)
         while True:
-            info = self._find(group.group_id, self._install_targets[group.group_id])
+            info = find_snapshot(self._snapshots, group.group_id, self._install_targets[group.group_id])
             with decoding(info.path):
                 header, loader = await self._load_chunks(group.store, info)
             if self._install_targets[group.group_id] == info.index:
@@ -439,15 +432,6 @@ class Snapshotter:
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self._on_failure(error)
-
-    def _find(self, group_id: int, index: int) -> SnapshotInfo:
-        for info in self._snapshots.list_snapshots(group_id):
-            if info.index == index:
-                return info
-        raise CorruptDataError(
-            f"the log of group {group_id} begins after index {index}, but the snapshot at that index is missing from "
-            f"{self._snapshots.directory}/"
-        )
 
     async def _load_chunks(self, store: Store, info: SnapshotInfo) -> tuple[SnapshotHeader, SnapshotLoader]:
         """Feed all chunks to a new loader in a job.
@@ -509,6 +493,31 @@ class Snapshotter:
         if group_id not in self._groups and not self._wal.has_group(group_id):
             with suppress(OSError):  # The next start tries again.
                 self._snapshots.remove_all(group_id)
+
+
+def find_snapshot(snapshots: SnapshotStore, group_id: int, index: int) -> SnapshotInfo:
+    """Return the snapshot at `index`, where a group's log begins. Raises `CorruptDataError` if it is missing."""
+    for info in snapshots.list_snapshots(group_id):
+        if info.index == index:
+            return info
+    raise CorruptDataError(
+        f"the log of group {group_id} begins after index {index}, but the snapshot at that index is missing from "
+        f"{snapshots.directory}/"
+    )
+
+
+async def write_chunks(
+    writer: SnapshotWriter, chunks: Iterable[bytes], clock: Callable[[], float], scheduler: Scheduler
+) -> None:
+    """Produce and write chunks at background priority. Raises `OSError`."""
+    chunk_start_s = clock()
+    for chunk in chunks:
+        await writer.write(chunk)
+        elapsed_s = clock() - chunk_start_s
+        if elapsed_s > SLOW_CHUNK_S:
+            await asyncio.sleep(elapsed_s)
+        await scheduler.turn(Priority.BACKGROUND)
+        chunk_start_s = clock()
 
 
 def _feed(loader: SnapshotLoader, chunks: Iterator[bytes]) -> Steps[None]:

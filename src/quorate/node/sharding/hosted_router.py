@@ -22,6 +22,7 @@ from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.messages import ServiceMessage
 from quorate.node.replication.outbox import Outbox
+from quorate.node.sharding.local_log import HostedLocalLog
 from quorate.node.sharding.topology import Topology
 from quorate.runtime.random_source import RandomSource
 from quorate.services.api import Frontend, FrontendConfig
@@ -61,6 +62,7 @@ class HostedRouter:
         config: FrontendConfig,
         group_id: int,
         topology: Topology | None,
+        local_log: HostedLocalLog,
         environment: RouterEnvironment,
     ) -> None:
         """`group_id` is the group of the first shard. `topology` is None if the service was never resharded."""
@@ -69,6 +71,7 @@ class HostedRouter:
         self.group_id = group_id
         self.node_id = environment.node_id
         self.random = environment.random
+        self.local_log: Final = local_log
         self.is_open = False
         """Whether the listener serves clients."""
         self._environment = environment
@@ -94,7 +97,8 @@ class HostedRouter:
         return self.router.create_frontend(shard, group.store, group)
 
     async def start(self) -> None:
-        """Bind the listening address. Raises `OSError`."""
+        """Load the local state if necessary, and bind the listening address. Raises `OSError`."""
+        await self.local_log.load(self.router)
         await self.router.start()
         self._bound.set()
 
@@ -128,6 +132,9 @@ class HostedRouter:
         self._is_stopped, self.is_open = True, False
         await self.router.stop()
 
+    def _is_running(self) -> bool:
+        return not self._is_stopped and (self.local_log.is_loaded or self.local_log.is_empty())
+
     # --- events ------------------------------------------------------------------------------
 
     def set_topology(self, topology: Topology) -> None:
@@ -135,11 +142,11 @@ class HostedRouter:
         self._shard_map, self._replicas, self._next_shard = topology.shard_map, topology.replicas, topology.next_shard
 
     def on_topology_change(self) -> None:
-        if not self._is_stopped:
+        if self._is_running():
             self.router.on_topology_change()
 
     def receive(self, sender: NodeId, message: bytes) -> None:
-        if self._is_stopped:
+        if not self._is_running():
             return
         try:
             self.router.on_message(sender, message)
@@ -147,7 +154,7 @@ class HostedRouter:
             _log.error("%s: cannot decode a service message from node %d: %s", self.service_name, sender, error)
 
     def tick(self, now_ms: int) -> None:
-        if not self._is_stopped and (now_ms >= self._next_idle_tick_ms or not self.router.is_idle()):
+        if self._is_running() and (now_ms >= self._next_idle_tick_ms or not self.router.is_idle()):
             self._next_idle_tick_ms = now_ms + IDLE_TICK_INTERVAL_MS
             self.router.tick(now_ms)
 

@@ -18,6 +18,7 @@ from functools import partial
 from random import Random
 
 from quorate.node.group_manager import HostedService
+from quorate.node.sharding.local_log import local_group_of
 from quorate.services.api import Service
 from quorate.services.membership.commands import CreateGroup, DropGroup, SetReplicas
 from quorate.services.membership.directory import FIRST_CREATED_GROUP, GroupDirectory, GroupRecord
@@ -201,6 +202,7 @@ class GroupOperator:
             return f"node {node} is not serving"
         disk = self._cluster.disks[node]
         placed = {group for group, record in self._directory.groups.items() if record.replica_id(node) is not None}
+        placed |= {local_group_of(group) for group in self._directory.groups}
         for remains, group_ids in (
             ("running replicas", {group.group_id for group in self._cluster.nodes[node].groups()}),
             ("snapshots", SnapshotStore(disk).groups()),
