@@ -159,6 +159,7 @@ nav:
           - reference/python/client.md
           - reference/python/recipes.md
           - reference/python/objects.md
+          - reference/python/crdt.md
           - reference/python/state-machines.md
           - reference/python/testing.md
       - reference/errors.md

@@ -12,8 +12,8 @@ from __future__ import annotations
 import enum
 import math
 from collections.abc import Iterable
-from types import NoneType
-from typing import Annotated, Any, Final, Literal, NewType, get_args, get_origin
+from types import NoneType, UnionType
+from typing import Annotated, Any, Final, Literal, NewType, Union, get_args, get_origin
 
 import msgspec
 
@@ -112,8 +112,14 @@ class ValueCodec:
 
 
 def format_type(hint: Any) -> str:
-    """Return an annotation as text for an error message."""
-    return hint.__name__ if isinstance(hint, type) else str(hint).replace("quorate.crdt.datatypes.", "crdt.")
+    """Return an annotation as text that depends neither on module names nor on the spelling of a union."""
+    origin, arguments = get_origin(hint), get_args(hint)
+    if origin is None:
+        name = "None" if hint is NoneType else getattr(hint, "__qualname__", repr(hint))
+        return f"{name}({format_type(hint.__supertype__)})" if isinstance(hint, NewType) else name
+    if origin in (Union, UnionType):
+        return " | ".join(sorted(map(format_type, arguments), key=lambda text: (text == "None", text)))
+    return f"{origin.__name__}[{', '.join(map(format_type, arguments))}]"
 
 
 def _base_type(hint: Any) -> Any:

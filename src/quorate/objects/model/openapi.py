@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
+from types import MappingProxyType
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -13,6 +14,14 @@ from quorate.objects.model.reflection import DICT_SUBCLASSES, ObjectType, Remote
 _RESPONSE_HEADERS: Final = (
     ("quorate-token", "The session token, which includes that of the request. Send it unchanged with the next request"),
     ("quorate-shard", "In a sharded cluster, where to send requests for this key: `SHARD; leader=NODE; map=VERSION`"),
+)
+
+_EVENTUAL_ERRORS: Final = MappingProxyType(
+    {
+        "410": "`session_lost`: no replica has the writes that the token names. Start a new session",
+        "503": "`unavailable`: too few replicas were reachable, or a quota is exhausted. Nothing was changed",
+        "504": "`unknown`: a write may be stored, and will then reach all replicas. A retry could apply it twice",
+    }
 )
 
 
@@ -92,6 +101,10 @@ def build_openapi(
                 "parameters": [key_parameter],
                 "post": _call_operation(tag, method, function, schemas),
             }
+    for path, item in paths.items():
+        if object_types[path.split("/")[1]].is_eventual:
+            for http_method in item.keys() - {"parameters"}:
+                _describe_eventual_consistency(item[http_method])
     for name, function in transactions.items():
         paths[f"/{name}"] = {"post": _call_operation("Transactions", name, function, schemas)}
     headers = {name: {"description": text, "schema": {"type": "string"}} for name, text in _RESPONSE_HEADERS}
@@ -160,6 +173,27 @@ def _call_operation(tag: str, name: str, function: RemoteFunction, schemas: _Sch
         operation["description"] = doc
     operation["requestBody"] = {"content": {"application/json": {"schema": schemas.get(function.arguments_struct)}}}
     return operation
+
+
+def _describe_eventual_consistency(operation: dict[str, Any]) -> None:
+    """Add the headers and errors of an eventually consistent class to one of its operations."""
+    level = {
+        "name": "quorate-consistency",
+        "in": "header",
+        "schema": {"type": "string", "enum": ["one", "session", "quorum", "all", "eventual"]},
+        "description": "How many replicas of this eventually consistent class must respond. `eventual` means `one`. "
+        "The default is `one`, or `session` if the request has a `quorate-token`",
+    }
+    token = {
+        "name": "quorate-token",
+        "in": "header",
+        "schema": {"type": "string"},
+        "description": "The token of the latest response. Except at level `one`, the request sees what it names",
+    }
+    operation["parameters"] = [*operation.get("parameters", ()), level, token]
+    responses = operation["responses"]
+    for status, description in _EVENTUAL_ERRORS.items():
+        responses[status] = {**responses["default"], "description": description}
 
 
 def _operation(tag: str, summary: str, response_schema: dict[str, Any]) -> dict[str, Any]:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import dataclasses
 import enum
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, Final, get_origin
 
 import msgspec
 
+from quorate.crdt.values import format_type
 from quorate.objects.model.deferred_calls import build_path
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.object import Object
@@ -26,10 +27,15 @@ class StateSchema(msgspec.Struct, frozen=True):
 
     name: str
     version: int
+    """The class version, or 0 for an eventually consistent class, which has none."""
     fields: dict[str, str]
     """Maps each field name to its type. Fields of nested classes have qualified names, such as `Stay.nights`."""
     with_default: tuple[str, ...] = msgspec.field(default=(), name="with_default")
     has_upgrade: bool = False
+
+    @property
+    def is_eventual(self) -> bool:
+        return self.version == 0
 
 
 class Schema(msgspec.Struct, frozen=True):
@@ -44,9 +50,15 @@ class Schema(msgspec.Struct, frozen=True):
     def with_removed_classes(self, old: Schema) -> Schema:
         """Return this schema plus the classes that only `old` has.
 
-        The objects of a removed class remain in the store, and the class may be added again later.
+        The objects of a removed class remain in the store, and the class may be added again later. The same
+        holds for the removed fields of an eventually consistent class, so those are included too.
         """
-        return msgspec.structs.replace(self, classes={**old.classes, **self.classes})
+        classes = {**old.classes, **self.classes}
+        for name, previous in old.classes.items():
+            if previous.is_eventual:
+                fields = {**previous.fields, **classes[name].fields}
+                classes[name] = msgspec.structs.replace(classes[name], fields=fields)
+        return msgspec.structs.replace(self, classes=classes)
 
     def to_json(self) -> str:
         return msgspec.json.encode(self).decode()
@@ -61,17 +73,19 @@ def schema_of(code: UserCode) -> Schema:
     """Return the schema of the loaded code."""
     classes = {}
     for name, object_type in code.object_types.items():
+        # The type of an eventually consistent field can never change, so its text must survive harmless edits.
+        describe = format_type if object_type.is_eventual else _format_type
         types, with_default = (
-            {field: _format_type(hint) for field, hint in object_type.hints.items()},
+            {field: describe(hint) for field, hint in object_type.hints.items()},
             [*object_type.defaults],
         )
-        for nested_fields in _nested_fields(object_type.hints.values()):
+        for nested_fields in _nested_fields(object_type.hints.values(), describe):
             for field, type_, has_default in nested_fields:
                 types[field] = type_
                 with_default += [field] * has_default
         classes[name] = StateSchema(
             object_type.cls.__name__,
-            object_type.version,
+            0 if object_type.is_eventual else object_type.version,
             types,
             tuple(with_default),
             "upgrade" in _user_defined_names(object_type.cls),
@@ -88,7 +102,7 @@ def _format_type(hint: Any) -> str:
     return hint.__name__ if isinstance(hint, type) else str(hint)
 
 
-def _nested_fields(hints: Iterable[Any]) -> Iterator[list[tuple[str, str, bool]]]:
+def _nested_fields(hints: Iterable[Any], describe: Callable[[Any], str]) -> Iterator[list[tuple[str, str, bool]]]:
     """Yield the fields of each dataclass, Struct and enum in these types, as (qualified name, type, has default)."""
     for cls in {get_origin(hint) or hint: None for hint in walk_types(hints)}:
         if not isinstance(cls, type):
@@ -102,7 +116,7 @@ def _nested_fields(hints: Iterable[Any]) -> Iterator[list[tuple[str, str, bool]]
             yield [
                 (
                     f"{name}.{field.name}",
-                    _format_type(field_hints[field.name]),
+                    describe(field_hints[field.name]),
                     field.default not in missing or field.default_factory not in missing,
                 )
                 for field in fields_of(cls)
@@ -123,6 +137,10 @@ def incompatible_changes(old: Schema, new: Schema) -> Iterator[tuple[str, str]]:
     """Yield each class whose stored objects may not match the new schema, with a message that explains the fix."""
     for type_name, current in new.classes.items():
         previous = old.classes.get(type_name)
+        if previous is not None and (previous.is_eventual or current.is_eventual):
+            if message := _eventual_incompatibility(previous, current):
+                yield type_name, message
+            continue
         if previous is None or (current.version > previous.version and current.has_upgrade):
             continue
         if current.version < previous.version:
@@ -156,10 +174,43 @@ def has_type_changes(old: StateSchema, new: StateSchema) -> bool:
     """Return whether a field or an enum member has another type or value within the same class version.
 
     Stored objects could then decode to other values. Rolling back a release never causes such a change, because the
-    release passed the same check when it was deployed.
+    release passed the same check when it was deployed. For an eventually consistent class, every incompatible change
+    counts, because other replicas may have objects that this node has not received yet.
     """
+    if old.is_eventual or new.is_eventual:
+        return bool(_eventual_incompatibility(old, new))
     return old.version == new.version and any(
         new.fields.get(name, old_type) != old_type for name, old_type in old.fields.items()
+    )
+
+
+def _eventual_incompatibility(old: StateSchema, new: StateSchema) -> str:
+    """Return why a class that is or was eventually consistent cannot change in this way, or an empty string."""
+    if old.is_eventual != new.is_eventual:
+        before, after = ("EventualObject", "Object") if old.is_eventual else ("Object", "EventualObject")
+        return (
+            f"\n  {new.name} has changed from a quorate.{before} to a quorate.{after}, which would hide its stored "
+            "objects.\n  Give the new class another name, and copy the objects with a client.\n"
+        )
+    # The class's own fields may come and go, and so may the nested classes that they use.
+    old_classes, new_classes = ({name.rpartition(".")[0] for name in schema.fields} - {""} for schema in (old, new))
+    compared = [
+        msgspec.structs.replace(
+            schema,
+            fields={
+                name: type_
+                for name, type_ in schema.fields.items()
+                if (name in old.fields and name in new.fields) or name.rpartition(".")[0] in old_classes & new_classes
+            },
+        )
+        for schema in (old, new)
+    ]
+    differences = [f"    {difference}\n" for difference in _differences(*compared)]
+    if not differences:
+        return ""
+    return (
+        f"\n  The field types of {new.name} have changed, and an EventualObject has no migrations:\n"
+        f"{''.join(differences)}  Keep the old types, and add a field or a class with a new name for the new type.\n"
     )
 
 
