@@ -35,8 +35,8 @@ class Cluster:
     The nodes are numbered 0, 1 and 2 and serve both etcd and ZooKeeper clients. Their data is stored in temporary
     directories and survives a restart of the node. The nodes never outlive this process.
 
-    Each service has its own leader, so some methods take a `service`: either "etcd", which `quorate.Client` also uses,
-    or "zookeeper".
+    Each service has its own leader, so some methods take a `service`: "etcd", which `quorate.Client` also uses,
+    "zookeeper", or "objects" if the cluster serves objects.
 
     Example:
         ```python
@@ -50,13 +50,19 @@ class Cluster:
         ```
     """
 
-    def __init__(self, *, settings: Mapping[str, Any] | None = None) -> None:
+    def __init__(
+        self, *, objects: str | os.PathLike[str] | None = None, settings: Mapping[str, Any] | None = None
+    ) -> None:
         """Configure the cluster. Use `with` to run it.
 
         Args:
+            objects: A Python file whose object classes and transactions to serve, as with `quorate serve`.
             settings: Configuration values for all nodes by dotted name, such as
                 `{"zookeeper.max_session_timeout_ms": 90_000}`.
         """
+        self._code = None if objects is None else Path(objects).absolute()
+        self._services = ("etcd", "zookeeper") if objects is None else ("etcd", "zookeeper", "objects")
+        self._listeners = ("peer", "admin", *self._services)
         self._settings = settings
         self._nodes: list[_NodeProcess] = []
         self._isolated: set[int] = set()
@@ -75,7 +81,7 @@ class Cluster:
             raise RuntimeError("a Cluster can be used only once; create a new one")
         with ExitStack() as stack:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-")))
-            ports = stack.enter_context(loopback_ports(4 * len(NODES)))
+            ports = stack.enter_context(loopback_ports(len(self._listeners) * len(NODES)))
             thread = self._thread = LoopThread("quorate-testing", asyncio.SelectorEventLoop)
             stack.callback(thread.close)
             stack.callback(lambda: thread.call(self._proxy.close()))
@@ -114,13 +120,18 @@ class Cluster:
         """The nodes' addresses for ZooKeeper clients, separated by commas."""
         return ",".join(str(node.config.listen["zookeeper"]) for node in self._nodes)
 
+    @property
+    def objects(self) -> Sequence[str]:
+        """Each node's URL for `quorate.Objects`, as "http://127.0.0.1:PORT". Empty if the cluster serves no objects."""
+        return [f"http://{node.config.listen['objects']}" for node in self._nodes if self._code is not None]
+
     # --- Fault injection -------------------------------------------------------------------------------
 
     def leader(self, service: str = "etcd") -> int:
         """Wait until the cluster is ready, and return the leader's node number.
 
         Args:
-            service: "etcd" or "zookeeper".
+            service: "etcd", "zookeeper" or "objects".
 
         Raises:
             TimeoutError: The cluster was not ready within a minute.
@@ -132,7 +143,7 @@ class Cluster:
         """Wait until the cluster is ready, and then `kill` the leader.
 
         Args:
-            service: "etcd" or "zookeeper".
+            service: "etcd", "zookeeper" or "objects".
 
         Returns:
             The number of the killed node.
@@ -166,14 +177,24 @@ class Cluster:
         Clients can still reach every node. Call `wait_ready` to wait until the other nodes have elected a new leader.
 
         Args:
-            service: "etcd" or "zookeeper".
+            service: "etcd", "zookeeper" or "objects".
 
         Returns:
             The partition, which lasts until `Partition.heal` is called or its `with` block ends.
         """
-        node = self.leader(service)
-        self._isolate({*self._isolated, node})
-        return Partition(node, lambda: self._isolate(self._isolated - {node}))
+        return self.isolate(self.leader(service))
+
+    def isolate(self, node: int) -> Partition:
+        """Isolate a node from the other two nodes. Clients can still reach every node.
+
+        Args:
+            node: The node's number: 0, 1 or 2.
+
+        Returns:
+            The partition, which lasts until `Partition.heal` is called or its `with` block ends.
+        """
+        self._set_isolated({*self._isolated, node})
+        return Partition(node, lambda: self._set_isolated(self._isolated - {node}))
 
     def wait_ready(self) -> dict[str, int]:
         """Wait until each service has a leader and all running nodes have caught up with it.
@@ -197,11 +218,12 @@ class Cluster:
     # --- Internals -------------------------------------------------------------------------------------
 
     def _make_configs(self, directory: Path, ports: Sequence[int], thread: LoopThread) -> Iterator[NodeConfig]:
-        """Yield each node's configuration. A node uses four of `ports`, and its peers reach it through a proxy."""
-        node_ports = [ports[4 * node : 4 * node + 4] for node in NODES]
+        """Yield each node's configuration. Each listener uses one of `ports`, and peers connect through a proxy."""
+        node_ports = [ports[node :: len(NODES)] for node in NODES]
         proxy_ports = [thread.call(self._proxy.open(peer)) for peer, *_ in node_ports]
+        objects = {} if self._code is None else {"objects": {"code": str(self._code)}}
         for node in NODES:
-            listeners = zip(("peer", "admin", "etcd", "zookeeper"), node_ports[node], strict=True)
+            listeners = zip(self._listeners, node_ports[node], strict=True)
             yield make_config(
                 {
                     "cluster": "tested",
@@ -209,12 +231,14 @@ class Cluster:
                     "data": str(directory / f"node-{node}"),
                     "members": {str(member): f"{HOST}:{port}" for member, port in enumerate(proxy_ports)},
                     "listen": {listener: f"{HOST}:{port}" for listener, port in listeners},
+                    "services": list(self._services),
+                    **objects,
                     "storage": {"segment_bytes": 1 << 20, "snapshot_threshold_bytes": 16 << 20},
                 },
                 self._settings,
             )
 
-    def _isolate(self, nodes: set[int]) -> None:
+    def _set_isolated(self, nodes: set[int]) -> None:
         assert self._thread is not None, "the cluster is not running"
         self._isolated = nodes
         self._thread.call(self._proxy.set_isolated(nodes))
@@ -224,7 +248,7 @@ class Cluster:
         nodes = [node for node in self._nodes if node.is_running() and node.config.node not in self._isolated]
         first_poll, second_poll = ([node.fetch_group_statuses() for node in nodes] for _ in range(2))
         leaders = {}
-        for service in ("etcd", "zookeeper"):
+        for service in self._services:
             # Use the leader's earlier status as the target, since ongoing writes keep advancing its commit index.
             statuses = [groups[service] for groups in first_poll if service in groups]
             leader_status = next((group for group in statuses if group["role"] == "leader" and group["ready"]), None)

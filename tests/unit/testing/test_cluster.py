@@ -6,6 +6,8 @@ import os
 import tempfile
 import threading
 import unittest
+import urllib.error
+import urllib.request
 from pathlib import Path
 
 import pytest
@@ -83,3 +85,15 @@ def test_cluster_leaks_no_threads_or_files(tmp_path: Path, monkeypatch: pytest.M
     # Threads and files left over from earlier tests may be closed in the meantime.
     assert set(threading.enumerate()) <= threads and len(os.listdir("/dev/fd")) <= open_files
     assert not [*tmp_path.iterdir()]
+
+
+@pytest.mark.thorough
+def test_objects_are_served_and_any_node_can_be_isolated(tmp_path: Path) -> None:
+    code = tmp_path / "shop.py"
+    code.write_text("import quorate\nclass Stock(quorate.Object):\n    items: int = 0\n")
+    with Cluster(objects=code) as cluster:
+        follower = (cluster.leader("objects") + 1) % 3
+        request = urllib.request.Request(f"{cluster.objects[follower]}/stock", headers={"quorate-timeout": "2"})
+        urllib.request.urlopen(request).close()
+        with cluster.isolate(follower), pytest.raises(urllib.error.HTTPError, match="503"):
+            urllib.request.urlopen(request)
