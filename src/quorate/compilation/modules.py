@@ -57,6 +57,7 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.node.replication.group",
             "quorate.node.replication.outbox",
             "quorate.node.replication.proposals",
+            "quorate.node.sharding.local_log",
             "quorate.services.etcd.common.response_header",
             "quorate.services.etcd.mvcc.keyspace",
             "quorate.services.etcd.mvcc.lazy_delete",

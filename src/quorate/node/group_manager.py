@@ -172,6 +172,7 @@ class GroupManager:
             host,
             outbox,
             admission.addresses,
+            admission.known_members,
             lambda: node.cluster_frontend,
         )
         self._version = 0
@@ -226,6 +227,8 @@ class GroupManager:
                 self._add_router(replica.hosted, replica.record.group)
         for router in self.routers.values():
             await router.local_log.load(router.router)
+        if self.routers:
+            self._admission.recovered_members = self._data_dir.latest_members(self._node.members)
 
     def _read_metadata(self) -> None:
         for group_id, data in self._data_dir.metadata.items():

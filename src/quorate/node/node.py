@@ -491,6 +491,7 @@ class Node:
                 router.tick(now_ms)
             if now_ms >= self._next_link_update_ms:
                 self._next_link_update_ms = now_ms + LINK_UPDATE_INTERVAL_MS
+                self._forget_recovered_members()
                 self.peer_status.update_links()
                 self.peer_status.send_bootstrap_peers()
             if self._reconciler is None:
@@ -557,6 +558,14 @@ class Node:
         self._disk_tracker.set_voters(voters, commit_quorums(protocol_names, voters))
         self._group_manager.on_directory_changed()
         self.peer_status.update_links()
+
+    def _forget_recovered_members(self) -> None:
+        """Rely on the store alone once the log has been applied, because a leader may have replaced its last change."""
+        if self._admission.recovered_members is not None:
+            group = self._groups[CLUSTER_GROUP]
+            if group.applied_index >= group.replica.status().last_index:
+                self._admission.recovered_members = None
+                self._notify_routers()
 
     def request_format(self, version: int) -> None:
         """See `GroupHost`. `PeerTracker.tick` calls this periodically, which retries a write that failed."""

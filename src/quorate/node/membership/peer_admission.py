@@ -107,6 +107,11 @@ class PeerAdmission:
         """The admin addresses that peers sent in their handshakes."""
         self.unknown_peers: dict[NodeId, str] = {}
         """The addresses of peers that are known only from their own handshakes."""
+        self.recovered_members: ClusterStore | None = None
+        """The membership at the end of the recovered log, until the cluster group has caught up after a restart.
+
+        Without a quorum, the store stays at its snapshot, but the routers must still reach the later members.
+        """
         self.join_requests: dict[NodeId, JoinRequest] = {}
         """The latest attempt of each node that was rejected because of its data directory."""
         self._reported_founders: dict[NodeId, Mapping[NodeId, str]] = {}
@@ -166,6 +171,8 @@ class PeerAdmission:
             addresses = {node: member.address for node, member in {**store.leaving, **store.members}.items()}
         else:
             addresses = {**configured, **self._identity.addresses}
+        if (newest := self._newest_store()) is not store:
+            addresses = {node: member.address for node, member in (newest.leaving | newest.members).items()} | addresses
         if self._now_ms() // ADDRESS_ROTATION_MS % 2:
             # Nodes may have moved while this one was down, so alternate between the recorded and the configured
             # addresses.
@@ -177,6 +184,15 @@ class PeerAdmission:
         addresses = {**unknown_addresses, **addresses}
         addresses.pop(self.node, None)
         return dict(sorted(addresses.items()))
+
+    def _newest_store(self) -> ClusterStore:
+        recovered = self.recovered_members
+        return recovered if recovered is not None and recovered.version > self._store.version else self._store
+
+    def known_members(self) -> list[NodeId]:
+        """Return this node and the current and leaving members in order, as far as they are known without a quorum."""
+        store = self._newest_store()
+        return sorted({self.node, *store.members, *store.leaving} if store.version else {self.node, *self.addresses()})
 
     def other_members(self) -> list[NodeId] | None:
         """Return the other members that have joined at least once, or None if the membership is not known yet."""

@@ -50,6 +50,8 @@ class RouterEnvironment:
     outbox: Outbox
     peers: Callable[[], Collection[NodeId]]
     """Returns the other members, as far as they are known without the cluster group."""
+    members: Callable[[], Sequence[NodeId]]
+    """Returns all members in order, without the former members and other nodes that `peers` may include."""
     cluster_frontend: Callable[[], ClusterFrontend | None]
 
 
@@ -179,7 +181,7 @@ class HostedRouter:
         nodes = self._replicas.get(shard)
         if nodes is not None:
             return nodes
-        return sorted({self.node_id, *self._environment.peers()}) if shard in self._shard_map.groups else ()
+        return self._environment.members() if shard in self._shard_map.groups else ()
 
     def peers(self) -> Collection[NodeId]:
         return self._environment.peers()

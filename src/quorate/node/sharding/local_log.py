@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -31,7 +31,8 @@ from quorate.node.replication.group_host import GroupHost
 from quorate.node.replication.snapshotter import RETRY_DELAY_MS, CorruptDataError, find_snapshot, write_chunks
 from quorate.runtime.format_version import EVENTUAL_FORMAT
 from quorate.runtime.scheduler import Priority, Scheduler
-from quorate.services.sharded import Router
+from quorate.runtime.steps import Steps
+from quorate.services.sharded import LocalState, Router
 from quorate.storage.snapshots import SnapshotStore
 from quorate.storage.wal.format import AppliedThrough, WalRecord
 from quorate.storage.wal.log import WriteAheadLog
@@ -87,11 +88,17 @@ def read_records(snapshots: SnapshotStore, group: int, recovered: RecoveredState
             break
         index = entry.index
         yield from decode_records(entry.payload)
-    if index < max(recovered.applied_index, _last_index(recovered)):
+    if index < max(recovered.applied_index, _end_of(recovered)):
         raise CorruptDataError(f"entry {index + 1} of the local log (group {group}) is missing")
 
 
-def _last_index(recovered: RecoveredState) -> int:
+def _replay(records: Iterator[bytes], state: LocalState) -> Steps[None]:
+    for record in records:
+        state.replay(record)
+        yield 1
+
+
+def _end_of(recovered: RecoveredState) -> int:
     return recovered.entries[-1].index if recovered.entries else recovered.compacted.index
 
 
@@ -121,7 +128,7 @@ class HostedLocalLog:
         self._router: Router | None = None
         self._batch: list[bytes] = []
         """The records of the next entry, whose index is `_last_index + 1`."""
-        self._last_index = self._durable_index = _last_index(recovered)
+        self._last_index = self._durable_index = _end_of(recovered)
         self._waiters: deque[tuple[int, Callable[[], None]]] = deque()
         """The callbacks, in order, each with the index that must be durable first."""
         self._unsynced_bytes = 0
@@ -147,15 +154,10 @@ class HostedLocalLog:
         self._router = router
         if self._last_index:
             await self._cancel_snapshot()
-            snapshots, replay = self._storage.snapshots, router.local_state.replay
-
-            def steps() -> Generator[int]:
-                for record in read_records(snapshots, self.group_id, self._recovered):
-                    replay(record)
-                    yield 1
-
+            snapshots = self._storage.snapshots
+            records = read_records(snapshots, self.group_id, self._recovered)
             with decoding(f"the local log (group {self.group_id})"):
-                await self._storage.scheduler.run(steps(), Priority.BULK)
+                await self._storage.scheduler.run(_replay(records, router.local_state), Priority.BULK)
             if self._snapshot_index:
                 self._snapshot_bytes = find_snapshot(snapshots, self.group_id, self._snapshot_index).size_bytes
         self._recovered, self.is_loaded = RecoveredState(), True

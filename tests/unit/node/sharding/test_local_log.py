@@ -13,7 +13,7 @@ from quorate.node.group_manager import HostedService
 from quorate.node.sharding.local_log import MAX_UNSYNCED_BYTES, local_group_of
 from quorate.runtime.format_version import EVENTUAL_FORMAT
 from quorate.services.api import FrontendConfig
-from quorate.services.membership.commands import CreateGroup, DropGroup
+from quorate.services.membership.commands import Add, CreateGroup, DropGroup
 from quorate.services.sharded import RouterHost, ShardedService
 from quorate.storage.snapshots import SnapshotStore
 from tests.unit.node.sharding.test_hosted_router import RecordingRouter, ShardJournal
@@ -53,8 +53,8 @@ SERVICE = ShardedService("journal", ShardJournal, LoggingRouter)
 class LocalLogCluster(Cluster):
     """Three nodes, of which node 0 writes to its local log."""
 
-    def __init__(self, seed: int = 0) -> None:
-        super().__init__(3, seed)
+    def __init__(self, seed: int = 0, spares: int = 0) -> None:
+        super().__init__(3, seed, spares=spares)
         self.find_service = lambda node, name: HostedService(0, SERVICE)
         self.first_group = self.execute(CreateGroup("journal", "raft")).group or 0
         self.local_group = local_group_of(self.first_group)
@@ -116,6 +116,29 @@ def test_isolated_node_replays_its_log_and_keeps_writing(cluster: LocalLogCluste
     cluster.write(b"alone")
     cluster.restart()
     assert cluster.router.local_state.items == [*records, b"alone"]
+
+
+def test_members_that_joined_after_the_snapshot_are_replicas_and_peers_without_a_quorum() -> None:
+    cluster = LocalLogCluster(spares=2)
+    for node in range(3):
+        cluster.take_snapshots(node)
+    cluster.pass_time(1)
+    for node in (3, 4):
+        cluster.start(node)
+        cluster.change_membership(Add(0, node, cluster.peer_address(node)))
+    cluster.pass_time(1)
+    for node in range(5):
+        cluster.kill(node)
+    for node in (0, 4):
+        cluster.start_and_wait(node)
+        assert cluster.nodes[node].routers()[0].replicas(0) == [0, 1, 2, 3, 4]
+    first, last = cluster.router, cluster.nodes[4].routers()[0]
+    cluster.wait_for(lambda: (first.host.is_connected(4) and last.is_connected(0) and last.is_open) or None, 4)
+    cluster.call(lambda: first.host.send_message(4, b"hello"))
+    router = last.router
+    assert isinstance(router, LoggingRouter)
+    cluster.wait_for(lambda: router.messages == [(0, b"hello")] or None)
+    assert cluster.nodes[0].members.members.keys() == {0, 1, 2}
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(1, 10))])
