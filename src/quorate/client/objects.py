@@ -2,6 +2,10 @@
 
 They call the objects that a `quorate serve` cluster hosts. Arguments and results are encoded according to the type
 hints of the objects' own classes.
+
+A request for a strongly consistent object carries an idempotency key, and is retried until its outcome is known.
+Replicas of an eventually consistent object cannot recognize a retry, so a write to one moves to another node only if it
+was certainly not executed.
 """
 
 from __future__ import annotations
@@ -17,13 +21,27 @@ from functools import partial
 from http import HTTPStatus
 from random import SystemRandom
 from types import MappingProxyType
-from typing import Any, Concatenate, Final, Literal, ParamSpec, Self, TypedDict, TypeVar, Unpack, cast, get_type_hints
+from typing import (
+    Any,
+    Concatenate,
+    Final,
+    Literal,
+    ParamSpec,
+    Self,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    cast,
+    get_args,
+    get_type_hints,
+)
 from urllib.parse import urlsplit
 
 import msgspec
 
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator
+from quorate.client.shared.causal_session import CausalSession
 from quorate.client.shared.config import ClientOptions, tls_context, validate_timeout
 from quorate.client.shared.slot_cache import SlotCache
 from quorate.errors import (
@@ -41,21 +59,25 @@ from quorate.errors import (
 )
 from quorate.net.http1.client import NOT_SENT, ClientResponse, HttpClient
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
+from quorate.objects.model.base import OWNER_ATTR
 from quorate.objects.model.deferred_calls import build_path, encode_call, encode_transaction, validate_key
+from quorate.objects.model.eventual_object import EventualObject
 from quorate.objects.model.object import Object
 from quorate.objects.model.reflection import decode_custom_type, function_type_hints, object_type_of
 from quorate.objects.model.transaction import Transaction
 from quorate.objects.protocol.causal_token import parse_client_token
+from quorate.objects.protocol.messages import NO_DEDUPLICATION
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, make_request_id
 from quorate.objects.protocol.session_token import NO_TOKEN
 from quorate.objects.protocol.slots import key_slot, primary_slot
 
-O = TypeVar("O", bound=Object)  # noqa: E741
+O = TypeVar("O", bound=Object | EventualObject)  # noqa: E741
 A = TypeVar("A")
 P = ParamSpec("P")
 R = TypeVar("R")
 
-Consistency = Literal["strong", "session", "eventual"]
+EventualConsistency = Literal["one", "session", "quorum", "all"]
+Consistency = Literal["strong", "session", "eventual", "one", "quorum", "all"]
 
 DEFAULT_ADDRESS: Final = "http://localhost:8000"
 ADDRESS_ENV_VAR: Final = "QUORATE_OBJECTS_URL"
@@ -91,10 +113,16 @@ ERROR_TYPES_BY_CODE: Final[Mapping[str, type[QuorateError]]] = MappingProxyType(
 
 
 class ObjectsOptions(TypedDict, total=False):
-    """The timeout, token and TLS keyword options of the replicated-object clients `Objects` and `AsyncObjects`."""
+    """The keyword options of the replicated-object clients `Objects` and `AsyncObjects`."""
 
     timeout: float
     """Seconds that a call may take, including retries. Defaults to 10."""
+    eventual_consistency: EventualConsistency
+    """The default level of reads and writes of `EventualObject` classes. Other classes ignore it.
+
+    `"one"`, the default, needs a single replica. `"session"` also includes everything that this client has written or
+    read. `"quorum"` and `"all"` need that many replicas, and keep the session guarantee if it is the default.
+    """
     token: str
     """The bearer token, if the nodes require one through `objects.token_file`."""
     ca: str | os.PathLike[str]
@@ -118,12 +146,21 @@ class _Problem(msgspec.Struct):
     now_ms: int = 0
 
 
+class _Attempt(msgspec.Struct, frozen=True):
+    """A request that is in flight to one node."""
+
+    node: HttpClient
+    timeout: asyncio.Timeout
+    needs_leader: bool
+    can_resend: bool
+
+
 class AsyncObjects:
     """An asyncio client that calls methods and transactions of replicated objects.
 
     If a response is lost, the client retries on another node with the same idempotency key, so the call still takes
-    effect at most once. In a sharded cluster, it sends each request directly to the leader of its shard. For blocking
-    code, use `Objects`.
+    effect at most once. A write to an `EventualObject` is not resent, and raises `OutcomeUnknown`. In a sharded
+    cluster, the client sends each request directly to its shard. For blocking code, use `Objects`.
 
     Example:
         ```python
@@ -146,7 +183,7 @@ class AsyncObjects:
             **options: TLS, authentication and timeout settings. See `ObjectsOptions`.
 
         Raises:
-            ValueError: The address or the timeout is invalid.
+            ValueError: The address, the timeout or the consistency level is invalid.
             TypeError: An option is unknown.
             OSError: A certificate file cannot be read.
         """
@@ -179,11 +216,17 @@ class AsyncObjects:
         self._timeout_s = validate_timeout(options.get("timeout", 10.0))
         self._margin_s = min(self._timeout_s / 2, max(MIN_DEADLINE_MARGIN_S, DEADLINE_MARGIN_RATIO * self._timeout_s))
         self._session_token = NO_TOKEN
+        self._eventual_level: str = options.get("eventual_consistency", "one")
+        if self._eventual_level not in get_args(EventualConsistency):
+            raise ValueError(f"eventual_consistency={self._eventual_level!r}: expected one, session, quorum or all")
+        self._eventual_node = self._nodes[0]
+        """The node for eventually consistent objects. Unlike `_node_index`, it stays on a node that has no leader."""
+        self._causal_session = CausalSession()
         self._slots = SlotCache(self._node_for_url, self._auth_headers)
         self._clock_offset_ms = 0
         self._random = SystemRandom()
         self._in_flight: set[asyncio.Timeout] = set()
-        self._probes: dict[HttpClient, asyncio.Task[bool]] = {}
+        self._probes: dict[tuple[HttpClient, bool], asyncio.Task[bool]] = {}
         self._decoders: dict[Any, msgspec.json.Decoder[Any]] = {}
         self._closed = False
 
@@ -228,7 +271,38 @@ class AsyncObjects:
             OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
         """
         path, body = encode_call(method, key, args, kwargs)
-        return cast(R, self._decode(method, await self._request("POST", path, key, {}, body)))
+        return cast(R, self._decode(method, await self._write(getattr(method, OWNER_ATTR), "POST", path, key, body)))
+
+    async def call_with(
+        self,
+        consistency: EventualConsistency,
+        method: Callable[Concatenate[A, P], R],
+        key: str,
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> R:
+        """Call a method of an eventually consistent object at a level, as in `call_with("quorum", Cart.add, "ann", 7)`.
+
+        Args:
+            consistency: `"one"`, `"session"`, `"quorum"` or `"all"`. See `ObjectsOptions.eventual_consistency`.
+            method: The method, accessed through its class.
+            key: The object's key.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Returns:
+            The method's return value.
+
+        Raises:
+            Unavailable: Too few replicas were reachable, so the call was not executed.
+            SessionLost: Writes that this client has seen were lost, so the call was not executed.
+            OutcomeUnknown: The call may have been executed, and calling again could apply it twice.
+            QuorateError: The other errors are those of `call`.
+        """
+        path, body = encode_call(method, key, args, kwargs)
+        response = await self._write(getattr(method, OWNER_ATTR), "POST", path, key, body, consistency)
+        return cast(R, self._decode(method, response))
 
     async def run(
         self, function: Callable[Concatenate[Transaction, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
@@ -254,15 +328,16 @@ class AsyncObjects:
         return cast(R, self._decode(function, await self._request("POST", path, "", {}, body)))
 
     async def get(
-        self, cls: type[O], key: str, *, consistency: Consistency = "strong", max_age: float | None = None
+        self, cls: type[O], key: str, *, consistency: Consistency | None = None, max_age: float | None = None
     ) -> O:
         """Read an object.
 
         Args:
             cls: The object's class.
             key: The object's key.
-            consistency: `"strong"` reads the latest committed state. `"session"` includes everything that this client
-                has written or read. `"eventual"` returns the contacted node's state, however stale.
+            consistency: `"strong"`, the default, reads the latest committed state. `"session"` includes everything that
+                this client has written or read. `"eventual"` returns the contacted node's state, however stale. For an
+                `EventualObject`, the levels and the default are those of `ObjectsOptions.eventual_consistency`.
             max_age: Accept a state that is up to this many seconds old. This overrides `consistency`.
 
         Returns:
@@ -275,12 +350,12 @@ class AsyncObjects:
             Unavailable: No node could serve the read within the timeout.
         """
         path = build_path(object_type_of(cls).name, validate_key(cls, key))
-        response = await self._read(path, key, consistency, max_age)
+        response = await self._read(cls, path, key, consistency, max_age)
         with _report_schema_mismatch(f"{cls.__name__} {key}"):
             return object_type_of(cls).from_json(key, response.body, int(response.headers.get("etag", "0").strip('"')))
 
     async def pages(
-        self, cls: type[O], *, consistency: Consistency = "strong", max_age: float | None = None
+        self, cls: type[O], *, consistency: Consistency | None = None, max_age: float | None = None
     ) -> AsyncIterator[Sequence[O]]:
         """Iterate over all objects of a class in key order, fetching one page at a time.
 
@@ -298,7 +373,7 @@ class AsyncObjects:
         object_type = object_type_of(cls)
         path: str | None = build_path(object_type.name)
         while path is not None:
-            response = await self._read(path, "", consistency, max_age)
+            response = await self._read(cls, path, "", consistency, max_age)
             page = msgspec.json.decode(response.body, type=_Page)
             with _report_schema_mismatch(f"an object of {cls.__name__}"):
                 instances = [object_type.from_json(item.key, item.state, item.revision) for item in page.objects]
@@ -306,7 +381,7 @@ class AsyncObjects:
             path = page.next
 
     async def list(
-        self, cls: type[O], *, consistency: Consistency = "strong", max_age: float | None = None
+        self, cls: type[O], *, consistency: Consistency | None = None, max_age: float | None = None
     ) -> AsyncIterator[O]:
         """Iterate over all objects of a class in key order, for example `async for order in shop.list(Order)`.
 
@@ -325,22 +400,51 @@ class AsyncObjects:
             for instance in page:
                 yield instance
 
-    async def delete(self, cls: type[Object], key: str) -> None:
+    async def delete(
+        self, cls: type[Object | EventualObject], key: str, *, consistency: EventualConsistency | None = None
+    ) -> None:
         """Delete an object. Deleting a missing object does nothing.
 
         Args:
             cls: The object's class.
             key: The object's key.
+            consistency: For an `EventualObject`, a level that replaces `ObjectsOptions.eventual_consistency`.
 
         Raises:
             Refused: The object was not deleted.
             OutcomeUnknown: No response arrived within the timeout, so the object may have been deleted.
         """
-        await self._request("DELETE", build_path(object_type_of(cls).name, validate_key(cls, key)), key, {}, b"")
+        path = build_path(object_type_of(cls).name, validate_key(cls, key))
+        await self._write(cls, "DELETE", path, key, b"", consistency)
 
-    async def _read(self, path: str, key: str, consistency: Consistency, max_age: float | None) -> ClientResponse:
-        """Send a read. Reads that do not need the leader are spread over all nodes in round-robin order."""
-        headers = {"quorate-consistency": consistency if max_age is None else f"bounded; max-age={max_age:g}"}
+    def _write(
+        self,
+        cls: type[Object | EventualObject],
+        method: str,
+        path: str,
+        key: str,
+        body: bytes,
+        level: str | None = None,
+    ) -> Awaitable[ClientResponse]:
+        if object_type_of(cls).is_eventual:
+            return self._request_eventual(method, path, key, level, body)
+        if level is not None:
+            raise InvalidCommand(f"{cls.__name__} is not an EventualObject, so its writes have no consistency level")
+        return self._request(method, path, key, {}, body)
+
+    async def _read(
+        self,
+        cls: type[Object | EventualObject],
+        path: str,
+        key: str,
+        consistency: Consistency | None,
+        max_age: float | None,
+    ) -> ClientResponse:
+        """Send a read. Weak reads of strongly consistent objects are spread over all nodes in round-robin order."""
+        level = consistency if max_age is None else f"bounded; max-age={max_age:g}"
+        if object_type_of(cls).is_eventual:
+            return await self._request_eventual("GET", path, key, level, b"")
+        headers = {"quorate-consistency": level or "strong"}
         if headers["quorate-consistency"] == "strong":
             return await self._request("GET", path, key, headers, b"")
         self._read_count += 1
@@ -397,8 +501,7 @@ class AsyncObjects:
             except OSError as error:  # includes TimeoutError
                 self._avoid(node)
                 last_error = Unavailable(f"{node.host}: {str(error) or 'no response'}")
-                was_sent = error.__context__ is None or NOT_SENT not in error.__context__.args
-                may_have_executed |= was_sent and not isinstance(error, ConnectionRefusedError)
+                may_have_executed |= _was_sent(error)
             else:
                 if response.status == 200:
                     self._discover_if_due(node, loop.time())
@@ -412,6 +515,8 @@ class AsyncObjects:
                     self._clock_offset_ms = problem.now_ms - _now_ms()
                     request_id = self._new_request_id()
                     continue
+                if problem.error == NO_DEDUPLICATION:  # The cluster's class is eventually consistent, unlike ours.
+                    raise _unknown_eventual_write(method, path, "the first attempt was not confirmed")
                 if problem.code not in ("unavailable", "unknown"):
                     raise last_error
                 may_have_executed |= problem.code == "unknown"
@@ -429,6 +534,59 @@ class AsyncObjects:
             ) from last_error
         raise last_error
 
+    async def _request_eventual(
+        self, method: str, path: str, key: str, level: str | None, body: bytes
+    ) -> ClientResponse:
+        """Send a request for an eventually consistent class, and try other nodes while that cannot apply it twice."""
+        if self._closed:
+            raise ClientClosed("the client is closed")
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + self._timeout_s
+        level, slot, session = level or self._eventual_level, key_slot(key) if key else None, self._causal_session
+        headers = {**self._auth_headers, "content-type": "application/json", "quorate-consistency": level}
+        if level == "session" or (self._eventual_level == "session" and level in ("quorum", "all")):
+            headers["quorate-token"] = str(session.token(slot))
+        replica = self._slots.replica_of(slot) if slot is not None and self._slots else None
+        node = replica or (self._eventual_node if self._eventual_node in self._nodes else self._nodes[0])
+        attempts, backoff_s = 0, INITIAL_BACKOFF_S
+        last_error: QuorateError = Unavailable("no node could be contacted in time")
+        while (remaining_s := deadline_s - loop.time()) > (self._margin_s if attempts else 0):
+            attempts += 1
+            # A node on the minority side may wait for replicas until its timeout, so leave time for the other nodes.
+            node_timeout_s = (remaining_s - self._margin_s) / (2 if attempts < len(self._nodes) else 1)
+            headers["quorate-timeout"] = f"{min(node_timeout_s, MAX_TIMEOUT_S):.3f}"
+            try:
+                response = await self._send(node, method, path, headers, body, deadline_s, session)
+            except OSError as error:  # includes TimeoutError
+                self._avoid(node)
+                last_error = Unavailable(f"{node.host}: {str(error) or 'no response'}")
+                if method != "GET" and _was_sent(error):
+                    raise _unknown_eventual_write(method, path, str(last_error)) from error
+            else:
+                self._discover_if_due(node, loop.time())
+                if response.status == 200:
+                    if attempts > 1 and level == "one":
+                        self._eventual_node = node
+                    return response
+                problem = _parse_problem(response)
+                last_error = _error_from_problem(problem)
+                if problem.code == "session_lost" and self._causal_session is session:
+                    self._causal_session = CausalSession()
+                if problem.code not in ("unavailable", "unknown"):
+                    raise last_error
+                if problem.code == "unknown":
+                    if method != "GET":
+                        raise _unknown_eventual_write(method, path, problem.detail)
+                    last_error = Unavailable(problem.detail)
+            node = self._node_after(node)
+            if attempts >= len(self._nodes):
+                await asyncio.sleep(min(backoff_s, max(0.0, deadline_s - loop.time())))
+                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+        raise last_error
+
+    def _node_after(self, node: HttpClient) -> HttpClient:
+        return self._nodes[(self._nodes.index(node) + 1) % len(self._nodes) if node in self._nodes else 0]
+
     def _choose_node(self, slot: int | None, read_index: int | None) -> HttpClient:
         if slot is not None and (leader := self._slots.leader_of(slot)) is not None:
             return leader
@@ -441,13 +599,27 @@ class AsyncObjects:
         self._slots.avoid(node)
         if node in self._responsive:
             self._responsive.remove(node)
+        if node is self._eventual_node:
+            self._eventual_node = self._node_after(node)
 
     async def _send(
-        self, node: HttpClient, method: str, path: str, headers: Mapping[str, str], body: bytes, deadline_s: float
+        self,
+        node: HttpClient,
+        method: str,
+        path: str,
+        headers: Mapping[str, str],
+        body: bytes,
+        deadline_s: float,
+        session: CausalSession | None = None,
     ) -> ClientResponse:
-        """Make one attempt, and learn from the response's headers. Raises `OSError` if there is no response."""
+        """Make one attempt, and learn from the response's headers. Raises `OSError` if there is no response.
+
+        A request for an eventually consistent class passes the session in which it began. Its response repeats that
+        session's token, which must not enter a newer session.
+        """
         async with asyncio.timeout_at(deadline_s) as timeout:
-            probe_timer = asyncio.get_running_loop().call_later(PROBE_INTERVAL_S, self._start_probe, node, timeout)
+            attempt = _Attempt(node, timeout, session is None, session is None or method == "GET")
+            probe_timer = asyncio.get_running_loop().call_later(PROBE_INTERVAL_S, self._start_probe, attempt)
             self._in_flight.add(timeout)
             try:
                 response = await node.request(method, path, headers, body)
@@ -455,43 +627,47 @@ class AsyncObjects:
                 self._in_flight.remove(timeout)
                 probe_timer.cancel()
         # An error such as "out of stock" also reveals a state that later session reads must not precede.
-        if token := response.headers.get("quorate-token"):
-            self._session_token = self._slots.without_dropped_shards(
-                self._session_token.merge(parse_client_token(token).strong)
-            )
+        if text := response.headers.get("quorate-token"):
+            token = parse_client_token(text)
+            self._session_token = self._slots.without_dropped_shards(self._session_token.merge(token.strong))
+            (session or self._causal_session).observe(token.vectors)
         if (shard := response.headers.get("quorate-shard")) and not self._closed:
             self._slots.on_response(node, shard)
         return response
 
-    def _start_probe(self, node: HttpClient, timeout: asyncio.Timeout) -> None:
+    def _start_probe(self, attempt: _Attempt) -> None:
         """Probe a node whose response is overdue.
 
         The call may just be slow. But a machine that has lost power or is frozen does not close its connections, so
         only a probe can tell the difference.
         """
-        if timeout not in self._in_flight or self._closed:
+        if attempt.timeout not in self._in_flight or self._closed:
             return
-        if node not in self._probes:
-            self._probes[node] = asyncio.create_task(self._is_healthy(node))
-            self._probes[node].add_done_callback(lambda _: self._probes.pop(node))
-        self._probes[node].add_done_callback(partial(self._on_probe_done, node, timeout))
+        key = attempt.node, attempt.needs_leader
+        if key not in self._probes:
+            self._probes[key] = asyncio.create_task(self._is_healthy(*key))
+            self._probes[key].add_done_callback(lambda _: self._probes.pop(key))
+        self._probes[key].add_done_callback(partial(self._on_probe_done, attempt))
 
-    async def _is_healthy(self, node: HttpClient) -> bool:
-        """Return whether the node responds and still has a leader, so that waiting for its response is worthwhile."""
-        response = await node.probe("/-/nodes", {**self._auth_headers, **REQUIRE_LEADER}, PROBE_INTERVAL_S)
+    async def _is_healthy(self, node: HttpClient, needs_leader: bool) -> bool:
+        """Return whether the node responds, and has a leader if one is needed, so that waiting for it is worthwhile."""
+        headers = {**self._auth_headers, **(REQUIRE_LEADER if needs_leader else {})}
+        response = await node.probe("/-/nodes", headers, PROBE_INTERVAL_S)
         if response is None:
             return False
         return response.status != HTTPStatus.SERVICE_UNAVAILABLE or response.body == TOO_MANY_CONNECTIONS.body
 
-    def _on_probe_done(self, node: HttpClient, timeout: asyncio.Timeout, probe: asyncio.Task[bool]) -> None:
+    def _on_probe_done(self, attempt: _Attempt, probe: asyncio.Task[bool]) -> None:
         """Schedule another probe if the node is healthy. Otherwise, abort the request so that it is retried."""
-        if probe.cancelled() or timeout not in self._in_flight:
+        if probe.cancelled() or attempt.timeout not in self._in_flight:
             return
         loop = asyncio.get_running_loop()
         if probe.result():
-            loop.call_later(PROBE_INTERVAL_S, self._start_probe, node, timeout)
+            loop.call_later(PROBE_INTERVAL_S, self._start_probe, attempt)
+        elif attempt.can_resend:
+            attempt.timeout.reschedule(loop.time())
         else:
-            timeout.reschedule(loop.time())
+            self._avoid(attempt.node)  # Only this node can report the outcome, so keep waiting for it.
 
     def _discover_if_due(self, node: HttpClient, now_s: float) -> None:
         if now_s >= self._next_discovery_s and not self._closed:
@@ -543,7 +719,8 @@ class Objects(SyncWrapper[AsyncObjects]):
     """A blocking, thread-safe client that calls methods and transactions of replicated objects.
 
     If a response is lost, the client retries on another node with the same idempotency key, so the call still takes
-    effect at most once. For asyncio code, use `AsyncObjects`.
+    effect at most once. A write to an `EventualObject` is not resent, and raises `OutcomeUnknown`. For asyncio code,
+    use `AsyncObjects`.
 
     Example:
         ```python
@@ -568,7 +745,7 @@ class Objects(SyncWrapper[AsyncObjects]):
             **options: TLS, authentication and timeout settings. See `ObjectsOptions`.
 
         Raises:
-            ValueError: The address or the timeout is invalid.
+            ValueError: The address, the timeout or the consistency level is invalid.
             TypeError: An option is unknown.
             OSError: A certificate file cannot be read.
         """
@@ -612,6 +789,35 @@ class Objects(SyncWrapper[AsyncObjects]):
             OutcomeUnknown: No response arrived within the timeout, so the call may have been executed.
         """
         return self.portal.run(self._wrapped.call(method, key, *args, **kwargs))
+
+    def call_with(
+        self,
+        consistency: EventualConsistency,
+        method: Callable[Concatenate[A, P], R],
+        key: str,
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> R:
+        """Call a method of an eventually consistent object at a level, as in `call_with("quorum", Cart.add, "ann", 7)`.
+
+        Args:
+            consistency: `"one"`, `"session"`, `"quorum"` or `"all"`. See `ObjectsOptions.eventual_consistency`.
+            method: The method, accessed through its class.
+            key: The object's key.
+            *args: Positional arguments for the method.
+            **kwargs: Keyword arguments for the method.
+
+        Returns:
+            The method's return value.
+
+        Raises:
+            Unavailable: Too few replicas were reachable, so the call was not executed.
+            SessionLost: Writes that this client has seen were lost, so the call was not executed.
+            OutcomeUnknown: The call may have been executed, and calling again could apply it twice.
+            QuorateError: The other errors are those of `call`.
+        """
+        return self.portal.run(self._wrapped.call_with(consistency, method, key, *args, **kwargs))
 
     def run(
         self, function: Callable[Concatenate[Transaction, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
@@ -666,6 +872,19 @@ def _slot_of(method: str, key: str, body: bytes, request_id: str) -> int | None:
     if key:
         return key_slot(key)
     return primary_slot(body, request_id) if method == "POST" else None
+
+
+def _was_sent(error: OSError) -> bool:
+    """Return whether a request that failed with this error may have reached the node."""
+    was_connected = error.__context__ is None or NOT_SENT not in error.__context__.args
+    return was_connected and not isinstance(error, ConnectionRefusedError)
+
+
+def _unknown_eventual_write(method: str, path: str, reason: str) -> OutcomeUnknown:
+    return OutcomeUnknown(
+        f"{method} {path} may have been executed, and was not sent again, because an eventually consistent object "
+        f"would apply it twice ({reason})"
+    )
 
 
 def _make_http_client(url: str, tls: ssl.SSLContext | None) -> HttpClient:

@@ -3,6 +3,8 @@
 Any node forwards a request to the right shard, so the cache only saves that hop. A stale entry costs one forwarded
 request, whose `quorate-shard` response header corrects it. A node is used only after a background request has reached
 it, because the addresses that nodes advertise may be unreachable from behind a load balancer.
+
+A request for an eventually consistent object needs no leader. It goes to the replica that the last response named.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ REFRESH_INTERVAL_S: Final = 1.0
 MAX_REFRESH_INTERVAL_S: Final = 60.0
 """While refreshes teach the cache nothing, for example behind a load balancer, their interval doubles up to this."""
 
-_SHARD_HEADER: Final = re.compile(r"([0-9]{1,9}); leader=([0-9]{1,9}); map=([0-9]{1,18})")
+_SHARD_HEADER: Final = re.compile(r"([0-9]{1,9}); (leader|replica)=([0-9]{1,9}); map=([0-9]{1,18})")
 _START: Final = itemgetter(0)
 
 
@@ -48,6 +50,7 @@ class SlotCache:
         self._map = _SlotMap()
         self._shards: frozenset[int] = frozenset()
         self._leaders: dict[int, int] = {}
+        self._replicas: dict[int, int] = {}
         self._reachable: dict[int, HttpClient] = {}
         self._refresh_task: asyncio.Task[None] | None = None
         self._refresh_interval_s = REFRESH_INTERVAL_S
@@ -61,6 +64,11 @@ class SlotCache:
         leader = self._leaders.get(self._shard_of(slot))
         return None if leader is None else self._reachable.get(leader)
 
+    def replica_of(self, slot: int) -> HttpClient | None:
+        """Return a node that holds a replica of the slot, or None if it is unknown or unreachable."""
+        replica = self._replicas.get(self._shard_of(slot))
+        return None if replica is None else self._reachable.get(replica)
+
     def _shard_of(self, slot: int) -> int:
         return self._map.slots[bisect_right(self._map.slots, slot, key=_START) - 1][2]
 
@@ -71,9 +79,9 @@ class SlotCache:
         """Learn from the `quorate-shard` header of a node's response, and refresh the cache if it is out of date."""
         if (match := _SHARD_HEADER.match(header)) is None:
             return
-        shard, leader, version = map(int, match.groups())
-        self._leaders[shard] = leader
-        if version != self._map.version or leader not in self._reachable:
+        shard, number, version = map(int, match.group(1, 3, 4))
+        (self._leaders if match[2] == "leader" else self._replicas)[shard] = number
+        if version != self._map.version or number not in self._reachable:
             now_s = asyncio.get_running_loop().time()
             if now_s >= self._next_refresh_s:
                 self._next_refresh_s = float("inf")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Final, Protocol
 
 from quorate.objects.protocol.messages import Catalogue, ObjectName
@@ -21,7 +22,10 @@ from quorate.services.common.browse import (
     WaitQueueView,
     as_text,
 )
-from quorate.services.objects.execution.result import KeyPage, ObjectReadOptions, RequestResult
+from quorate.services.objects.eventual.requests import EventualOptions, EventualPage, EventualResult
+from quorate.services.objects.execution.result import KeyPage, ObjectReadOptions, RequestResult, await_result
+from quorate.services.objects.http_common import READ_FIELDS
+from quorate.services.objects.http_eventual import EventualExecutor
 from quorate.services.objects.routing.listing import ALL_SLOTS, KeyLister, ScanFailed
 from quorate.services.objects.routing.messages import ScanKeys, ScannedKeys
 from quorate.services.objects.store.commands import object_key
@@ -29,6 +33,7 @@ from quorate.services.objects.store.commands import object_key
 LOCAL_READ: Final = ObjectReadOptions(ConsistencyLevel.EVENTUAL)
 SEARCH_BATCH_SIZE: Final = STEP_ITEMS // 2
 SCAN_TIMEOUT_S: Final = 5.0
+ONE_REPLICA: Final = EventualOptions(timeout_s=SCAN_TIMEOUT_S)
 END_OF_KEYS: Final = b"\xff"
 """Sorts after every row key, because those are UTF-8."""
 
@@ -40,6 +45,9 @@ class ObjectAccess(Protocol):
     def catalogue(self) -> Catalogue | None:
         """The classes and transactions of the user's code, or None until the code is loaded."""
         ...
+
+    @property
+    def eventual(self) -> EventualExecutor: ...
 
     async def list(self, type_name: str, after_key: str, limit: int, read_options: ObjectReadOptions) -> KeyPage: ...
 
@@ -67,11 +75,24 @@ class ObjectsBrowser:
                 [ListingEntry(f"{type_name}/", f"{type_name}/", has_value=False) for type_name in type_names]
             )
         type_name = directory.decode("utf-8", "replace").rstrip("/")
-        page = await self._frontend.list(type_name, start.decode("utf-8", "replace"), PAGE_SIZE, LOCAL_READ)
-        if page.result.problem is not None:
-            raise DataUnavailable(page.result.problem.message)
+        page = await self._list(type_name, start.decode("utf-8", "replace"), PAGE_SIZE)
         entries = [ListingEntry(as_text(key.encode()), as_text(f"{type_name}/{key}".encode())) for key in page.keys]
         return ListingPage(entries, entries[-1].name if page.has_more and entries else "")
+
+    def _eventual_classes(self) -> tuple[str, ...]:
+        return () if self._frontend.catalogue is None else self._frontend.catalogue.eventual
+
+    async def _list(self, type_name: str, after_key: str, limit: int) -> KeyPage | EventualPage:
+        page: KeyPage | EventualPage
+        if type_name in self._eventual_classes():
+            page = await self._frontend.eventual.list(type_name, after_key, limit, ONE_REPLICA)
+            problem = page.problem
+        else:
+            page = await self._frontend.list(type_name, after_key, limit, LOCAL_READ)
+            problem = page.result.problem
+        if problem is not None:
+            raise DataUnavailable(problem.message)
+        return page
 
     async def _search(self, search: bytes) -> ListingPage:
         """Return the first page of objects, across all classes, whose paths contain `search`."""
@@ -83,6 +104,14 @@ class ObjectsBrowser:
             matches += [ListingEntry(path, path) for path in paths]
             start = scanned.resume_key
             await self._scheduler.turn(Priority.BACKGROUND, self)
+        for type_name in self._eventual_classes():
+            after_key: str | None = ""
+            while len(matches) < PAGE_SIZE and after_key is not None:
+                page = await self._list(type_name, after_key, SEARCH_BATCH_SIZE)
+                paths = [as_text(path) for key in page.keys if search in (path := f"{type_name}/{key}".encode())]
+                matches += [ListingEntry(path, path) for path in paths]
+                after_key = page.keys[-1] if page.has_more else None
+                await self._scheduler.turn(Priority.BACKGROUND, self)
         return ListingPage(matches[:PAGE_SIZE])
 
     async def _scan(self, start: bytes, end: bytes, slots: range) -> ScannedKeys:
@@ -94,6 +123,8 @@ class ObjectsBrowser:
 
     async def item(self, path: bytes, with_value: bool) -> KeyDetails | None:
         target = _parse_path(path)
+        if target.type_name in self._eventual_classes():
+            return await self._eventual_item(path, with_value)
         key, slot = object_key(target), key_slot(target.key)
         size_bytes = (await self._scan(key, key + b"\0", range(slot, slot + 1))).sizes.get(key)
         if size_bytes is None:
@@ -101,6 +132,15 @@ class ObjectsBrowser:
         result = await self._frontend.call(target, "", b"{}", read_options=LOCAL_READ)
         value = as_text(result.value[:MAX_VALUE_BYTES]) if with_value and result.problem is None else None
         return KeyDetails(as_text(path), size_bytes, value, {"revision": result.revision})
+
+    async def _eventual_item(self, path: bytes, with_value: bool) -> KeyDetails | None:
+        """Return one replica's view of an object. The size is that of its fields as JSON."""
+        read = partial(self._frontend.eventual.submit_call, _parse_path(path), READ_FIELDS, ONE_REPLICA)
+        result: EventualResult = await await_result(read)
+        if result.problem is not None:
+            raise DataUnavailable(result.problem.message)
+        value = as_text(result.value[:MAX_VALUE_BYTES]) if with_value else None
+        return KeyDetails(as_text(path), len(result.value), value, {}) if result.revision else None
 
     async def wait_queues(self) -> list[WaitQueueView]:
         return []
@@ -112,7 +152,12 @@ class ObjectsBrowser:
         return SessionOverview([], 0, [])
 
     async def delete(self, path: bytes) -> str | None:
-        result = await self._frontend.delete(_parse_path(path))
+        target = _parse_path(path)
+        result: RequestResult | EventualResult
+        if target.type_name in self._eventual_classes():
+            result = await await_result(partial(self._frontend.eventual.submit_delete, target, ONE_REPLICA))
+        else:
+            result = await self._frontend.delete(target)
         return None if result.problem is None else result.problem.message
 
 

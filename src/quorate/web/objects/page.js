@@ -14,6 +14,14 @@ async function fetchSchema() {
 
 const api = await fetchSchema();
 
+// Only the operations of eventually consistent classes accept the level "quorum".
+const acceptsQuorum = (operation) => operation?.parameters?.some(({ schema }) => schema?.enum?.includes("quorum"));
+const eventualClasses = new Set(
+  Object.entries(api.paths)
+    .filter(([, { get, post }]) => acceptsQuorum(get ?? post))
+    .map(([path]) => path.split("/")[1]),
+);
+
 const resolve = (schema) => (schema?.$ref ? api.components.schemas[schema.$ref.split("/").pop()] : (schema ?? {}));
 
 function typeOf(schema) {
@@ -22,9 +30,12 @@ function typeOf(schema) {
 }
 
 async function request(method, path, body) {
-  const headers = { "quorate-consistency": $("consistency").value, "quorate-token": sessionToken, ...authHeaders() };
+  const isEventual = eventualClasses.has(decodeURIComponent(path.split(/[/?]/)[1]));
+  const level = $(isEventual ? "replicas" : "consistency").value;
+  const headers = { "quorate-consistency": level, "quorate-token": sessionToken, ...authHeaders() };
   let curlCommand = `curl localhost:${location.port}${path}`;
   if (method === "DELETE") curlCommand += " -X DELETE";
+  if (isEventual && ["quorum", "all"].includes(level)) curlCommand += ` -H 'quorate-consistency: ${level}'`;
   if (body !== undefined) {
     headers["content-type"] = "application/json";
     curlCommand += ` -H 'content-type: application/json' -d '${body.replaceAll("'", "'\\''")}'`;
@@ -144,5 +155,6 @@ for (const [path, operations] of Object.entries(api.paths)) {
     $("-transactions").append(callForm(parts[0], operations.post, path, refresh));
   }
 }
-$("consistency").addEventListener("change", refresh);
+$("eventual").hidden = !eventualClasses.size;
+for (const id of ["consistency", "replicas"]) $(id).addEventListener("change", refresh);
 await refresh();
