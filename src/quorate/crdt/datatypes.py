@@ -69,9 +69,8 @@ class CRDT:
         )
 
     def __eq__(self, other: object) -> bool:
-        if not isinstance(other, type(self)):
-            return NotImplemented
-        return bool(self.to_plain() == other.to_plain())
+        """Compare the contents, so that `counter == 3` and `register == "tea"` mean what they say."""
+        return bool(self.to_plain() == (other.to_plain() if isinstance(other, CRDT) else other))
 
     __hash__ = None  # type: ignore[assignment]
 
@@ -208,6 +207,9 @@ class Set(MutableSet[T], CRDT):
     @classmethod
     def _from_iterable(cls, values: Iterable[Any]) -> set[Any]:
         return set(values)
+
+    def __eq__(self, other: object) -> bool:
+        return super().__eq__(other)  # without this override, type checkers reject a comparison with a built-in set
 
     def __contains__(self, value: object) -> bool:
         return value in self._index()

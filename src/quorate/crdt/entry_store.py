@@ -39,11 +39,15 @@ class EntryStore:
         self.set_indexes: dict[Path, dict[Any, list[Dot]]] = {}
         """The dots of each element, for the sets that have been used. `Set` maintains it, because it knows the type."""
         self._own_reset_tallies: list[Dot] = []
+        by_path = self.by_path
         for dot, entry in entries.items():
-            if type(entry) is not Tally or not entry.is_reset():
+            if type(entry) is Tally and entry.is_reset():
+                if dot[0] == self.replica:
+                    self._own_reset_tallies.append(dot)
+            elif (siblings := by_path.get(entry.path)) is not None:
+                siblings[dot] = entry  # a worker runs this loop for every batch, so the common case avoids a call
+            else:
                 self._index(dot, entry)
-            elif dot[0] == self.replica:
-                self._own_reset_tallies.append(dot)
 
     def add(self, entry: Entry) -> Dot:
         """Add an entry under a new dot, and return the dot."""

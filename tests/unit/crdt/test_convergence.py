@@ -106,7 +106,7 @@ class Run:
         self.deltas.append(State.from_bytes(self.replicas[index].take_delta().to_bytes()))
 
     def run_with_unreliable_deltas(self) -> list[State]:
-        """Make changes while deltas are lost, reordered and duplicated. Return the states after each step."""
+        """Make changes while deltas are lost, reordered and duplicated. Return some intermediate states."""
         states = []
         for _ in range(30):
             index, choice = self.random.choice(REPLICAS), self.random.random()
@@ -118,7 +118,8 @@ class Run:
                 self.replicas[index].merge(self.random.choice(self.deltas))
             else:
                 self.send_state(self.random.choice(REPLICAS), index)
-            states.append(self.replicas[index].state())
+            if self.random.random() < 0.5:  # otherwise, the next change may remove an entry that no state ever had
+                states.append(self.replicas[index].state())
         for index in REPLICAS:
             self.take_delta(index)
         return states

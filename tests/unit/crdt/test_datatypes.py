@@ -69,6 +69,7 @@ def test_map_creates_keys_on_write_only() -> None:
     votes["a"][1].increment()
     assert [(name, [*counts]) for name, counts in votes.items()] == [("a", [1]), ("b", [9, 10])]
     del votes["a"][1]
+    assert votes["b"][10] == 2
     assert votes.to_plain() == {"b": {9: -1, 10: 2}}
     with pytest.raises(KeyError):
         del votes["a"]
