@@ -12,6 +12,9 @@ from quorate.consensus.api import records as consensus_records
 from quorate.consensus.paxos import messages as paxos_messages
 from quorate.consensus.raft import messages as raft_messages
 from quorate.consensus.zab import messages as zab_messages
+from quorate.crdt import context as crdt_context
+from quorate.crdt import entries as crdt_entries
+from quorate.crdt import replica as crdt_replica
 from quorate.net.peer import handshake, handshake_messages, shared_secret_auth, snapshot_transfer
 from quorate.node import group_manager
 from quorate.node.monitoring import event_log
@@ -20,6 +23,7 @@ from quorate.node.replication import snapshot_header
 from quorate.node.sharding import topology
 from quorate.objects.model import reflection as objects_reflection
 from quorate.objects.model import schema as objects_schema
+from quorate.objects.protocol import eventual as objects_eventual
 from quorate.objects.protocol import messages as objects_messages
 from quorate.objects.protocol import session_token
 from quorate.services.api import ConsistencyLevel, RejectReason
@@ -375,6 +379,16 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     objects_messages.Catalogue(
         digest="s1", type_names=("s2",), transactions=("s3",), openapi=b"b4", disabled=(("s5", "s6"),)
     ),
+    crdt_context.CausalContext(bounds={"s1": (2, 3)}),
+    crdt_entries.Element(path=("s1", 2), value="s3"),
+    crdt_entries.Assignment(path=("s1",), value=b"b2", timestamp=3),
+    crdt_entries.Sibling(path=("s1",), value=2),
+    crdt_entries.Tally(path=("s1",), added=2, subtracted=3, reset_added=4, reset_subtracted=5),
+    crdt_replica.State(
+        entries={("s1", 2): crdt_entries.Element(path=("s3",), value=4)},
+        context=crdt_context.CausalContext(bounds={"s5": (6, 7)}),
+    ),
+    objects_eventual.Changes(entries={("s1", 2): crdt_entries.Element(path=("s3",), value=4)}, removed=[("s5", 6)]),
     objects_schema.StateSchema(name="s1", version=2, fields={"s3": "s4"}, with_default=("s5",), has_upgrade=True),
     objects_schema.Schema(
         digest="s1",

@@ -130,6 +130,7 @@ class Counter(CRDT):
         self._store.clear(self._path)
 
     def to_plain(self) -> int:
+        """Return `value`."""
         return self.value
 
     def _load(self, plain: int) -> None:
@@ -187,6 +188,7 @@ class Set(MutableSet[T], CRDT):
         self._store.clear(self._path)
 
     def to_plain(self) -> list[T]:
+        """Return the elements as a sorted list."""
         return self._declaration.codec.decode_sorted([entry.value for entry in self._entries(Element).values()])
 
     def _load(self, plain: Iterable[T]) -> None:
@@ -255,6 +257,7 @@ class Register(CRDT, Generic[T]):
         self._store.clear(self._path)
 
     def to_plain(self) -> T | None:
+        """Return `value`."""
         return self.value
 
     def _load(self, plain: Any) -> None:
@@ -287,6 +290,7 @@ class MultiValue(CRDT, Generic[T]):
         self._store.clear(self._path)
 
     def to_plain(self) -> list[T]:
+        """Return `values`."""
         return self.values
 
     def _load(self, plain: Iterable[T]) -> None:
@@ -342,6 +346,7 @@ class Map(Mapping[K, V], CRDT):
         self._store.clear(self._path)
 
     def to_plain(self) -> dict[K, Any]:
+        """Return a dict of the plain values."""
         return {key: value.to_plain() for key, value in self.items()}
 
     def _load(self, plain: Mapping[K, Any]) -> None:

@@ -153,9 +153,11 @@ class EventualObject(ObjectBase):
 
         @property
         def revision(self):
+            """Not supported, because replicas do not agree on an order of changes."""
             raise UnsupportedOperation(f"{type(self).__name__} is eventually consistent, so it has no revision")
 
         def later(self, *args, **kwargs):
+            """Not supported, because no leader could ensure that a task takes effect once."""
             raise UnsupportedOperation(
                 f"{type(self).__name__} is eventually consistent, so it cannot schedule tasks: use a quorate.Object"
             )
