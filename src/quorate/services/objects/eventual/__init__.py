@@ -1,1 +1,16 @@
-"""Replicates eventually consistent objects without consensus."""
+"""Replicates eventually consistent objects without consensus. See section 14 of docs/internals/design.md.
+
+Every replica accepts writes, and the replicas converge because the objects are CRDTs (`quorate.crdt`). A call such as
+`POST /cart/ann/add` takes this path:
+
+1. `coordinator` forwards it if this node has no replica. For a quorum or a session, it first merges remote states.
+2. `call_queues` batches it with other calls to the same object, and runs them in a worker process.
+3. `writer` assigns dots to the changes, and `table` merges and logs the resulting delta.
+4. Once the delta is durable, `writer` pushes it to the other replicas, and the client gets its response.
+
+Deltas may be lost. `anti_entropy` notices that, and `pull` finds the differing objects with the `merkle` tree. When
+`placement` moves slots to other nodes, `handoff` keeps the data until they have pulled it.
+
+One rule protects the dots: no state leaves the node before it is durable. Otherwise a crash could make the node assign
+a dot again that a peer or a client already knows with another meaning.
+"""

@@ -52,3 +52,20 @@ class EventualPage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     has_more: bool = False
     problem: Problem | None = None
     observed: tuple[SlotVector, ...] = ()
+
+
+def not_executed(reason: str) -> Problem:
+    return Problem("unavailable", "Unavailable", f"not executed: {reason}")
+
+
+def outcome_unknown(reason: str) -> Problem:
+    advice = "a retry could apply it twice, because eventually consistent objects do not deduplicate requests"
+    return Problem("unknown", "OutcomeUnknown", f"{reason}; the request may have taken effect, and {advice}")
+
+
+def session_lost() -> Problem:
+    message = (
+        "not executed: no member has all the updates that the session token names; they were lost with a data "
+        "directory, or the cluster was restored from a backup; start a new session without the token"
+    )
+    return Problem("session_lost", "SessionLost", message)

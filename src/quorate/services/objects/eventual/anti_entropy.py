@@ -1,0 +1,224 @@
+"""Decides when a node pulls a slot range from a peer, which repairs whatever the pushed deltas have missed.
+
+Twice a second, each node sends the other replicas a summary of every range that they share: its Merkle hash and its
+causal contexts. Under load the summaries always differ, because deltas are in flight. So the receiver pulls only if
+
+- it still lacks dots of the *previous* summary, or this is the first summary of a connection;
+- the contexts are equal but the hashes are not, as when an update has spread only through read repair; or
+- the sender is handing the range off.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import Final
+
+from quorate.consensus.api.replica import NodeId
+from quorate.objects.protocol.slot_contexts import SlotContext, SlotContexts
+from quorate.runtime.scheduler import Priority, Scheduler
+from quorate.services.objects.eventual.handoff import Handoffs, has_data, summarize
+from quorate.services.objects.eventual.messages import HandedOff, RangeSummary, Summaries
+from quorate.services.objects.eventual.monitor import ReplicationMonitor
+from quorate.services.objects.eventual.peers import PeerChannel
+from quorate.services.objects.eventual.placement import Placement
+from quorate.services.objects.eventual.pull import Pull, PullError
+from quorate.services.objects.eventual.records import ObjectDelta, Update
+from quorate.services.objects.eventual.table import ObjectTable
+from quorate.services.objects.eventual.writer import Writer
+from quorate.services.objects.execution.background import BackgroundTasks
+from quorate.services.sharded import RouterHost
+
+_log = logging.getLogger(__name__)
+
+SUMMARY_INTERVAL_MS: Final = 500
+MAX_CONCURRENT_PULLS: Final = 16
+EXPORT_SLOTS: Final = 1_024
+"""A backup copies this many slots at a time, which bounds its memory."""
+
+
+class AntiEntropy:
+    """Sends one node's summaries, and runs the pulls that the summaries of other nodes call for."""
+
+    def __init__(
+        self,
+        host: RouterHost,
+        table: ObjectTable,
+        placement: Placement,
+        writer: Writer,
+        peers: PeerChannel,
+        monitor: ReplicationMonitor,
+        scheduler: Scheduler,
+        tasks: BackgroundTasks,
+    ) -> None:
+        self._host: Final = host
+        self._table: Final = table
+        self._placement: Final = placement
+        self._writer: Final = writer
+        self._peers: Final = peers
+        self._monitor: Final = monitor
+        self._scheduler: Final = scheduler
+        self._tasks: Final = tasks
+        self.handoffs: Final = Handoffs(host, table, placement, writer)
+        self._next_summary_ms = 0
+        self._connected: list[NodeId] = []
+        self._previous: dict[NodeId, SlotContexts] = {}
+        """The contexts in each connected peer's last summary."""
+        self._queued: dict[tuple[NodeId, int, int], RangeSummary] = {}
+        self._pulls: dict[Pull, bool] = {}
+        """The running pulls, and whether each brings the first data of its range."""
+
+    def on_topology_change(self, has_moved: bool) -> None:
+        """Send summaries at once if the placement has changed or a peer has connected."""
+        connected = [node for node in self._host.peers() if self._host.is_connected(node)]
+        is_due = has_moved or any(node not in self._connected for node in connected)
+        self._connected = connected
+        self._previous = {node: contexts for node, contexts in self._previous.items() if node in connected}
+        if has_moved:
+            self.handoffs.on_placement_change()
+            self._previous.clear()
+        if is_due:
+            self._send_summaries()
+
+    def tick(self, now_ms: int) -> None:
+        self.handoffs.drop_confirmed()
+        if now_ms >= self._next_summary_ms:
+            self._next_summary_ms = now_ms + SUMMARY_INTERVAL_MS
+            self._send_summaries()
+
+    def _send_summaries(self) -> None:
+        if not self._table.version:
+            return
+        by_node: dict[NodeId, list[RangeSummary]] = {}
+        for slots in self._placement.ranges:
+            if not has_data(self._table, slots.start, slots.end):
+                continue
+            if slots.is_local:
+                summary, nodes = summarize(self._table, slots.start, slots.end), [*slots.peers]
+            elif (offer := self.handoffs.offer(slots)) is not None:
+                summary, nodes = offer
+            else:
+                continue
+            for node in nodes:
+                by_node.setdefault(node, []).append(summary)
+        for node, summaries in by_node.items():
+            if self._host.is_connected(node):
+                self._peers.send(node, Summaries(summaries))
+
+    def on_summaries(self, node: NodeId, message: Summaries) -> None:
+        previous = self._previous.get(node)
+        self._previous[node] = SlotContexts([part for summary in message.ranges for part in summary.contexts])
+        for summary in message.ranges:
+            self._monitor.on_summary(node, summary)
+            for start, end in self._placement.local_parts(summary.start, summary.end):
+                has_missed_deltas = previous is None or not self._table.contexts.covers(previous.ranges(start, end))
+                if summary.handoff_id or has_missed_deltas or self._differs_in_rows_only(summary):
+                    self._queued[node, start, end] = summary
+        self._start_pulls()
+
+    def _differs_in_rows_only(self, summary: RangeSummary) -> bool:
+        ours = summarize(self._table, summary.start, summary.end)
+        return ours.contexts == summary.contexts and ours.hash != summary.hash
+
+    def _is_needed(self, summary: RangeSummary, start: int, end: int) -> bool:
+        """Return whether a queued pull is still needed. A pull from another peer may have brought the same updates."""
+        if (start, end) not in self._placement.local_parts(start, end) or self._host.local_log.is_full():
+            return False
+        is_behind = not self._table.contexts.covers(SlotContexts(summary.contexts).ranges(start, end))
+        return bool(summary.handoff_id) or is_behind or self._differs_in_rows_only(summary)
+
+    def _start_pulls(self) -> None:
+        for (node, start, end), summary in [*self._queued.items()]:
+            if len(self._pulls) >= MAX_CONCURRENT_PULLS:
+                return
+            if any(pull.start < end and start < pull.end for pull in self._pulls):
+                continue
+            del self._queued[node, start, end]
+            if self._is_needed(summary, start, end):
+                pull = Pull(self._table, self._merge, self._peers, self._scheduler, node, start, end)
+                self._pulls[pull] = self._is_new_replica(summary, start, end)
+                is_whole = (start, end) == (summary.start, summary.end)
+                self._tasks.spawn(self._run(pull, summary.handoff_id if is_whole else 0))
+
+    def _is_new_replica(self, summary: RangeSummary, start: int, end: int) -> bool:
+        """Return whether this node lacks even the first dots of some writer in these slots."""
+        return any(
+            theirs.context.prefix_of(writer) and not ours.context.prefix_of(writer)
+            for theirs in SlotContexts(summary.contexts).ranges(start, end)
+            for ours in self._table.contexts.ranges(theirs.start, theirs.end)
+            for writer in theirs.context.bounds
+        )
+
+    async def _run(self, pull: Pull, handoff_id: int) -> None:
+        try:
+            await pull.run(self._adopt)
+            if handoff_id:
+                self._peers.send(pull.node, HandedOff(handoff_id))
+        except PullError as error:
+            _log.debug("cannot pull slots %d to %d: %s", pull.start, pull.end - 1, error)
+        del self._pulls[pull]
+        self._start_pulls()
+
+    def _merge(self, objects: list[ObjectDelta]) -> bool:
+        before = [self._table.get(delta.key) for delta in objects]
+        is_merged = self._writer.merge(objects)
+        after = [self._table.get(delta.key) for delta in objects]
+        self._monitor.repaired_count += sum([old != new for old, new in zip(before, after, strict=True)])
+        return is_merged
+
+    def _adopt(self, contexts: tuple[SlotContext, ...]) -> None:
+        if not self._table.contexts.covers(contexts):
+            if self._host.local_log.is_full():
+                raise PullError("this node's disk is full or too slow")
+            self._writer.log(Update((), contexts))
+
+    def initial_source(self, slot: int) -> NodeId | None:
+        """Return the peer from which this node is receiving the first data of a slot, if it is a new replica."""
+        for pull, is_initial in self._pulls.items():
+            if is_initial and pull.start <= slot < pull.end:
+                return pull.node
+        return None
+
+    async def export(self) -> AsyncIterator[bytes]:
+        """Yield the records of a backup, which merges the states of all reachable members.
+
+        Raises:
+            ConnectionError: No replica of some shard is reachable.
+        """
+        for slots in [*self._placement.ranges]:
+            for start in range(slots.start, slots.end, EXPORT_SLOTS):
+                table = await self._collect(start, min(start + EXPORT_SLOTS, slots.end))
+                if has_data(table, slots.start, slots.end):
+                    for record in table.snapshot():
+                        yield record
+                        await self._scheduler.turn(Priority.BACKGROUND)
+
+    async def _collect(self, start: int, end: int) -> ObjectTable:
+        """Return a new table with the slots. Former replicas come first, so that a handoff cannot hide any data."""
+        table, slots, node_id = ObjectTable(), self._placement.range_of(start), self._host.node_id
+        replicas = [node_id] * slots.is_local + [*slots.peers]
+        others = [node for node in (node_id, *self._host.peers()) if node not in replicas]
+        has_replica = False
+        for node in (*others, *replicas):
+            pull = Pull(table, partial(_merge_unlogged, table), self._peers, self._scheduler, node, start, end)
+            try:
+                await pull.run(lambda contexts: table.apply(Update((), contexts)))
+                has_replica = has_replica or node in replicas
+            except PullError as error:
+                if self._host.is_connected(node):
+                    raise ConnectionError(f"cannot copy the eventually consistent objects: {error}") from error
+        if not has_replica:
+            raise ConnectionError(f"no replica of shard {slots.shard} is reachable")
+        if self._placement.range_of(start) != slots:
+            raise ConnectionError(f"the replicas of shard {slots.shard} changed while they were being copied")
+        for count, key in enumerate([*table.extra_contexts], 1):
+            table.discard_extra_context(key)
+            if count % 500 == 0:
+                await self._scheduler.turn(Priority.BACKGROUND)
+        return table
+
+
+def _merge_unlogged(table: ObjectTable, objects: list[ObjectDelta]) -> bool:
+    table.apply(Update(tuple(objects)))
+    return True

@@ -1,0 +1,295 @@
+"""Accepts one node's requests for eventually consistent objects, and connects the other parts of this package."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from quorate.consensus.api.replica import NodeId
+from quorate.objects.protocol.messages import Call, ObjectName, Problem
+from quorate.objects.protocol.slots import key_slot
+from quorate.runtime.format_version import EVENTUAL_FORMAT
+from quorate.services.api import FrontendConfig
+from quorate.services.objects.eventual.anti_entropy import AntiEntropy
+from quorate.services.objects.eventual.call_queues import BuiltIn, CallQueues, QueuedCall
+from quorate.services.objects.eventual.messages import (
+    Body,
+    DescribeSpans,
+    FetchObjects,
+    Forward,
+    Forwarded,
+    HandedOff,
+    ListKeys,
+    Logged,
+    Push,
+    ReadReplica,
+    ReplicaState,
+    Summaries,
+)
+from quorate.services.objects.eventual.monitor import ReplicationMonitor
+from quorate.services.objects.eventual.peers import PeerChannel
+from quorate.services.objects.eventual.placement import Placement, ReplicatedRange
+from quorate.services.objects.eventual.pull import describe_spans, fetch_objects
+from quorate.services.objects.eventual.quorums import Quorums, rounds
+from quorate.services.objects.eventual.records import Update, encode_record
+from quorate.services.objects.eventual.requests import (
+    EventualOptions,
+    EventualPage,
+    EventualResult,
+    Replicas,
+    not_executed,
+    outcome_unknown,
+)
+from quorate.services.objects.eventual.table import ObjectTable
+from quorate.services.objects.eventual.writer import Writer
+from quorate.services.objects.execution.background import BackgroundTasks
+from quorate.services.objects.store.commands import object_key, object_slot, parse_object_key
+from quorate.services.objects.workers.client import WorkerClient
+from quorate.services.sharded import RouterHost
+
+FORWARDED_TIME_FRACTION: Final = 0.9
+"""The part of the remaining time that a replica gets for a forwarded request, so that its error can arrive in time."""
+SWEPT_KEYS_PER_TICK: Final = 500
+CLEANUP_TIMEOUT_S: Final = 10.0
+
+
+class Coordinator:
+    """Handles one node's calls, reads, deletions and listings of eventually consistent objects."""
+
+    def __init__(self, host: RouterHost, config: FrontendConfig, worker: WorkerClient) -> None:
+        self._host: Final = host
+        self._worker: Final = worker
+        self._quota_bytes: Final = config.limits.quota_bytes
+        self.shards_bytes = 0
+        """The bytes that the node's strongly consistent objects use. The router updates it on every tick."""
+        table = self.table = ObjectTable()
+        placement = self._placement = Placement(host)
+        peers = self.peers = PeerChannel(host, self._on_message)
+        monitor = self._monitor = ReplicationMonitor(host, table, placement)
+        writer = self._writer = Writer(host, table, peers, monitor)
+        self._tasks: Final = BackgroundTasks()
+        self._queues: Final = CallQueues(host, table, placement, writer, monitor, worker, self._is_over_quota)
+        self._quorums: Final = Quorums(host, table, placement, writer, peers, monitor)
+        self.anti_entropy: Final = AntiEntropy(
+            host, table, placement, writer, peers, monitor, config.scheduler, self._tasks
+        )
+        self._is_running = False
+        self._unswept: list[bytes] = []
+        self._swept_version = 0
+
+    def start(self) -> None:
+        self._is_running = True
+        self.on_topology_change()
+
+    def stop(self) -> None:
+        self._is_running = False
+        self._tasks.cancel()
+        self._queues.close()
+        self.peers.close()
+
+    def _is_over_quota(self) -> bool:
+        return self.table.used_bytes + self.shards_bytes >= self._quota_bytes
+
+    # --- client operations -------------------------------------------------------------------
+
+    def submit_call(
+        self, target: ObjectName, call: Call, options: EventualOptions, on_result: Callable[[EventualResult], None]
+    ) -> None:
+        """Start a method call, or a read of the fields if the method is empty. `on_result` is called exactly once."""
+        self._submit(Forward(target, call, options), on_result)
+
+    def submit_delete(
+        self, target: ObjectName, options: EventualOptions, on_result: Callable[[EventualResult], None]
+    ) -> None:
+        """Start the deletion of everything that the responding replicas know of an object."""
+        self._submit(Forward(target, None, options), on_result)
+
+    async def list(self, type_name: str, after_key: str, limit: int, options: EventualOptions) -> EventualPage:
+        """Return a page of a class's keys after `after_key`."""
+        if (problem := self._find_problem()) is not None:
+            return EventualPage(problem=problem)
+        return await self._quorums.list_keys(type_name, after_key, limit, options)
+
+    def _find_problem(self) -> Problem | None:
+        if not self._is_running:
+            return not_executed("this node is starting or stopping")
+        if self._host.format() < EVENTUAL_FORMAT:
+            return not_executed(
+                f"eventually consistent objects need format {EVENTUAL_FORMAT}, which the cluster adopts once it has "
+                "formed and every member is running this release (docs/operations/upgrade.md)"
+            )
+        return None
+
+    def _submit(self, request: Forward, on_result: Callable[[EventualResult], None]) -> None:
+        if (problem := self._find_problem()) is not None:
+            on_result(EventualResult(problem=problem))
+            return
+        options, slot = request.options, key_slot(request.target.key)
+        deadline_s = asyncio.get_running_loop().time() + options.timeout_s
+        if (
+            options.replicas is Replicas.ONE
+            and self._placement.range_of(slot).is_local
+            and self.anti_entropy.initial_source(slot) is None
+            and (not options.required or self._quorums.satisfies_session(object_key(request.target), options))
+        ):
+            on_local_result = partial(self._on_local_result, request, deadline_s, on_result)
+            operation = BuiltIn.DELETE if request.call is None else request.call
+            self._queues.submit(request.target, QueuedCall(operation, deadline_s, self.table.version, on_local_result))
+        else:
+            self._tasks.spawn(self._route(request, deadline_s, on_result))
+
+    def _on_local_result(
+        self,
+        request: Forward,
+        deadline_s: float,
+        on_result: Callable[[EventualResult], None],
+        result: EventualResult | None,
+    ) -> None:
+        if result is None:
+            self._tasks.spawn(self._route(request, deadline_s, on_result))
+        else:
+            on_result(result)
+
+    async def _route(self, request: Forward, deadline_s: float, on_result: Callable[[EventualResult], None]) -> None:
+        """Run a request on this node if it is a replica, and otherwise on another one."""
+        slot = key_slot(request.target.key)
+        slots = self._placement.range_of(slot)
+        async for timeout_s in rounds(deadline_s):
+            slots = self._placement.range_of(slot)
+            if slots.is_local:
+                result = await self._coordinate(request, slots, deadline_s)
+            else:
+                result = await self._forward(request, slots, timeout_s, deadline_s)
+            if result is not None:
+                on_result(result)
+                return
+        reason = f"this node has no replica of shard {slots.shard} and cannot reach one; retry, or use another node"
+        on_result(EventualResult(problem=not_executed(reason)))
+
+    async def _coordinate(self, request: Forward, slots: ReplicatedRange, deadline_s: float) -> EventualResult | None:
+        """Run a request on the local replica. Return None if it was not executed because the slot has moved."""
+        key, options, version = object_key(request.target), request.options, self.table.version
+        if (source := self.anti_entropy.initial_source(object_slot(key))) is not None:
+            await self._quorums.consult(source, key, deadline_s)
+        if (problem := await self._quorums.gather(key, slots, options, deadline_s)) is not None:
+            return EventualResult(problem=problem)
+        done: asyncio.Queue[EventualResult | None] = asyncio.Queue()
+        operation = BuiltIn.DELETE if request.call is None else request.call
+        self._queues.submit(request.target, QueuedCall(operation, deadline_s, version, done.put_nowait))
+        result = await done.get()
+        if result is None or result.problem or _is_read(request) or options.replicas.count(slots.replica_count) == 1:
+            return result
+        if self.table.was_dropped(object_slot(key), object_slot(key) + 1, version):
+            return result  # Every current replica has pulled the write.
+        push = Push([encode_record(Update((self.table.full_state(key),)))])
+        problem = await self._quorums.replicate(push, slots, options.replicas, deadline_s)
+        return result if problem is None else EventualResult(problem=problem, observed=result.observed)
+
+    async def _forward(
+        self, request: Forward, slots: ReplicatedRange, read_timeout_s: float, deadline_s: float
+    ) -> EventualResult | None:
+        """Let another node run a request. Return None if it was certainly not executed."""
+        # Prefer the same replica for a slot, so that a client usually sees its own writes even without a token.
+        first = key_slot(request.target.key) % max(len(slots.peers), 1)
+        for node in slots.peers[first:] + slots.peers[:first]:
+            timeout_s = deadline_s - asyncio.get_running_loop().time()
+            if not self._host.is_connected(node) or timeout_s <= 0:
+                continue
+            if _is_read(request) and request.options == EventualOptions(timeout_s=request.options.timeout_s):
+                timeout_s = min(timeout_s, read_timeout_s)  # Any replica can respond at once, so try the next soon.
+            options = replace(request.options, timeout_s=timeout_s * FORWARDED_TIME_FRACTION)
+            response = await self.peers.ask(node, replace(request, options=options), timeout_s)
+            if isinstance(response, Forwarded):
+                if response.result is not None:
+                    return response.result
+            elif not _is_read(request):
+                reason = f"node {node}, which holds a replica of shard {slots.shard}, did not respond"
+                return EventualResult(problem=outcome_unknown(reason))
+        return None
+
+    # --- messages from other nodes -----------------------------------------------------------
+
+    def _on_message(self, sender: NodeId, body: Body, call_id: int) -> None:
+        if not self._is_running:
+            return
+        if isinstance(body, Push):
+            if self._writer.receive(body):
+                self.peers.respond(sender, call_id, Logged())
+        elif isinstance(body, Summaries):
+            self.anti_entropy.on_summaries(sender, body)
+        elif isinstance(body, HandedOff):
+            self.anti_entropy.handoffs.on_confirmed(sender, body.handoff_id)
+        elif isinstance(body, ReadReplica):
+            is_replica = self._placement.range_of(object_slot(body.key)).is_local
+            state = ReplicaState(self.table.full_state(body.key), is_replica, tuple(self._host.peers()))
+            self.peers.respond(sender, call_id, state)
+        elif isinstance(body, Forward):
+            self._tasks.spawn(self._serve_forwarded(sender, call_id, body))
+        elif isinstance(body, ListKeys):
+            self.peers.respond(sender, call_id, self._quorums.local_keys(body))
+        elif isinstance(body, DescribeSpans):
+            self.peers.respond(sender, call_id, describe_spans(self.table, body))
+        elif isinstance(body, FetchObjects):
+            self.peers.respond(sender, call_id, fetch_objects(self.table, body))
+
+    async def _serve_forwarded(self, sender: NodeId, call_id: int, request: Forward) -> None:
+        slots, result = self._placement.range_of(key_slot(request.target.key)), None
+        if slots.is_local and self._find_problem() is None:
+            deadline_s = asyncio.get_running_loop().time() + request.options.timeout_s
+            result = await self._coordinate(request, slots, deadline_s)
+        self.peers.respond(sender, call_id, Forwarded(result))
+
+    # --- background work ---------------------------------------------------------------------
+
+    def on_topology_change(self) -> None:
+        if self._is_running:
+            has_moved = self._placement.refresh()
+            if has_moved:
+                self._monitor.on_placement_change()
+                self._swept_version = 0
+            self.peers.on_connections_changed()
+            self.anti_entropy.on_topology_change(has_moved)
+
+    def tick(self, now_ms: int) -> None:
+        if self._is_running and self.table.version:
+            self.anti_entropy.tick(now_ms)
+            self._sweep()
+
+    def _sweep(self) -> None:
+        """Free the extra contexts and reset tallies that are no longer needed. A pass starts after every change."""
+        table = self.table
+        if not self._unswept and self._swept_version != table.version:
+            self._unswept, self._swept_version = [*table.extra_contexts, *table.reset_keys], table.version
+        for _ in range(min(len(self._unswept), SWEPT_KEYS_PER_TICK)):
+            key = self._unswept.pop()
+            table.discard_extra_context(key)
+            slots = self._placement.range_of(object_slot(key))
+            if key in table.reset_keys and slots.is_local and self._writer.cleanup(key, slots).removed:
+                deadline_s = asyncio.get_running_loop().time() + CLEANUP_TIMEOUT_S
+                cleanup = QueuedCall(BuiltIn.CLEANUP, deadline_s, table.version, self._on_cleanup_result)
+                self._queues.submit(parse_object_key(key), cleanup)
+
+    def _on_cleanup_result(self, result: EventualResult | None) -> None:
+        if result is not None and result.problem is not None:
+            self._swept_version = 0
+
+    def is_idle(self) -> bool:
+        return not self._unswept and not self.anti_entropy.handoffs.is_dropping()
+
+    def stats(self) -> dict[str, int]:
+        """Return the statistics by name, or none if the node has neither such classes nor such data."""
+        catalogue = self._worker.catalogue
+        if not self.table.version and (catalogue is None or not catalogue.eventual):
+            return {}
+        return self._monitor.stats() | {
+            "eventual_handoff_slots": self.anti_entropy.handoffs.slot_count(),
+            "eventual_sync_bytes": self.peers.anti_entropy_bytes,
+        }
+
+
+def _is_read(request: Forward) -> bool:
+    return request.call is not None and not request.call.method

@@ -1,0 +1,236 @@
+"""The deterministic state of a node's eventually consistent objects: their entries and causal contexts.
+
+Objects share the causal context of their slot range, so a deleted object leaves nothing behind. But an object can be
+ahead of its range, for example after read repair has merged a peer's state. It then keeps the peer's context as an
+*extra context* until the range has caught up, and a deleted object keeps an empty row for that long. This follows
+R. Gonçalves et al., "DottedDB: Anti-Entropy without Merkle Trees, Deletes without Tombstones", SRDS 2017.
+
+The table changes only by applying records, so replaying the log restores it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final, TypeAlias
+
+import msgspec
+
+from quorate.crdt.context import EMPTY_CONTEXT, CausalContext, Dot
+from quorate.crdt.entries import Entries, Tally, join
+from quorate.objects.protocol.eventual import NO_ENTRIES, decode_entries, encode_entries
+from quorate.objects.protocol.slot_contexts import SlotContexts
+from quorate.objects.protocol.slots import SLOT_COUNT
+from quorate.services.common.sorted_keys import SortedKeys
+from quorate.services.objects.eventual.merkle import MerkleTree, position_of, slot_at, span_of
+from quorate.services.objects.eventual.records import (
+    SEALED,
+    DropSlots,
+    LoadRows,
+    ObjectDelta,
+    Record,
+    SetIdentity,
+    Update,
+    decode_record,
+    encode_record,
+)
+from quorate.services.objects.execution.quota import ROW_OVERHEAD_BYTES
+from quorate.services.objects.store.commands import object_slot
+
+SNAPSHOT_SLICE_BYTES: Final = 256 << 10
+
+AdditionObserver: TypeAlias = Callable[[bytes, int, list[Dot]], None]
+"""Receives the key and slot of an object, and the dots of the entries that a merge has added to it."""
+
+
+class ObjectTable:
+    """Holds all eventually consistent objects of one node. It implements `quorate.services.sharded.LocalState`."""
+
+    def __init__(self) -> None:
+        self.tree: Final = MerkleTree()
+        self.contexts: Final = SlotContexts()
+        self.extra_contexts: Final[dict[bytes, CausalContext]] = {}
+        self.reset_keys: Final[dict[bytes, None]] = {}
+        """The objects with a tally that has been reset, and that waits for its removal."""
+        self.keys: Final = SortedKeys()
+        """The objects that have entries."""
+        self.used_bytes = 0
+        """The approximate memory of the rows, which counts toward the quota."""
+        self.replica_id = ""
+        """Empty until this node's first write."""
+        self.last_dot = 0
+        self.sealed: tuple[tuple[int, int], ...] = ()
+        """See `SetIdentity.sealed`."""
+        self.version = 0
+        """The number of records that this process has applied."""
+        self.observers: Final[list[AdditionObserver]] = []
+        self._drop_versions: dict[int, int] = {}
+
+    # --- reading -----------------------------------------------------------------------------
+
+    def get(self, key: bytes) -> bytes:
+        """Return an object's encoded entries."""
+        row = self.tree.get(key, position_of(key))
+        return NO_ENTRIES if row is None else row[0]
+
+    def exists(self, key: bytes) -> bool:
+        """Return whether an object has an entry that contributes to its value."""
+        if key in self.reset_keys:
+            return not all(_is_reset(entry) for entry in decode_entries(self.get(key)).values())
+        return self.get(key) != NO_ENTRIES
+
+    def rows(self) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate over the keys and states, including the empty states of objects with an extra context."""
+        return ((key, row[0]) for key, row in self.tree.copy().rows(span_of(0, SLOT_COUNT)))
+
+    def context_of(self, key: bytes) -> CausalContext:
+        """Return all dots whose effects on an object are known."""
+        return self._context_at(key, object_slot(key))
+
+    def _context_at(self, key: bytes, slot: int) -> CausalContext:
+        context, extra = self.contexts.at(slot), self.extra_contexts.get(key)
+        return context if extra is None else context.union(extra)
+
+    def full_state(self, key: bytes) -> ObjectDelta:
+        return ObjectDelta(key, self.get(key), self.context_of(key))
+
+    def includes(self, delta: ObjectDelta) -> bool:
+        """Return whether merging the delta would change nothing."""
+        context = self.context_of(delta.key)
+        return context.covers(delta.context) and self.joined_state(delta) == self.get(delta.key)
+
+    def joined_state(self, delta: ObjectDelta) -> bytes:
+        """Return the state that merging the delta would produce."""
+        state = self.get(delta.key)
+        if state == delta.state:
+            return state
+        context = self.context_of(delta.key)
+        return encode_entries(join(decode_entries(state), context, decode_entries(delta.state), delta.context))
+
+    def was_dropped(self, start: int, end: int, since_version: int) -> bool:
+        """Return whether any of these slots was dropped after the table had this `version`."""
+        drops = self._drop_versions
+        return bool(drops) and any(drops.get(slot, 0) > since_version for slot in range(start, end))
+
+    # --- changing ----------------------------------------------------------------------------
+
+    def apply(self, record: Record) -> None:
+        self.version += 1
+        if isinstance(record, Update):
+            self._update(record)
+        elif isinstance(record, SetIdentity):
+            self.replica_id, self.last_dot, self.sealed = record.replica_id, record.last_dot, record.sealed
+        elif isinstance(record, DropSlots):
+            self._drop(record.start, record.end)
+        else:
+            for key, state in record.rows:
+                self._store(key, position_of(key), None, state)
+            self.extra_contexts.update(record.extra_contexts)
+            self.reset_keys.update(dict.fromkeys(record.reset_keys))
+
+    def _update(self, update: Update) -> None:
+        # Join under the old contexts. The new ones include the dots of the new entries, which would look removed.
+        joined = [self._join(delta) for delta in update.objects]
+        for slots in update.contexts:
+            self.contexts.add(slots)
+            if self.last_dot < (dot := slots.context.highest_of(self.replica_id)) < SEALED:
+                self.last_dot = dot
+        shared = EMPTY_CONTEXT
+        for delta, (position, old, state) in zip(update.objects, joined, strict=True):
+            key = delta.key
+            if not self.contexts.at(slot_at(position)).covers(delta.context):
+                # Anti-entropy gives many objects equal contexts. Sharing them saves most of the memory.
+                shared = shared if shared == delta.context else delta.context
+                extra = self.extra_contexts.get(key)
+                self.extra_contexts[key] = shared if extra is None else extra.union(shared)
+            self._store(key, position, old, None if state == NO_ENTRIES and key not in self.extra_contexts else state)
+
+    def _join(self, delta: ObjectDelta) -> tuple[int, bytes | None, bytes]:
+        """Return the object's position, its stored state if it has a row, and its state after the merge."""
+        key = delta.key
+        position = position_of(key)
+        row = self.tree.get(key, position)
+        old = None if row is None else row[0]
+        if (old or NO_ENTRIES) == delta.state:
+            return position, old, delta.state
+        ours: Entries = {} if old is None else decode_entries(old)
+        slot = slot_at(position)
+        entries = join(ours, self._context_at(key, slot), decode_entries(delta.state), delta.context)
+        for observer in self.observers:
+            observer(key, slot, [dot for dot in entries if dot not in ours])
+        if any(map(_is_reset, entries.values())):
+            self.reset_keys[key] = None
+        else:
+            self.reset_keys.pop(key, None)
+        return position, old, encode_entries(entries)
+
+    def _store(self, key: bytes, position: int, old: bytes | None, new: bytes | None) -> None:
+        """Replace a row, where None means that there is none."""
+        if old == new:
+            return
+        self.tree.set(key, position, new)
+        self.used_bytes += _row_bytes(key, new) - _row_bytes(key, old)
+        had_entries, has_entries = old is not None and old != NO_ENTRIES, new is not None and new != NO_ENTRIES
+        if has_entries and not had_entries:
+            self.keys.add(key)
+        elif had_entries and not has_entries:
+            self.keys.remove(key)
+
+    def _drop(self, start: int, end: int) -> None:
+        for key, (state, position, _) in [*self.tree.rows(span_of(start, end))]:
+            self._store(key, position, state, None)
+            self.extra_contexts.pop(key, None)
+            self.reset_keys.pop(key, None)
+        self.contexts.clear(start, end)
+        self._drop_versions.update(dict.fromkeys(range(start, end), self.version))
+
+    def discard_extra_context(self, key: bytes) -> None:
+        """Free an object's extra context if its range has caught up. This needs no record, as no knowledge is lost."""
+        extra, position = self.extra_contexts.get(key), position_of(key)
+        if extra is not None and self.contexts.at(slot_at(position)).covers(extra):
+            del self.extra_contexts[key]
+            if self.get(key) == NO_ENTRIES:
+                self._store(key, position, NO_ENTRIES, None)
+
+    # --- services.sharded.LocalState ---------------------------------------------------------
+
+    def replay(self, record: bytes) -> None:
+        try:
+            self.apply(decode_record(record))
+        except msgspec.MsgspecError as error:
+            raise ValueError(f"invalid record of eventually consistent objects: {error}") from error
+
+    def snapshot(self) -> Iterator[bytes]:
+        header: list[Record] = [Update((), tuple([slots for slots in self.contexts.ranges() if slots.context.bounds]))]
+        if self.replica_id:
+            header.append(SetIdentity(self.replica_id, self.last_dot, self.sealed))
+        return _encode_snapshot(header, self.rows(), self.extra_contexts.copy(), self.reset_keys.copy())
+
+
+def _encode_snapshot(
+    header: list[Record],
+    rows: Iterator[tuple[bytes, bytes]],
+    extra_contexts: dict[bytes, CausalContext],
+    reset_keys: dict[bytes, None],
+) -> Iterator[bytes]:
+    yield from map(encode_record, header)
+    record, size_bytes = LoadRows([], {}, []), 0
+    for key, state in rows:
+        record.rows.append((key, state))
+        if key in extra_contexts:
+            record.extra_contexts[key] = extra_contexts[key]
+        if key in reset_keys:
+            record.reset_keys.append(key)
+        size_bytes += _row_bytes(key, state)
+        if size_bytes >= SNAPSHOT_SLICE_BYTES:
+            yield encode_record(record)
+            record, size_bytes = LoadRows([], {}, []), 0
+    if record.rows:
+        yield encode_record(record)
+
+
+def _row_bytes(key: bytes, state: bytes | None) -> int:
+    return 0 if state is None else ROW_OVERHEAD_BYTES + len(key) + len(state)
+
+
+def _is_reset(entry: object) -> bool:
+    return isinstance(entry, Tally) and entry.is_reset()

@@ -1,0 +1,186 @@
+"""Turns local changes into deltas, logs every change of the table, and pushes deltas to the other replicas.
+
+A node has one replica ID and one counter for all its slots. Each delta takes one dot for each new entry, and a final
+dot that no entry has. Removals and increments add no entries, so only that dot tells a session whether a replica has
+seen them. With the delta, the node states that its earlier dots since its last write to the same slot range concern
+other ranges. So a replica that receives every delta of its range has a context without gaps.
+
+That statement is only true while the node remembers its own writes. Before it hands slots off, it therefore *seals* its
+ID for them. If the slots return, it writes under a new ID.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Final
+
+from quorate.consensus.api.replica import NodeId
+from quorate.crdt.context import context_of, interval
+from quorate.crdt.entries import Entries, Tally
+from quorate.objects.protocol.eventual import FIRST_PROVISIONAL_DOT, Changes, decode_entries, encode_entries
+from quorate.objects.protocol.slot_contexts import SlotContext
+from quorate.objects.protocol.slots import SLOT_COUNT
+from quorate.services.objects.eventual.messages import Push
+from quorate.services.objects.eventual.monitor import ReplicationMonitor
+from quorate.services.objects.eventual.peers import PeerChannel
+from quorate.services.objects.eventual.placement import ReplicatedRange
+from quorate.services.objects.eventual.records import (
+    SEALED,
+    ObjectDelta,
+    Record,
+    SetIdentity,
+    Update,
+    decode_record,
+    encode_record,
+)
+from quorate.services.objects.eventual.table import ObjectTable
+from quorate.services.sharded import RouterHost
+
+MAX_PUSH_BYTES: Final = 256 << 10
+
+
+class Writer:
+    """Makes all changes to one node's table of eventually consistent objects, and keeps the log in step with it."""
+
+    def __init__(self, host: RouterHost, table: ObjectTable, peers: PeerChannel, monitor: ReplicationMonitor) -> None:
+        self._host: Final = host
+        self._table: Final = table
+        self._peers: Final = peers
+        self._monitor: Final = monitor
+        self._next_replica_id = ""
+        self._outbox: dict[NodeId, list[bytes]] = {}
+        """The durable deltas that have not been pushed yet."""
+
+    def log(self, record: Record) -> bytes:
+        """Apply a record to the table and append it to the log. Return its encoding."""
+        self._table.apply(record)
+        data = encode_record(record)
+        self._host.local_log.append(data)
+        return data
+
+    # --- changes from other nodes ------------------------------------------------------------
+
+    def merge(self, objects: list[ObjectDelta]) -> bool:
+        """Merge full states from a peer. Return False if there is something new and the log has no room for it."""
+        new = tuple([delta for delta in objects if not self._table.includes(delta)])
+        if new:
+            if self._host.local_log.is_full():
+                return False
+            self.log(Update(new))
+        return True
+
+    def receive(self, push: Push) -> bool:
+        """Merge and log a peer's deltas. Return False if the log has no room for them."""
+        log = self._host.local_log
+        if log.is_full():
+            return False
+        for data in push.records:
+            update = decode_record(data)
+            if not isinstance(update, Update):
+                raise ValueError(f"a peer pushed a {type(update).__name__} instead of an Update")
+            if update.contexts or not all(map(self._table.includes, update.objects)):
+                self._table.apply(update)
+                log.append(data)
+        return True
+
+    # --- local changes -----------------------------------------------------------------------
+
+    def replica_id_for(self, slots: ReplicatedRange) -> str:
+        """Return the ID under which the next write to this range will be made."""
+        table = self._table
+        if table.replica_id and not any(start < slots.end and slots.start < end for start, end in table.sealed):
+            return table.replica_id
+        if not self._next_replica_id:
+            self._next_replica_id = f"n{self._host.node_id}r{self._host.random.randrange(0, 1 << 48):x}"
+        return self._next_replica_id
+
+    def prepare(self, key: bytes, slots: ReplicatedRange, changes: Changes) -> Update:
+        """Assign dots to an object's changes. The caller must `commit` or discard the result before it yields."""
+        replica_id = self.replica_id_for(slots)
+        last_dot = self._table.last_dot if replica_id == self._table.replica_id else 0
+        entries: Entries = {}
+        for dot, entry in changes.entries.items():
+            if dot[1] >= FIRST_PROVISIONAL_DOT:
+                last_dot += 1
+                entries[replica_id, last_dot] = entry
+            else:
+                entries[dot] = entry
+        contexts = [
+            SlotContext(part.start, part.end, interval(replica_id, part.context.prefix_of(replica_id), last_dot + 1))
+            for part in self._table.contexts.ranges(slots.start, slots.end)
+        ]
+        delta = ObjectDelta(key, encode_entries(entries), context_of([*entries, *changes.removed]))
+        return Update((delta,), tuple(contexts))
+
+    def commit(self, slots: ReplicatedRange, update: Update) -> None:
+        """Merge and log a local delta, and push it to the other replicas once it is durable."""
+        replica_id = self.replica_id_for(slots)
+        if replica_id != self._table.replica_id:
+            self.seal(0, SLOT_COUNT)
+            self.log(SetIdentity(replica_id))
+            self._next_replica_id = ""
+        data = self.log(update)
+        self._monitor.on_write(slots, self._table.last_dot)
+        self._host.local_log.when_durable(partial(self._on_durable, slots.peers, data))
+
+    def _on_durable(self, nodes: tuple[NodeId, ...], data: bytes) -> None:
+        if not self._outbox and nodes:
+            asyncio.get_running_loop().call_soon(self._flush)
+        for node in nodes:
+            self._outbox.setdefault(node, []).append(data)
+
+    def _flush(self) -> None:
+        """Push the deltas that one sync has made durable in as few messages as possible."""
+        outbox, self._outbox = self._outbox, {}
+        for node, records in outbox.items():
+            first = size_bytes = 0
+            for index, data in enumerate(records, 1):
+                size_bytes += len(data)
+                if size_bytes >= MAX_PUSH_BYTES or index == len(records):
+                    self._peers.send_durable(node, Push(records[first:index]))
+                    first, size_bytes = index, 0
+
+    def seal(self, start: int, end: int) -> None:
+        """Record that the current replica ID makes no more writes to those of the slots in which it has written."""
+        table = self._table
+        parts = [
+            (part.start, part.end)
+            for first, stop in _subtract(start, end, table.sealed)
+            for part in table.contexts.ranges(first, stop)
+            if part.context.highest_of(table.replica_id)
+        ]
+        if parts:
+            self.log(SetIdentity(table.replica_id, table.last_dot, tuple(sorted([*table.sealed, *parts]))))
+            all_dots = interval(table.replica_id, 0, SEALED)
+            self.log(Update((), tuple([SlotContext(first, stop, all_dots) for first, stop in parts])))
+
+    def deletion(self, key: bytes, slots: ReplicatedRange) -> Changes:
+        """Return the changes that delete everything that this replica knows of an object."""
+        changes = Changes({}, [])
+        for dot, entry in decode_entries(self._table.get(key)).items():
+            if not isinstance(entry, Tally) or self._is_final(key, slots, dot[0]):
+                changes.removed.append(dot)
+            elif not entry.is_reset():
+                changes.entries[dot] = entry.reset()
+        return changes
+
+    def cleanup(self, key: bytes, slots: ReplicatedRange) -> Changes:
+        """Return the changes that remove the reset tallies which no concurrent increment can revive."""
+        entries = decode_entries(self._table.get(key))
+        reset = [dot for dot, entry in entries.items() if isinstance(entry, Tally) and entry.is_reset()]
+        return Changes({}, [dot for dot in reset if self._is_final(key, slots, dot[0])])
+
+    def _is_final(self, key: bytes, slots: ReplicatedRange, owner: str) -> bool:
+        """Return whether this node has seen every increment that `owner` has made to the object."""
+        return owner == self.replica_id_for(slots) or self._table.context_of(key).prefix_of(owner) == SEALED
+
+
+def _subtract(start: int, end: int, excluded: tuple[tuple[int, int], ...]) -> list[tuple[int, int]]:
+    """Return the parts of a range that lie outside the sorted ranges in `excluded`."""
+    parts = []
+    for first, stop in (*excluded, (end, end)):
+        if start < min(first, end):
+            parts.append((start, min(first, end)))
+        start = max(start, stop)
+    return parts
