@@ -113,7 +113,10 @@ class Router(Protocol):
     The node calls `start`, `open` and `stop`, in that order, as it does for a `Frontend`.
     """
 
-    local_state: LocalState
+    @property
+    def local_state(self) -> LocalState:
+        """The state that the router keeps in `RouterHost.local_log`."""
+        ...
 
     def create_frontend(self, shard: ShardId, store: Any, group: Group) -> Frontend:
         """Return the frontend for a replica that is starting on this node. Its `stop` detaches it from the router.

@@ -7,6 +7,8 @@ It offers four operations:
 - `list` returns a page of the keys of a class's objects, from all shards.
 - `delete` deletes an object.
 
+Requests for eventually consistent classes go to `ObjectsRouter.eventual` instead, and involve no shard's log.
+
 In production, these are called by the HTTP `Listener` and the console's data browser. The router implements
 `quorate.services.sharded.Router`. It owns the worker processes, and creates a `ShardFrontend` for each local replica.
 """
@@ -15,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Final, Protocol
 
@@ -28,6 +30,8 @@ from quorate.services.api import FrontendConfig, Group
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.objects.browse import ObjectsBrowser
 from quorate.services.objects.config import ObjectsConfig
+from quorate.services.objects.eventual.coordinator import Coordinator
+from quorate.services.objects.eventual.peers import MESSAGE_PREFIX
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.deletion import DELETION
 from quorate.services.objects.execution.result import (
@@ -110,6 +114,8 @@ class ObjectsRouter:
         self._tasks: Final = BackgroundTasks()
         self._reads: Final = ReadRouter(host, self.locator, self.client, self._tasks)
         self.lister: Final = KeyLister(self.locator, self.client)
+        self.eventual: Final = Coordinator(host, config, self._worker)
+        self.local_state: Final = self.eventual.table
         self._register_handlers()
         self.listener: Final = create_listener(self, config)
 
@@ -292,6 +298,7 @@ class ObjectsRouter:
             self.locator.on_local_change(shard)
 
     async def start(self) -> None:
+        self.eventual.start()
         await self._worker.start()
         await self.listener.start()
 
@@ -303,12 +310,16 @@ class ObjectsRouter:
         for shard in self.shards.values():
             shard.has_capacity.set()
         await self.listener.stop()
+        self.eventual.stop()
         self._forwarder.deadlines.close()
         self.client.stop()
         self._tasks.cancel()
         await self._worker.stop()
 
     def on_message(self, sender: NodeId, message: bytes) -> None:
+        if message.startswith(MESSAGE_PREFIX):
+            self.eventual.peers.receive(sender, message)
+            return
         for item in self._messenger.decode(message):
             if isinstance(item, ForwardRequest):
                 self._forwarder.on_request(sender, item)
@@ -332,6 +343,7 @@ class ObjectsRouter:
         self.locator.on_topology_change()
         self._forwarder.on_topology_change()
         self.client.on_topology_change()
+        self.eventual.on_topology_change()
         move = self.locator.map.next_move()
         for shard_id, shard in self.shards.items():
             if shard.mover.is_active or (move is not None and move.source == shard_id):
@@ -341,9 +353,14 @@ class ObjectsRouter:
         self.locator.tick(now_ms)
         self._forwarder.tick(now_ms)
         quotas = [shard.quota for shard in self.shards.values()]
-        total_bytes = sum([quota.used_bytes() for quota in quotas])
+        self.eventual.shards_bytes = sum([quota.used_bytes() for quota in quotas])
+        total_bytes = self.eventual.shards_bytes + self.local_state.used_bytes
         for quota in quotas:
             quota.other_shards_bytes = total_bytes - quota.used_bytes()
+        self.eventual.tick(now_ms)
+
+    def export_local_state(self) -> AsyncIterator[bytes]:
+        return self.eventual.anti_entropy.export()
 
     async def enable_outbound(self) -> bool:
         """Resume outbound requests of all shards after a restore. See `quorate.services.api.OutboundResumer`.
@@ -380,7 +397,8 @@ class ObjectsRouter:
         return ObjectsBrowser(self, self.lister, self._context.config.scheduler)
 
     def is_idle(self) -> bool:
-        return not (self._forwarder.pending_count() or self.client.pending_count() or self._worker.in_flight_count())
+        is_busy = self._forwarder.pending_count() or self.client.pending_count() or self._worker.in_flight_count()
+        return not is_busy and self.eventual.is_idle()
 
     def stats(self) -> dict[str, int]:
         catalogue = self._worker.catalogue
@@ -388,6 +406,7 @@ class ObjectsRouter:
             "in_flight": self._forwarder.pending_count(),
             "running_requests": self._worker.in_flight_count(),
             "code_hash": 0 if catalogue is None else int(catalogue.digest[:8], 16),
+            **self.eventual.stats(),
         }
 
 

@@ -8,7 +8,6 @@ slot, or if one of the calls has timed out and was reported as not executed.
 
 from __future__ import annotations
 
-import asyncio
 import enum
 from collections import deque
 from collections.abc import Callable
@@ -50,7 +49,11 @@ class QueuedCall:
     __slots__ = ("deadline_s", "is_alone", "is_done", "is_logged", "on_result", "operation", "version")
 
     def __init__(
-        self, operation: Call | BuiltIn, deadline_s: float, version: int, on_result: Callable[[EventualResult | None], None]
+        self,
+        operation: Call | BuiltIn,
+        deadline_s: float,
+        version: int,
+        on_result: Callable[[EventualResult | None], None],
     ) -> None:
         self.operation = operation
         self.deadline_s = deadline_s
@@ -188,7 +191,7 @@ class CallQueues:
             isinstance(result, BatchResult)
             and not self._is_closed
             and replica_id == self._writer.replica_id_for(slots)
-            and all([self._can_run(queue, slots, call) for call in batch])
+            and all(self._can_run(queue, slots, call) for call in batch)
         ):
             finished_count = self._commit(queue, slots, batch, revision, result)
         queue.calls.extendleft(reversed(batch[finished_count:]))
@@ -241,7 +244,9 @@ class CallQueues:
             return None
         if new_bytes > MAX_STATE_BYTES:
             advice = "remove some of its data, or split it across several objects"
-            return too_large(f"the state would be {new_bytes} bytes, but the limit is {MAX_STATE_BYTES}: {advice}").problem
+            return too_large(
+                f"the state would be {new_bytes} bytes, but the limit is {MAX_STATE_BYTES}: {advice}"
+            ).problem
         return over_quota().problem if is_over_quota else None
 
     def _observed(self, queue: _ObjectQueue, slots: ReplicatedRange) -> tuple[SlotVector, ...]:

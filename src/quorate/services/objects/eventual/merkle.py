@@ -143,8 +143,8 @@ class MerkleTree:
                     yield key, row
             if node.children:
                 bits -= LEVEL_BITS
-                for index in _overlapping_children(base, bits, start, end):
-                    stack.append((node.children[index], base + (index << bits), bits))
+                indexes = _overlapping_children(base, bits, start, end)
+                stack += [(node.children[index], base + (index << bits), bits) for index in indexes]
 
 
 def _overlapping_children(base: int, child_bits: int, start: int, end: int) -> range:

@@ -161,7 +161,9 @@ class Quorums:
         first = prefix + request.after_key.encode() + b"\0" * bool(request.after_key)
         keys = self._table.keys.take(first, prefix[:-1] + b"\1", request.limit)
         contexts = [part for part in self._table.contexts.ranges() if part.context.bounds]
-        return KeyList([key[len(prefix) :].decode() for key in keys], contexts, self._placement.local_parts(0, SLOT_COUNT))
+        return KeyList(
+            [key[len(prefix) :].decode() for key in keys], contexts, self._placement.local_parts(0, SLOT_COUNT)
+        )
 
     async def list_keys(self, type_name: str, after_key: str, limit: int, options: EventualOptions) -> EventualPage:
         """Return the first keys that any of the required replicas of each shard has."""

@@ -30,7 +30,7 @@ class Quota:
         self._store: Final = store
         self._quota_bytes: Final = quota_bytes
         self.other_shards_bytes = 0
-        """The bytes that the node's other shards use. The router updates it on every tick."""
+        """The bytes of the node's other shards and eventual objects. The router updates it on every tick."""
 
     def used_bytes(self) -> int:
         store = self._store
