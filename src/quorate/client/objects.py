@@ -630,7 +630,7 @@ class AsyncObjects:
         if text := response.headers.get("quorate-token"):
             token = parse_client_token(text)
             self._session_token = self._slots.without_dropped_shards(self._session_token.merge(token.strong))
-            (session or self._causal_session).observe(token.vectors)
+            (session or self._causal_session).observe(token.contexts)
         if (shard := response.headers.get("quorate-shard")) and not self._closed:
             self._slots.on_response(node, shard)
         return response

@@ -3,132 +3,129 @@
     17                                        a `SessionToken` alone
     17~k3.p9~0-8192.0-41.1-7~8192-16384.1-r   the same, then the replica IDs, then a version vector per range of slots
 
-In the first range above, the session has seen dot 41 of the replica at position 0, which is `k3`, and dot 7 of `p9`.
-The count `r` stands for all dots of a retired replica ID.
+In the first range above, the session has seen dots 1 to 41 of the replica at position 0, which is `k3`, and dots 1 to 7
+of `p9`. The count `r` stands for all dots of a sealed replica ID. One string covers both models, so that a client can
+send the last token that it received to any class.
 
-One string covers both models, so that a client can send the last token that it received to any class. The vectors are
-kept per range because causal contexts are: a replica may never learn of a dot that was used for another shard.
+A token also records gaps: `0-41-44-50` means the dots 1 to 41 and 45 to 50. The missing deltas may have been lost with
+their writer's disk. A token that demanded them could never be satisfied, not even by the replica that issued it.
 """
 
 from __future__ import annotations
 
 import re
-from bisect import bisect_left
 from collections.abc import Iterable
 from itertools import pairwise
 from typing import Final
 
 import msgspec
 
+from quorate.crdt.context import CausalContext
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken, parse_token
+from quorate.objects.protocol.slot_contexts import SEALED, SlotContext, SlotContexts
 from quorate.objects.protocol.slots import SLOT_COUNT
 
-MAX_VECTORS_CHARS: Final = 12_000
+MAX_CONTEXTS_CHARS: Final = 12_000
 """The longest eventual part that a node accepts, which covers about 300 shards. It must fit in a request's head."""
-MAX_COUNT: Final = 1 << 60
-"""The count of a retired replica ID, which is above every real dot."""
+MAX_INTERVALS: Final = 16
+"""The number of intervals per replica ID that a response adds to a token."""
 
-_RETIRED_TEXT: Final = f"-{MAX_COUNT}"
-_VECTORS: Final = re.compile(
-    r"[0-9A-Za-z]{1,64}(?:\.[0-9A-Za-z]{1,64})*(?:~[0-9]{1,5}-[0-9]{1,5}(?:\.[0-9]{1,5}-(?:r|[1-9][0-9]{0,18}))+)+"
+_SEALED_TEXT: Final = f"-{SEALED}"
+_CONTEXTS: Final = re.compile(
+    r"[0-9A-Za-z]{1,64}(?:\.[0-9A-Za-z]{1,64})*(?:~[0-9]{1,5}-[0-9]{1,5}(?:\.[0-9]{1,5}(?:-(?:r|[0-9]{1,19}))+)+)+"
 )
-
-
-class SlotVector(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A version vector for the slots from `start` up to but excluding `end`: the dots that a session has observed."""
-
-    start: int
-    end: int
-    counts: dict[str, int]
-    """The highest dot of each replica ID. An ID consists of letters and digits."""
 
 
 class ClientToken(msgspec.Struct, frozen=True, gc=False):
     """The value of the `quorate-token` header, which covers strongly and eventually consistent objects."""
 
     strong: SessionToken = NO_TOKEN
-    vectors: tuple[SlotVector, ...] = ()
-    """Sorted, disjoint and coalesced, as `merge_vectors` returns them."""
+    contexts: tuple[SlotContext, ...] = ()
+    """The dots that the session has observed, as `merge_contexts` returns them."""
 
     def __str__(self) -> str:
-        return f"{self.strong}{format_vectors(self.vectors)}"
+        return f"{self.strong}{format_contexts(self.contexts)}"
 
 
 NO_CLIENT_TOKEN: Final = ClientToken()
 
 
-def merge_vectors(vectors: Iterable[SlotVector]) -> tuple[SlotVector, ...]:
-    """Return the maximum count for each slot and replica ID, as the fewest possible sorted and disjoint ranges."""
-    by_range: dict[tuple[int, int], dict[str, int]] = {}
-    for vector in vectors:
-        _raise_counts(by_range.setdefault((vector.start, vector.end), {}), vector.counts)
-    bounds = sorted({bound for slots in by_range for bound in slots})
-    pieces: list[dict[str, int]] = [{} for _ in bounds[1:]]
-    for (start, end), counts in by_range.items():
-        for index in range(bisect_left(bounds, start), bisect_left(bounds, end)):
-            _raise_counts(pieces[index], counts)
-    merged: list[SlotVector] = []
-    for (start, end), counts in zip(pairwise(bounds), pieces, strict=True):
-        if merged and merged[-1].end == start and merged[-1].counts == counts:
-            merged[-1] = SlotVector(merged[-1].start, end, counts)
-        elif counts:
-            merged.append(SlotVector(start, end, counts))
-    return tuple(merged)
+def merge_contexts(contexts: Iterable[SlotContext]) -> tuple[SlotContext, ...]:
+    """Return the union of the dots for each slot, as the fewest possible sorted, disjoint and non-empty ranges."""
+    parts = [part for part in contexts if part.context.bounds and part.start < part.end]
+    return tuple(parts if len(parts) < 2 else [part for part in SlotContexts(parts).ranges() if part.context.bounds])
 
 
-def _raise_counts(counts: dict[str, int], others: dict[str, int]) -> None:
-    for replica, count in others.items():
-        if count > counts.get(replica, 0):
-            counts[replica] = count
+def limit_gaps(part: SlotContext) -> SlotContext:
+    """Return a context that is small enough for a token. It may have more dots, which only makes a session stricter."""
+    bounds, limit = part.context.bounds, 2 * MAX_INTERVALS
+    if max(map(len, bounds.values()), default=0) <= limit:
+        return part
+    limited = {
+        name: pairs if len(pairs) <= limit else (*pairs[: limit - 1], pairs[-1]) for name, pairs in bounds.items()
+    }
+    return SlotContext(part.start, part.end, CausalContext(limited))
 
 
-def vectors_of_slot(vectors: tuple[SlotVector, ...], slot: int) -> tuple[SlotVector, ...]:
+def contexts_of_slot(contexts: tuple[SlotContext, ...], slot: int) -> tuple[SlotContext, ...]:
     """Return the part of a token that a request for one object must satisfy."""
-    return tuple([vector for vector in vectors if vector.start <= slot < vector.end])
+    return tuple([part for part in contexts if part.start <= slot < part.end])
 
 
-def format_vectors(vectors: tuple[SlotVector, ...]) -> str:
-    """Return the text that follows the `SessionToken`, given the result of `merge_vectors`."""
-    if not vectors:
+def format_contexts(contexts: tuple[SlotContext, ...]) -> str:
+    """Return the text that follows the `SessionToken`, given the result of `merge_contexts`."""
+    if not contexts:
         return ""
-    replicas = sorted({replica for vector in vectors for replica in vector.counts})
+    replicas = sorted({replica for part in contexts for replica in part.context.bounds})
     positions = {replica: position for position, replica in enumerate(replicas)}
-    parts = ["", ".".join(replicas)]
-    for vector in vectors:
-        counts = [f".{positions[replica]}-{count}" for replica, count in sorted(vector.counts.items())]
-        parts.append(f"{vector.start}-{vector.end}{''.join(counts)}")
-    return "~".join(parts).replace(_RETIRED_TEXT, "-r")
+    pieces = ["~", ".".join(replicas)]
+    for part in contexts:
+        pieces.append(f"~{part.start}-{part.end}")
+        for replica, bounds in sorted(part.context.bounds.items()):
+            if len(bounds) == 2 and not bounds[0]:
+                pieces.append(f".{positions[replica]}-{bounds[1]}")
+            else:
+                numbers = (0, *bounds) if bounds[0] else bounds[1:]
+                pieces.append(f".{positions[replica]}-{'-'.join(map(str, numbers))}")
+    return "".join(pieces).replace(_SEALED_TEXT, "-r")
 
 
 def parse_client_token(text: str) -> ClientToken:
     """Return the token that `text` represents, in time linear in its length. Raises `ValueError` if it is not a token.
 
-    The eventual part must be exactly as `format_vectors` writes it.
+    The eventual part must be exactly as `format_contexts` writes it.
     """
     strong, separator, rest = text.partition("~")
     if not separator:
         return ClientToken(parse_token(strong))
-    vectors = _parse_vectors(rest)
-    if not vectors or format_vectors(vectors) != separator + rest:
+    contexts = _parse_contexts(rest)
+    if not contexts or format_contexts(contexts) != separator + rest:
         raise ValueError(f"{text[:80]!r} is not a session token")
-    return ClientToken(parse_token(strong), vectors)
+    return ClientToken(parse_token(strong), contexts)
 
 
-def _parse_vectors(text: str) -> tuple[SlotVector, ...]:
-    """Return the vectors, or none if the text is malformed, or its ranges are not disjoint and coalesced."""
-    if _VECTORS.fullmatch(text) is None:
+def _parse_contexts(text: str) -> tuple[SlotContext, ...]:
+    """Return the contexts, or none if the text is malformed, or its ranges are not disjoint and coalesced."""
+    if _CONTEXTS.fullmatch(text) is None:
         return ()
     names, *ranges = text.split("~")
-    replicas = {str(position): replica for position, replica in enumerate(names.split("."))}
-    vectors = [SlotVector(0, 0, {})]
-    for part in ranges:
-        numbers = part.replace("-r", _RETIRED_TEXT).replace("-", ".").split(".")
-        if not replicas.keys() >= {*numbers[2::2]}:
+    replicas = names.split(".")
+    parts = [SlotContext(0, 0, CausalContext())]
+    for piece in ranges:
+        slots, *vector = piece.replace("-r", _SEALED_TEXT).split(".")
+        context, previous = CausalContext({}), parts[-1]
+        for item in vector:
+            position, *numbers = map(int, item.split("-"))
+            bounds = (0, *numbers) if numbers[0] else tuple(numbers[1:])
+            if position >= len(replicas) or not _are_intervals(bounds):
+                return ()
+            context.bounds[replicas[position]] = bounds
+        start, end = map(int, slots.split("-"))
+        if not previous.end <= start < end <= SLOT_COUNT or (previous.end, previous.context) == (start, context):
             return ()
-        counts = {replicas[numbers[index]]: int(numbers[index + 1]) for index in range(2, len(numbers), 2)}
-        start, end, previous = int(numbers[0]), int(numbers[1]), vectors[-1]
-        is_mergeable = previous.end == start and previous.counts == counts
-        if not previous.end <= start < end <= SLOT_COUNT or is_mergeable or max(counts.values()) > MAX_COUNT:
-            return ()
-        vectors.append(SlotVector(start, end, counts))
-    return tuple(vectors[1:])
+        parts.append(SlotContext(start, end, context))
+    return tuple(parts[1:])
+
+
+def _are_intervals(bounds: tuple[int, ...]) -> bool:
+    return bool(bounds) and len(bounds) % 2 == 0 and bounds[-1] <= SEALED and all(a < b for a, b in pairwise(bounds))

@@ -9,11 +9,15 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable
+from typing import Final
 
 import msgspec
 
 from quorate.crdt.context import EMPTY_CONTEXT, CausalContext
 from quorate.objects.protocol.slots import SLOT_COUNT
+
+SEALED: Final = 1 << 60
+"""A context that has a replica's dots from 1 to this number has all updates that the replica will ever make there."""
 
 
 class SlotContext(msgspec.Struct, frozen=True, array_like=True, gc=False):

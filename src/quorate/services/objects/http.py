@@ -44,9 +44,10 @@ from quorate.consensus.api.replica import NodeId
 from quorate.net.http1.messages import DeferredResponse, HandlerResult, Request, Response, json_response
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
-from quorate.objects.protocol.causal_token import NO_CLIENT_TOKEN, ClientToken, SlotVector, format_vectors
+from quorate.objects.protocol.causal_token import NO_CLIENT_TOKEN, ClientToken, format_contexts
 from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
+from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.objects.protocol.slots import key_slot, primary_slot
 from quorate.security.principal import OBSERVER_DENIED_MESSAGE, AuthMethod, Principal
 from quorate.services.api import ConsistencyLevel, FrontendConfig
@@ -314,7 +315,7 @@ class HttpListener:
         """Return the response for a result, given the request's session token and its `_slot_of`."""
         if token is not NO_CLIENT_TOKEN:
             result = replace(result, token=self._extend_token(token.strong, result.token))
-        response = _to_response(result, token.vectors)
+        response = _to_response(result, token.contexts)
         if slot is None:
             return response
         shard = self._locator.owner(slot)
@@ -445,18 +446,18 @@ class HttpListener:
         deadline_s = asyncio.get_running_loop().time() + options.timeout_s
         try:
             async with asyncio.timeout_at(deadline_s), self._list_semaphores[read_options.level]:
-                return await self._build_page(query, read_options, options.token.vectors, deadline_s)
+                return await self._build_page(query, read_options, options.token.contexts, deadline_s)
         except TimeoutError:
             return _to_response(unavailable("the request timed out"))
 
     async def _build_page(
-        self, query: ListQuery, read_options: ObjectReadOptions, vectors: tuple[SlotVector, ...], deadline_s: float
+        self, query: ListQuery, read_options: ObjectReadOptions, contexts: tuple[SlotContext, ...], deadline_s: float
     ) -> Response:
         page = await self._executor.list(
             query.type_name, query.after, query.limit, read_options, step_timeout_s(deadline_s)
         )
         if page.result.problem is not None:
-            return _to_response(page.result, vectors)
+            return _to_response(page.result, contexts)
         token = self._extend_token(read_options.token, page.result.token)
         if read_options.level is not ConsistencyLevel.EVENTUAL:
             # Read states that are at least as recent as the list of keys.
@@ -470,7 +471,7 @@ class HttpListener:
             )
             for state in results:
                 if state.problem is not None and state.problem.code != "not_found":
-                    return _to_response(state, vectors)  # fail instead of returning an incomplete list
+                    return _to_response(state, contexts)  # fail instead of returning an incomplete list
             for state_token in dict.fromkeys([state.token for state in results]):
                 token = token.merge(state_token)
             states += results
@@ -478,7 +479,7 @@ class HttpListener:
         if read_options.level is ConsistencyLevel.EVENTUAL:
             # The states may come from other replicas than the keys did.
             result = replace(result, age_ms=weakest_consistency([result, *states]).age_ms)
-        return _to_response(replace(result, value=query.encode_page(page.keys, states, page.has_more)), vectors)
+        return _to_response(replace(result, value=query.encode_page(page.keys, states, page.has_more)), contexts)
 
     def _require_catalogue(self) -> Catalogue:
         """Return the catalogue, or raise `RequestError` if the code is not loaded."""
@@ -553,13 +554,13 @@ def _invalid_id_response(error: ValueError) -> Response:
     return problem_response(Problem("invalid", "BadRequest", f"idempotency-key: {error}"))
 
 
-def _to_response(result: RequestResult, vectors: tuple[SlotVector, ...] = ()) -> Response:
-    """Return the response for a result. `vectors` is the eventual part of the request's token, which is passed on."""
+def _to_response(result: RequestResult, contexts: tuple[SlotContext, ...] = ()) -> Response:
+    """Return the response for a result. `contexts` is the eventual part of the request's token, which is passed on."""
     if result.problem is not None:
-        return problem_response(result.problem, ClientToken(result.token, () if result.token == NO_TOKEN else vectors))
+        return problem_response(result.problem, ClientToken(result.token, () if result.token == NO_TOKEN else contexts))
     headers = _response_headers(result.token, result.level, result.age_ms, result.revision)
-    if vectors:
-        headers = (("quorate-token", headers[0][1] + format_vectors(vectors)), *headers[1:])
+    if contexts:
+        headers = (("quorate-token", headers[0][1] + format_contexts(contexts)), *headers[1:])
     return Response(HTTPStatus.OK, "application/json", (result.value or b"null") + b"\n", headers)
 
 

@@ -13,7 +13,7 @@ from urllib.parse import parse_qsl, quote
 import msgspec
 
 from quorate.net.http1.messages import Request, Response
-from quorate.objects.protocol.causal_token import MAX_VECTORS_CHARS, NO_CLIENT_TOKEN, ClientToken, parse_client_token
+from quorate.objects.protocol.causal_token import MAX_CONTEXTS_CHARS, NO_CLIENT_TOKEN, ClientToken, parse_client_token
 from quorate.objects.protocol.messages import Call, Problem
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S
 from quorate.services.objects.eventual.requests import EventualResult
@@ -133,11 +133,11 @@ def _parse_token(request: Request) -> ClientToken:
     text = request.headers.get("quorate-token")
     if text is None:
         return NO_CLIENT_TOKEN
-    if (length := len(text.partition("~")[2])) > MAX_VECTORS_CHARS:
+    if (length := len(text.partition("~")[2])) > MAX_CONTEXTS_CHARS:
         raise RequestError(
             "invalid",
             f"quorate-token: the part for eventually consistent objects has {length} characters, and at most "
-            f"{MAX_VECTORS_CHARS} are allowed; start a new session, or keep one token per object",
+            f"{MAX_CONTEXTS_CHARS} are allowed; start a new session, or keep one token per object",
         )
     try:
         return parse_client_token(text)

@@ -28,7 +28,7 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from quorate.net.http1.messages import DeferredResponse, Response
-from quorate.objects.protocol.causal_token import ClientToken, merge_vectors, vectors_of_slot
+from quorate.objects.protocol.causal_token import ClientToken, contexts_of_slot, merge_contexts
 from quorate.objects.protocol.messages import NO_DEDUPLICATION, Call, ObjectName, Problem
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.objects.eventual.requests import EventualOptions, EventualPage, EventualResult, Replicas
@@ -106,7 +106,7 @@ class EventualRoutes:
     ) -> tuple[DeferredResponse, EventualOptions, Callable[[EventualResult], None]]:
         """Return a pending response, the guarantees to request, and the callback that completes the response."""
         level = _parse_level(target.type_name, options)
-        required = () if level == "one" else vectors_of_slot(options.token.vectors, key_slot(target.key))
+        required = () if level == "one" else contexts_of_slot(options.token.contexts, key_slot(target.key))
         pending = DeferredResponse()
         on_result = partial(self._complete_response, pending, target.key, level, options.token)
         return pending, EventualOptions(REPLICAS_BY_LEVEL[level], required, options.timeout_s), on_result
@@ -129,7 +129,7 @@ class EventualRoutes:
 
     async def _list(self, query: ListQuery, level: str, options: CallOptions) -> Response:
         deadline_s = asyncio.get_running_loop().time() + options.timeout_s
-        guarantees = EventualOptions(REPLICAS_BY_LEVEL[level], () if level == "one" else options.token.vectors)
+        guarantees = EventualOptions(REPLICAS_BY_LEVEL[level], () if level == "one" else options.token.contexts)
         try:
             async with asyncio.timeout_at(deadline_s), self._list_semaphores[level]:
                 result = await self._build_page(query, guarantees, deadline_s)
@@ -145,7 +145,7 @@ class EventualRoutes:
             return EventualResult(problem=page.problem)
 
         def read(key: str) -> Awaitable[EventualResult]:
-            required = vectors_of_slot(guarantees.required, key_slot(key))
+            required = contexts_of_slot(guarantees.required, key_slot(key))
             options = EventualOptions(guarantees.replicas, required, step_timeout_s(deadline_s))
             return await_result(partial(executor.submit_call, ObjectName(query.type_name, key), READ_FIELDS, options))
 
@@ -156,7 +156,7 @@ class EventualRoutes:
             for state in results:
                 if state.problem is not None:
                     return state  # fail instead of returning an incomplete list
-            observed = merge_vectors([*observed, *[vector for state in results for vector in state.observed]])
+            observed = merge_contexts([*observed, *[part for state in results for part in state.observed]])
             states += results
         return EventualResult(query.encode_page(page.keys, states, page.has_more), observed=observed)
 
@@ -175,7 +175,7 @@ def _parse_level(type_name: str, options: CallOptions) -> str:
     """Return the key of `REPLICAS_BY_LEVEL` that a request asks for."""
     level = options.consistency
     if level is None:
-        return "session" if options.token.vectors else "one"
+        return "session" if options.token.contexts else "one"
     if level in REPLICAS_BY_LEVEL:
         return level
     if level == "eventual":
@@ -202,7 +202,7 @@ def _to_response(result: EventualResult, level: str, token: ClientToken) -> Resp
     if problem is not None and problem.code == "session_lost":
         # This token starts a new session, so a client that sends its last token gets the error only once.
         return replace(problem_response(problem), headers=(("quorate-token", str(token.strong)),))
-    token = ClientToken(token.strong, merge_vectors([*token.vectors, *result.observed]))
+    token = ClientToken(token.strong, merge_contexts([*token.contexts, *result.observed]))
     if problem is not None:
         return problem_response(problem, token)
     headers: tuple[tuple[str, str], ...] = (("quorate-token", str(token)), ("quorate-consistency", level))

@@ -14,9 +14,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from quorate.objects.protocol.causal_token import SlotVector
+from quorate.objects.protocol.causal_token import limit_gaps
 from quorate.objects.protocol.eventual import Changes, decode_changes
 from quorate.objects.protocol.messages import BatchResult, Call, CallBatch, ObjectName, Problem
+from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.runtime.deadlines import DeadlineQueue
 from quorate.services.objects.eventual.merkle import row_hash
 from quorate.services.objects.eventual.monitor import ReplicationMonitor
@@ -249,9 +250,10 @@ class CallQueues:
             ).problem
         return over_quota().problem if is_over_quota else None
 
-    def _observed(self, queue: _ObjectQueue, slots: ReplicatedRange) -> tuple[SlotVector, ...]:
+    def _observed(self, queue: _ObjectQueue, slots: ReplicatedRange) -> tuple[SlotContext, ...]:
         """Return the dots that the object's state reflects, for the session token."""
         if queue.key in self._table.extra_contexts:
-            return (SlotVector(queue.slot, queue.slot + 1, self._table.context_of(queue.key).highest().counts()),)
-        part = self._table.contexts.range_at(queue.slot, slots.start, slots.end)
-        return (SlotVector(part.start, part.end, part.context.highest().counts()),) if part.context.bounds else ()
+            part = SlotContext(queue.slot, queue.slot + 1, self._table.context_of(queue.key))
+        else:
+            part = self._table.contexts.range_at(queue.slot, slots.start, slots.end)
+        return (limit_gaps(part),) if part.context.bounds else ()

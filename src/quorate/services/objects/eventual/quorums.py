@@ -15,10 +15,9 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from quorate.consensus.api.replica import NodeId
-from quorate.crdt.context import CausalContext
-from quorate.objects.protocol.causal_token import SlotVector
+from quorate.objects.protocol.causal_token import limit_gaps, merge_contexts
 from quorate.objects.protocol.messages import Problem
-from quorate.objects.protocol.slot_contexts import SlotContext, SlotContexts
+from quorate.objects.protocol.slot_contexts import SlotContexts
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.objects.eventual.messages import KeyList, ListKeys, Logged, Push, ReadReplica, ReplicaState
 from quorate.services.objects.eventual.monitor import ReplicationMonitor
@@ -54,13 +53,6 @@ async def rounds(deadline_s: float) -> AsyncIterator[float]:
         await asyncio.sleep(ROUND_DELAY_S)
 
 
-def required_contexts(options: EventualOptions) -> list[SlotContext]:
-    return [
-        SlotContext(part.start, part.end, CausalContext({name: (0, n) for name, n in part.counts.items() if n}))
-        for part in options.required
-    ]
-
-
 class Quorums:
     """Reads from and writes to several replicas on behalf of one node's requests."""
 
@@ -85,7 +77,7 @@ class Quorums:
         if not options.required:
             return True
         slot, context = object_slot(key), self._table.context_of(key)
-        return all(context.covers(part.context) for part in required_contexts(options) if part.start <= slot < part.end)
+        return all(context.covers(part.context) for part in options.required if part.start <= slot < part.end)
 
     async def consult(self, node: NodeId, key: bytes, deadline_s: float) -> None:
         """Merge one peer's state of an object if it arrives soon."""
@@ -181,13 +173,10 @@ class Quorums:
                     lists[node] = response
                 if (problem := _find_list_problem(ranges, lists, options)) is None:
                     keys = sorted({key for listed in lists.values() for key in listed.keys})
-                    contexts = SlotContexts([part for listed in lists.values() for part in listed.contexts])
-                    observed = [
-                        SlotVector(part.start, part.end, part.context.highest().counts())
-                        for part in contexts.ranges()
-                        if part.context.bounds
-                    ]
-                    return EventualPage(tuple(keys[:limit]), len(keys) > limit, None, tuple(observed))
+                    observed = merge_contexts(
+                        [limit_gaps(part) for listed in lists.values() for part in listed.contexts]
+                    )
+                    return EventualPage(tuple(keys[:limit]), len(keys) > limit, None, observed)
         return EventualPage(problem=problem)
 
 
@@ -199,7 +188,7 @@ def _find_list_problem(
         if count < options.replicas.count(slots.replica_count):
             return _too_few_replicas(options.replicas, slots, count)
     contexts = SlotContexts([part for listed in lists.values() for part in listed.contexts])
-    return None if contexts.covers(required_contexts(options)) else _session_unavailable()
+    return None if contexts.covers(options.required) else _session_unavailable()
 
 
 def _too_few_replicas(level: Replicas, slots: ReplicatedRange, count: int) -> Problem:

@@ -9,9 +9,6 @@ import msgspec
 from quorate.crdt.context import CausalContext
 from quorate.objects.protocol.slot_contexts import SlotContext
 
-SEALED: Final = 1 << 60
-"""A context that has a replica's dots from 1 to this number has all updates that the replica will ever make there."""
-
 
 class ObjectDelta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A delta or the full state of one object. Merging it removes the entries that are only in its context."""

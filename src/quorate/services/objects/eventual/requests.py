@@ -6,8 +6,8 @@ import enum
 
 import msgspec
 
-from quorate.objects.protocol.causal_token import SlotVector
 from quorate.objects.protocol.messages import Problem
+from quorate.objects.protocol.slot_contexts import SlotContext
 
 
 class Replicas(enum.Enum):
@@ -28,7 +28,7 @@ class EventualOptions(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The guarantees that a client requests."""
 
     replicas: Replicas = Replicas.ONE
-    required: tuple[SlotVector, ...] = ()
+    required: tuple[SlotContext, ...] = ()
     """The session token. The request sees at least these updates, or fails."""
     timeout_s: float = 10.0
 
@@ -39,7 +39,7 @@ class EventualResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     value: bytes = b""
     """The return value, as JSON. For a deletion, it says whether the object existed."""
     problem: Problem | None = None
-    observed: tuple[SlotVector, ...] = ()
+    observed: tuple[SlotContext, ...] = ()
     """The updates that the request has seen or made. The client merges them into its session token."""
     revision: int = 0
     """For a read of the fields, a hash of the state, or 0 if the object does not exist."""
@@ -51,7 +51,7 @@ class EventualPage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     keys: tuple[str, ...] = ()
     has_more: bool = False
     problem: Problem | None = None
-    observed: tuple[SlotVector, ...] = ()
+    observed: tuple[SlotContext, ...] = ()
 
 
 def not_executed(reason: str) -> Problem:

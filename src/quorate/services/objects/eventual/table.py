@@ -18,12 +18,11 @@ import msgspec
 from quorate.crdt.context import EMPTY_CONTEXT, CausalContext, Dot
 from quorate.crdt.entries import Entries, Tally, join
 from quorate.objects.protocol.eventual import NO_ENTRIES, decode_entries, encode_entries
-from quorate.objects.protocol.slot_contexts import SlotContexts
+from quorate.objects.protocol.slot_contexts import SEALED, SlotContexts
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.objects.eventual.merkle import MerkleTree, position_of, slot_at, span_of
 from quorate.services.objects.eventual.records import (
-    SEALED,
     DropSlots,
     LoadRows,
     ObjectDelta,

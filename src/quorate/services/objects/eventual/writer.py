@@ -19,14 +19,13 @@ from quorate.consensus.api.replica import NodeId
 from quorate.crdt.context import context_of, interval
 from quorate.crdt.entries import Entries, Tally
 from quorate.objects.protocol.eventual import FIRST_PROVISIONAL_DOT, Changes, decode_entries, encode_entries
-from quorate.objects.protocol.slot_contexts import SlotContext
+from quorate.objects.protocol.slot_contexts import SEALED, SlotContext
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.services.objects.eventual.messages import Push
 from quorate.services.objects.eventual.monitor import ReplicationMonitor
 from quorate.services.objects.eventual.peers import PeerChannel
 from quorate.services.objects.eventual.placement import ReplicatedRange
 from quorate.services.objects.eventual.records import (
-    SEALED,
     ObjectDelta,
     Record,
     SetIdentity,
