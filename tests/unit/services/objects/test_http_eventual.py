@@ -1,0 +1,304 @@
+"""Tests for eventually consistent classes through HTTP, the Python clients and the console's data browser."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Coroutine
+from itertools import permutations
+from typing import Any, TypeVar
+
+import pytest
+
+import quorate
+from quorate import crdt
+from quorate.net.http1.client import ClientResponse, HttpClient
+from quorate.net.http1.messages import HandlerResult, Request
+from quorate.objects.protocol.causal_token import MAX_VECTORS_CHARS, parse_client_token
+from quorate.objects.protocol.slots import key_slot
+from quorate.services.api import FrontendConfig
+from quorate.services.objects.http import HttpListener
+from quorate.simulation.harness.cluster import node_host
+from tests.support.objects_cluster import Cell, Cluster, move
+
+T = TypeVar("T")
+
+
+class Cart(quorate.EventualObject):
+    """A sample eventually consistent object."""
+
+    items: crdt.Set[str]
+    views: crdt.Counter
+    notes: crdt.Map[str, crdt.Register[int]]
+
+    def add(self, item: str) -> list[str]:
+        self.items.add(item)
+        return sorted(self.items)
+
+    def view(self) -> int:
+        self.views.increment()
+        self.notes["last"].set(self.views.value)
+        return self.views.value
+
+    def swell(self) -> None:
+        self.items.add("x" * (1 << 20))
+
+
+class Ballot(quorate.EventualObject, allow_read=False, allow_list=False, allow_delete=False):
+    """An object that callers can use only through its methods."""
+
+    votes: crdt.Counter
+
+
+class Listener(HttpListener):
+    """An HTTP listener that records the requests for carts, and can lose a response."""
+
+    def __init__(self, site: Site, node: int) -> None:
+        self.site, self.node = site, node
+        super().__init__(site.cluster.frontend(node), FrontendConfig(node_host(node), 8000))
+
+    def _node_urls(self) -> dict[int, str]:
+        return self.site.urls
+
+    def _handle_request(self, request: Request) -> HandlerResult:
+        response = super()._handle_request(request)
+        if request.path.startswith("/cart"):
+            self.site.requests.append((self.node, request))
+            if self.site.loses_next_response:
+                self.site.loses_next_response = False
+                reset = self.site.cluster.simulation.network.reset
+                asyncio.get_running_loop().call_soon(reset, node_host(self.node), "client")
+        return response
+
+
+class Site:
+    """A simulated cluster with HTTP listeners, and a machine for clients that can reach every node."""
+
+    def __init__(self, node_count: int = 3) -> None:
+        self.cluster = Cluster(served=(Cart, Ballot, Cell, move), node_count=node_count)
+        self.urls = {node: f"http://{node_host(node)}:8000" for node in range(node_count)}
+        self.requests: list[tuple[int, Request]] = []
+        self.loses_next_response = False
+        self.machine = self.cluster.simulation.boot("client")
+        self.cluster.sleep(1.5)  # The nodes adopt the newest format.
+        for node in self.urls:
+            self.cluster.run(node, self._listen(node))
+
+    async def _listen(self, node: int) -> None:
+        listener = Listener(self, node)
+        await listener.start()
+        await listener.open()
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        return self.cluster.simulation.run(self.machine, coroutine)
+
+    def send(self, node: int, line: str, body: object = None, key: str = "", **options: str) -> ClientResponse:
+        """Send a request such as `GET /cart`. `key` is the idempotency key, and `options` are `quorate-` headers."""
+        headers = {f"quorate-{name.replace('_', '-')}": value for name, value in options.items()}
+        headers |= {"content-type": "application/json", **({"idempotency-key": key} if key else {})}
+        method, path = line.split()
+        data = b"" if body is None else json.dumps(body).encode()
+        return self.run(HttpClient(node_host(node), 8000).request(method, path, headers, data))
+
+    def isolate(self, node: int) -> None:
+        for source, target in permutations(self.urls, 2):
+            if node in (source, target):
+                self.cluster.simulation.network.cut(node_host(source), node_host(target))
+        self.cluster.sleep(3)
+
+    def receivers(self) -> list[int]:
+        """Return the nodes that have received requests since the last call."""
+        requests, self.requests = self.requests, []
+        return [node for node, _ in requests]
+
+
+@pytest.fixture(scope="module")
+def healthy() -> Site:
+    return Site()
+
+
+def body_of(response: ClientResponse) -> Any:
+    return json.loads(response.body)
+
+
+# --- HTTP --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("level", ["one", "eventual", "session", "quorum", "all"])
+def test_every_operation_reports_its_level(healthy: Site, level: str) -> None:
+    path = f"/cart/{level}"
+    responses = [
+        healthy.send(1, f"POST {path}/add", {"item": "tea"}, consistency=level),
+        healthy.send(1, f"GET {path}", consistency=level),
+        healthy.send(1, f"GET /cart?after={level[:-1]}&limit=1", consistency=level),
+        healthy.send(1, f"DELETE {path}", consistency=level),
+        healthy.send(1, f"GET {path}", consistency=level),
+    ]
+    assert {response.headers["quorate-consistency"] for response in responses} == {level.replace("eventual", "one")}
+    added, read, page, deleted, missing = map(body_of, responses)
+    assert (added, read, deleted) == (["tea"], {"items": ["tea"], "views": 0, "notes": {}}, True)
+    assert page["objects"] == [{"key": level, "revision": int(responses[1].headers["etag"].strip('"')), "state": read}]
+    assert missing["items"] == [] and "etag" not in responses[4].headers
+
+
+@pytest.mark.parametrize(
+    ("line", "options", "status", "detail"),
+    [
+        ("GET /cart/a", {"consistency": "strong"}, 400, "use one, quorum, all or session"),
+        ("GET /cart", {"consistency": "bounded; max-age=1"}, 400, "use one, quorum, all or session"),
+        ("POST /cart/a/view", {"consistency": "strong"}, 400, "use one, quorum, all or session"),
+        ("GET /cell/a", {"consistency": "one"}, 400, "cell is strongly consistent"),
+        ("POST /cell/a/count", {"consistency": "quorum"}, 400, "cell is strongly consistent"),
+        ("DELETE /cell/a", {"consistency": "all"}, 400, "cell is strongly consistent"),
+        ("POST /move", {"consistency": "all"}, 400, "move is strongly consistent"),
+        ("POST /cart/a/view", {"key": "k"}, 400, "would run twice"),
+        ("DELETE /cart/a", {"key": "k", "attempt": "2"}, 400, "would run twice"),
+        ("GET /cart/a", {"token": "0~a~5-1.0-1"}, 400, "the token from a previous response"),
+        ("GET /cart/a", {"token": "0~" + "a" * (MAX_VECTORS_CHARS + 1)}, 400, "start a new session"),
+        ("GET /cart?limit=0", {}, 400, "limit=0"),
+        ("POST /cart/a/add", {}, 400, "item"),
+        ("POST /cart/a/missing", {}, 404, "available: add"),
+        ("POST /cart/a/swell", {}, 413, "limit"),
+        ("GET /ballot/a", {}, 403, "does not allow"),
+        ("GET /ballot", {}, 403, "does not allow"),
+        ("DELETE /ballot/a", {}, 403, "does not allow"),
+    ],
+)
+def test_bad_request_is_explained(healthy: Site, line: str, options: dict[str, str], status: int, detail: str) -> None:
+    response = healthy.send(0, line, **options)
+    assert response.status == status and detail in body_of(response)["detail"]
+    assert "etag" not in healthy.send(0, "GET /cart/a").headers
+
+
+def test_one_token_covers_both_models(healthy: Site) -> None:
+    first = healthy.send(0, "POST /cart/both/view", key="k", attempt="1").headers["quorate-token"]
+    second = healthy.send(1, "POST /cell/both/add", {"n": 1}, token=first).headers["quorate-token"]
+    token = parse_client_token(second)
+    assert token.vectors and token.vectors == parse_client_token(first).vectors and token.strong.indexes
+    for line in ("GET /cart/both", "GET /cart", "GET /cell/both", "GET /cell", "DELETE /cell/both"):
+        response = healthy.send(2, line, token=second, consistency="session")
+        later = parse_client_token(response.headers["quorate-token"])
+        assert later.vectors and later.strong.index_of(0) >= token.strong.index_of(0)
+
+
+def test_lost_session_returns_a_token_for_a_new_one(healthy: Site) -> None:
+    lost = "1~wiped~0-16384.0-5"
+    assert healthy.send(0, "GET /cart/lost", token=lost, consistency="one").status == 200
+    response = healthy.send(0, "POST /cart/lost/view", token=lost)
+    assert (response.status, body_of(response)["code"], response.headers["quorate-token"]) == (410, "session_lost", "1")
+    assert body_of(healthy.send(0, "POST /cart/lost/view", token="1")) == 1
+
+
+def test_isolated_node_serves_only_what_it_can_guarantee() -> None:
+    site = Site()
+    site.isolate(0)
+    assert site.send(0, "GET /cell/a", require_leader="true").status == 503
+    assert body_of(site.send(0, "POST /cart/a/view", require_leader="true")) == 1
+    token = site.send(1, "POST /cart/a/view", consistency="quorum").headers["quorate-token"]
+    for line in ("POST /cart/a/view", "GET /cart/a", "GET /cart", "DELETE /cart/a"):
+        for options in ({"consistency": "quorum"}, {"token": token}):
+            response = site.send(0, line, timeout="0.5", **options)
+            assert response.status == 503 and body_of(response)["detail"].startswith("not executed"), (line, options)
+    assert body_of(site.send(0, "GET /cart/a", token=token, consistency="one"))["views"] == 1
+
+
+# --- clients -----------------------------------------------------------------------------------------------
+
+
+def test_blocking_client_works_with_the_test_server() -> None:
+    with quorate.Server(objects=[Cart, Cell]) as server, quorate.Objects(server.objects) as shop:
+        assert shop.call(Cart.add, "ann", "tea") == ["tea"]
+        assert shop.call_with("all", Cart.view, "ann") == 1
+        cart = shop.get(Cart, "ann", consistency="session")
+        assert (cart.key, {*cart.items}, cart.views.value, cart.notes["last"].value) == ("ann", {"tea"}, 1, 1)
+        assert [cart.key for cart in shop.list(Cart)] == ["ann"]
+        shop.delete(Cart, "ann", consistency="quorum")
+        assert not shop.get(Cart, "ann").items
+        with pytest.raises(quorate.InvalidCommand, match="cart is eventually consistent"):
+            shop.get(Cart, "ann", consistency="strong")
+        with pytest.raises(quorate.InvalidCommand, match="not an EventualObject"):
+            shop.call_with("quorum", Cell.count, "a")
+    with pytest.raises(ValueError, match="expected one, session, quorum or all"):
+        quorate.Objects(eventual_consistency="strong")  # type: ignore[arg-type]
+
+
+def test_client_stays_on_an_isolated_node_unless_it_needs_more() -> None:
+    site = Site()
+    site.isolate(0)
+    client = quorate.AsyncObjects([*site.urls.values()])
+    site.run(client.get(Cell, "a"))  # moves strong requests to another node
+    assert site.run(client.call(Cart.view, "a")) == site.run(client.get(Cart, "a")).views.value == 1
+    assert all("quorate-token" not in request.headers for _, request in site.requests)
+    assert site.receivers() == [0, 0]
+    assert site.run(client.call_with("quorum", Cart.view, "b")) == 1
+    assert site.receivers() == [0, 1]
+    assert site.run(client.get(Cart, "b")).views.value == 0
+    with pytest.raises(quorate.Unavailable, match="not executed"):
+        site.run(client.call_with("all", Cart.view, "b"))
+    site.cluster.nodes.kill(0)
+    site.cluster.sleep(0.5)
+    assert site.run(client.call(Cart.view, "b")) == 2
+    with pytest.raises(quorate.Unavailable):  # The only replica of the first write is down.
+        site.run(client.get(Cart, "a", consistency="session"))
+
+
+def test_client_resends_a_read_but_never_a_write(healthy: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    now_ms = healthy.cluster.time_ms()
+    monkeypatch.setattr("quorate.client.objects._now_ms", lambda: now_ms)
+    client = quorate.AsyncObjects([*healthy.urls.values()])
+
+    def view(self: object) -> None: ...
+
+    stub = type("Cart", (quorate.Object,), {"view": view})  # declares the wrong model
+    for method in (Cart.view, vars(stub)["view"]):
+        healthy.loses_next_response = True
+        with pytest.raises(quorate.OutcomeUnknown, match="was not sent again"):
+            healthy.run(client.call(method, "once"))
+    healthy.cluster.sleep(0.5)
+    healthy.loses_next_response = True
+    assert healthy.run(client.get(Cart, "once")).views.value == 2
+
+
+def test_client_reports_a_lost_session_once(healthy: Site) -> None:
+    client = quorate.AsyncObjects(healthy.urls[0], eventual_consistency="session")
+    client._causal_session.observe(parse_client_token("0~wiped~0-16384.0-5").vectors)
+    with pytest.raises(quorate.SessionLost):
+        healthy.run(client.call(Cart.view, "again"))
+    assert healthy.run(client.call(Cart.view, "again")) == 1
+    assert healthy.run(client.get(Cart, "again", consistency="quorum")).views.value == 1
+    assert "~" in healthy.requests[-1][1].headers["quorate-token"]
+
+
+def test_client_learns_where_the_replicas_are() -> None:
+    site = Site(node_count=4)
+    site.cluster.reshard(4, 3)
+    site.cluster.sleep(2)
+    client, keys = quorate.AsyncObjects(site.urls[0]), [str(number) for number in range(12)]
+    for count in (1, 2, 3):
+        site.receivers()
+        assert [site.run(client.call(Cart.view, key)) for key in keys] == [count] * len(keys)
+        site.cluster.sleep(1.1)
+    holders = [site.cluster.replicas(site.cluster.frontend(0).locator.owner(key_slot(key))) for key in keys]
+    assert any(0 not in nodes for nodes in holders)
+    for receiver, nodes in zip(site.receivers(), holders, strict=True):
+        assert receiver in nodes and (receiver == 0 or 0 not in nodes)
+    page = body_of(site.send(0, "GET /cart", token=str(client._causal_session.token(None))))
+    assert [item["key"] for item in page["objects"]] == sorted(keys)
+
+
+# --- console -----------------------------------------------------------------------------------------------
+
+
+def test_data_browser_lists_finds_shows_and_deletes(healthy: Site) -> None:
+    healthy.send(0, "POST /cart/shown/add", {"item": "tea"})
+    browser = healthy.cluster.frontend(0).data_browser()
+
+    async def scenario() -> None:
+        assert "cart/shown" in [entry.path for entry in (await browser.entries(b"cart/", b"", b"")).entries]
+        assert [entry.path for entry in (await browser.entries(b"", b"", b"t/show")).entries] == ["cart/shown"]
+        details = await browser.item(b"cart/shown", True)
+        assert details is not None and '"tea"' in str(details.value)
+        assert await browser.delete(b"cart/shown") is None
+        assert await browser.item(b"cart/shown", True) is None
+
+    healthy.cluster.run(0, scenario())
