@@ -236,7 +236,7 @@ class Node:
             **read_only_routes(self.status, CachedResponse(metrics.render, self._now_ms)),
             **self.operations.routes(),
             **self._service_operations.routes(),
-            **ShardRoutes(self, self.shard_operations, self._service_operations.collect_reports).routes(),
+            **ShardRoutes(self, self.shard_operations).routes(),
             ("POST", "/delete"): console.delete,
             ("POST", "/unlock"): console.unlock,
         }
@@ -774,6 +774,10 @@ class Node:
     async def find_missing_replicas(self) -> dict[str, list[int]]:
         """See `AdministeredNode`."""
         return await self._service_operations.find_missing_replicas()
+
+    async def collect_reports(self) -> dict[int, ServiceReport | None]:
+        """See `AdministeredNode`."""
+        return await self._service_operations.collect_reports()
 
     def start_snapshots(self) -> dict[str, Any]:
         """Start a snapshot of each group that has changed since its last one, and return the JSON response."""

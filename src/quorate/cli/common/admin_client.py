@@ -159,6 +159,8 @@ class ShardNodeStatus(msgspec.Struct, frozen=True):
     is_reachable: bool
     obstacle: str | None
     """Why the node cannot take a new replica, such as "is not a voter yet"."""
+    is_handing_off: bool = False
+    """Whether the node still holds eventually consistent objects for slots that it no longer replicates."""
 
 
 class ReshardStatus(msgspec.Struct, frozen=True):
@@ -178,6 +180,7 @@ class ShardList(msgspec.Struct, frozen=True):
     reshard: ReshardStatus | None
     replica_count: int
     leader_zone: str
+    has_eventual_objects: bool = False
 
     def final_shard_count(self) -> int:
         """Return the number of shards once the reshard in progress, if any, has finished."""

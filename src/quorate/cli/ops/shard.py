@@ -411,14 +411,29 @@ def drain(node: int, cancel: bool, no_wait: bool, timeout_s: float, endpoints: E
     """
 
     def check(listing: ShardList) -> Remaining | None:
-        left = sum(member.replica_count for member in listing.nodes if member.node == node)
-        return Remaining(f"node {node} still holds {_count(left, 'replica')}") if left and not cancel else None
+        member = next((member for member in listing.nodes if member.node == node), None)
+        if cancel or member is None:
+            return None
+        if member.replica_count:
+            return Remaining(f"node {node} still holds {_count(member.replica_count, 'replica')}")
+        return Remaining(f"node {node} is handing off eventually consistent objects") if member.is_handing_off else None
+
+    def describe(listing: ShardList) -> str:
+        if cancel:
+            return f"node {node} receives replicas again"
+        is_unreachable = any(member.node == node and not member.is_reachable for member in listing.nodes)
+        if is_unreachable and listing.has_eventual_objects:
+            return (
+                f"node {node} holds no replicas, but it does not respond and may still hold the only copy of writes "
+                "to eventually consistent objects. It hands them off when it returns"
+            )
+        return f"node {node} holds no replicas"
 
     _run_change(
         endpoints,
         lambda admin, _: admin.request("drain", {"node": node, "cancel": cancel}),
         check,
-        lambda _: f"node {node} {'receives replicas again' if cancel else 'holds no replicas'}",
+        describe,
         None if no_wait else timeout_s,
     )
 

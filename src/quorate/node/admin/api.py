@@ -12,6 +12,7 @@ from quorate.node.config.config import NodeConfig
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.leader_transfer import LeaderTransfer
+from quorate.node.replication.messages import ServiceReport
 from quorate.node.replication.snapshotter import Snapshotter
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.node.sharding.operations import ShardOperations
@@ -58,6 +59,10 @@ class AdministeredNode(Protocol):
 
     async def find_missing_replicas(self) -> dict[str, list[int]]:
         """Ask the members, and return those that hold no replica because they do not know a service, by service."""
+        ...
+
+    async def collect_reports(self) -> dict[int, ServiceReport | None]:
+        """Ask all members what they run. A member that does not respond soon has the report None."""
         ...
 
     def start_snapshots(self) -> dict[str, Any]:

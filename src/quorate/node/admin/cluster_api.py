@@ -124,7 +124,8 @@ class ClusterApi:
         try:
             result = await operations.change_membership(change, wait_timeout_s=CHANGE_WAIT_TIMEOUT_S)
             is_rejected = result.rejection is not None and not result.is_outcome_unknown
-            if isinstance(change, Remove) and is_rejected and result.verdict.after.spare == 0:
+            is_only_margin_lost = result.verdict.after.spare == 0 and not result.may_lose_writes
+            if isinstance(change, Remove) and is_rejected and is_only_margin_lost:
                 # etcd allows removing one of three members while the others are healthy, and its manual replaces a
                 # member that way.
                 result = await operations.change_membership(change, force=True)

@@ -9,8 +9,9 @@
     POST /reset-max-stall   reset the longest recorded event loop stall
 
 A membership change first goes through `services.membership.safety_check`. The response describes its effect on the
-quorum, and a change that endangers the quorum is rejected unless it is forced. The response is sent once the cluster
-group has committed the change. The other groups reconfigure afterwards, and `GET /members` shows their progress.
+quorum, and a change that endangers the quorum is rejected unless it is forced. So is one that would discard writes
+(see `unreplicated_writes`). The response is sent once the cluster group has committed the change. The other groups
+reconfigure afterwards, and `GET /members` shows their progress.
 
 A request to remove a node that holds replicas of shards only starts to drain it, and the response counts them in
 `replicas_to_drain`. The caller repeats the request until the node is removed, so the safety check is always current.
@@ -33,6 +34,7 @@ from quorate.net.peer.handshake_messages import HandshakeError, NodeInfo
 from quorate.net.peer.probe import probe
 from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.server import Body, Handler, Route
+from quorate.node.admin.unreplicated_writes import WriteLossRisk, assess_write_loss
 from quorate.node.backup.coordinator import Cut
 from quorate.node.config.address import parse_address, unreachable_reason
 from quorate.node.config.protocols import fixed_membership_reason
@@ -102,6 +104,8 @@ class MembershipChangeResult(NamedTuple):
     """Whether the change may have been committed even though `rejection` is set."""
     replicas_to_drain: int = 0
     """If positive, the removal must be repeated once this many replicas have moved off the node."""
+    may_lose_writes: bool = False
+    """Whether the verdict's danger includes the loss of writes to eventually consistent objects."""
 
 
 class AdminOperations:
@@ -147,7 +151,7 @@ class AdminOperations:
         Args:
             change: The membership command.
             dry_run: Only report what would happen.
-            force: Make the change even if it endangers the quorum.
+            force: Make the change even if it endangers the quorum or may discard writes.
             wait_timeout_s: Seconds to wait for a temporary obstacle to clear. Ignored with `dry_run` or `force`.
 
         Raises:
@@ -161,7 +165,15 @@ class AdminOperations:
         if (fixed_reason := fixed_membership_reason(node.local_identity().protocol)) is not None:
             raise MembershipUnavailableError(fixed_reason)
         await self.wait_for_bootstrap()
+        risk = WriteLossRisk()
+        if isinstance(change, Remove):
+            risk = await assess_write_loss(node, change.node, is_replaced=False, dry_run=dry_run)
+        elif isinstance(change, Add) and change.replaces != NO_NODE:
+            risk = await assess_write_loss(node, change.replaces, is_replaced=True, dry_run=dry_run)
         verdict = await self._check_safety(change, 0.0 if dry_run or force else wait_timeout_s)
+        if risk.is_deferred and not node.members.shards_to_drain(change.node):
+            return await self.change_membership(change, force=force, wait_timeout_s=wait_timeout_s)  # The drain ended.
+        verdict = _with_risk(verdict, risk)
         rejection = verdict.rejection_reason(force)
         # Pin the membership version that was checked, because a concurrent change could invalidate the check.
         change = msgspec.structs.replace(change, expected_version=change.expected_version or node.members.version)
@@ -178,7 +190,7 @@ class AdminOperations:
                 rejection, version = outcome.problem, outcome.version
             except (ChangeRejectedError, OutcomeUnknownError) as error:
                 rejection, is_outcome_unknown = str(error), True
-        return MembershipChangeResult(verdict, version, lines, rejection, is_outcome_unknown)
+        return MembershipChangeResult(verdict, version, lines, rejection, is_outcome_unknown, 0, bool(risk.danger))
 
     async def _drain_before_removal(
         self, node: int, verdict: ChangeAssessment, dry_run: bool
@@ -370,6 +382,16 @@ class AdminOperations:
             async for chunk in cut.stream(encoder):
                 yield chunk
         yield encoder.finish()
+
+
+def _with_risk(verdict: ChangeAssessment, risk: WriteLossRisk) -> ChangeAssessment:
+    """Add the risk of losing writes to the assessment of a possible change."""
+    if verdict.problem is not None:
+        return verdict
+    danger = ". Also, ".join(filter(None, (verdict.danger, risk.danger))) or None
+    lines = verdict.lines if verdict.danger is None else verdict.lines[:-1]
+    lines = [*lines, *filter(None, (risk.warning, danger and f"DANGER: {danger}"))]
+    return msgspec.structs.replace(verdict, danger=danger, lines=lines)
 
 
 async def _catch_up(group: ReplicatedGroup) -> None:

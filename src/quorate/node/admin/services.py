@@ -290,6 +290,7 @@ class ServiceOperations:
                 for group in node.groups()
                 if group.shard is not None and group.is_ready_leader()
             ),
+            next(filter(None, (router.eventual_report() for router in node.routers())), None),
         )
 
     def _send(self, peer: NodeId, message: ServiceQuery | ServiceReport) -> None:

@@ -14,18 +14,16 @@ node holds all shards, so that listing asks each member about the shards that it
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable
 from http import HTTPStatus
 from typing import Any
 
 import msgspec
 
-from quorate.consensus.api.replica import NodeId
 from quorate.net.http1.messages import Response, json_response
 from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.operations import parse_body
 from quorate.node.admin.server import Body, Handler, Route
-from quorate.node.replication.messages import ServiceReport
 from quorate.node.sharding.decisions import shards_to_repair, unavailable_reason
 from quorate.node.sharding.description import describe_placement
 from quorate.node.sharding.operations import SHARDED_SERVICE, START_TIMEOUT_S, ShardOperations
@@ -61,16 +59,9 @@ class _LeaderZoneRequest(msgspec.Struct, forbid_unknown_fields=True):
 class ShardRoutes:
     """Serves the admin API's `/shards` routes."""
 
-    def __init__(
-        self,
-        node: AdministeredNode,
-        operations: ShardOperations,
-        collect_reports: Callable[[], Awaitable[Mapping[NodeId, ServiceReport | None]]],
-    ) -> None:
-        """`collect_reports` returns the report of each member, or None for a member that does not respond."""
+    def __init__(self, node: AdministeredNode, operations: ShardOperations) -> None:
         self._node = node
         self._operations = operations
-        self._collect_reports = collect_reports
 
     def routes(self) -> dict[Route, Handler]:
         return {
@@ -92,7 +83,7 @@ class ShardRoutes:
         deadline_s = asyncio.get_running_loop().time() + START_TIMEOUT_S
         while self._is_starting() and asyncio.get_running_loop().time() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
-        reports = await self._collect_reports()
+        reports = await self._node.collect_reports()
         store = self._node.members
         router = next((router for router in self._node.routers() if router.service_name == SHARDED_SERVICE), None)
         if router is None:
@@ -117,8 +108,14 @@ class ShardRoutes:
             shard["needs_repair"] = shard["shard"] in to_repair
             shard["leader"], shard["stats"] = leaders.get(shard["group"], (None, {}))
         for member in listing["nodes"]:
-            member["is_reachable"] = reports.get(member["node"]) is not None
+            report = reports.get(member["node"])
+            member["is_reachable"] = report is not None
+            if report is not None and (eventual := report.eventual) is not None:
+                is_about_to_start = eventual.shard_count > 0 and not member["replica_count"]
+                member["is_handing_off"] = eventual.handoff_slots > 0 or is_about_to_start
             member["obstacle"] = unavailable_reason(store, health, member["node"]) if store.shard_map else None
+        if router.eventual_report() is not None:
+            listing["has_eventual_objects"] = True
         return json_response(listing)
 
     def _reshard(self, body: Body) -> Awaitable[Response]:

@@ -223,6 +223,18 @@ class LedShard(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stats: dict[str, int]
 
 
+class EventualReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How far the sender of a `ServiceReport` has replicated its eventually consistent objects."""
+
+    lag_ms: int
+    divergent_slots: int
+    handoff_slots: int
+    shard_count: int
+    """The number of shards that the sender replicates according to its own slot map, or 0 before the first reshard.
+    A drained node starts its handoff only when it learns of the new placement.
+    """
+
+
 class ServiceReport(Message, frozen=True, array_like=True, tag="ServiceReport", gc=False):
     """A member's response to a `ServiceQuery`."""
 
@@ -237,6 +249,8 @@ class ServiceReport(Message, frozen=True, array_like=True, tag="ServiceReport", 
     """The reason for each enabled service that the member cannot serve, and for the one in `check` if it could not."""
     led_shards: tuple[LedShard, ...] = ()
     """Empty if the sender's release has no sharding."""
+    eventual: EventualReport | None = None
+    """None if the sender has no eventually consistent classes or data."""
 
 
 class ShardReport(Message, frozen=True, array_like=True, tag="ShardReport", gc=False):

@@ -20,7 +20,7 @@ from quorate.consensus.api.replica import NodeId
 from quorate.node.config.config import TimingConfig
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.group_host import GroupHost
-from quorate.node.replication.messages import ServiceMessage
+from quorate.node.replication.messages import EventualReport, ServiceMessage
 from quorate.node.replication.outbox import Outbox
 from quorate.node.sharding.local_log import HostedLocalLog
 from quorate.node.sharding.topology import Topology
@@ -171,6 +171,19 @@ class HostedRouter:
             "remaining_slots": remaining_slot_count(self._shard_map),
             "frontend": self.router.stats(),
         }
+
+    def eventual_report(self) -> EventualReport | None:
+        """Return the state of eventual replication, or None if the router has no such classes or data."""
+        stats = self.router.stats()
+        if "eventual_objects" not in stats:
+            return None
+        shards = self._shard_map.groups if self._shard_map.version else ()
+        return EventualReport(
+            stats["eventual_lag_ms"],
+            stats["eventual_divergent_slots"],
+            stats["eventual_handoff_slots"],
+            sum(self.node_id in self.replicas(shard) for shard in shards),
+        )
 
     # --- services.sharded.RouterHost ---------------------------------------------------------
 

@@ -1,0 +1,90 @@
+"""Checks that removing or replacing a member discards no writes to eventually consistent objects.
+
+Such a write is acknowledged as soon as one replica has logged it, so a quorum of the other members may lack it. Before
+a member leaves, the node that received the request polls the member's `ServiceReport`. The member may keep serving
+writes, so its lag need not reach zero. It is enough that the lag is shorter than the time since the request arrived,
+because all earlier writes are then confirmed.
+
+An unreachable member cannot be asked. Its removal is routine after a failure, so it only gets a warning.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, NamedTuple
+
+from quorate.consensus.api.replica import NodeId
+from quorate.node.admin.api import AdministeredNode
+from quorate.node.replication.messages import EventualReport
+
+WAIT_TIMEOUT_S: Final = 5.0
+DRY_RUN_TIMEOUT_S: Final = 1.0
+"""A dry run also waits, because a busy member always has some writes in flight."""
+POLL_INTERVAL_S: Final = 0.1
+
+
+class WriteLossRisk(NamedTuple):
+    """What a member's departure may lose. The change is refused with a `danger`, unless it is forced."""
+
+    danger: str | None = None
+    warning: str | None = None
+    is_deferred: bool = False
+    """Nothing was checked, because the member must be drained first."""
+
+
+async def assess_write_loss(
+    node: AdministeredNode, leaving: NodeId, *, is_replaced: bool, dry_run: bool
+) -> WriteLossRisk:
+    """Wait briefly until the member's writes have reached the other replicas, and return the remaining risk."""
+    routers = [hosted for hosted in node.routers() if hosted.eventual_report() is not None]
+    member = node.members.member(leaving)
+    if not routers or member is None or not member.incarnation:
+        return WriteLossRisk()
+    is_only_replica = any(
+        [*hosted.replicas(shard)] == [leaving] for hosted in routers for shard in hosted.shard_map().groups
+    )
+    if is_replaced and is_only_replica:
+        # The replacement takes over once the consensus groups have caught up, whatever anti-entropy has copied.
+        return WriteLossRisk(
+            f"node {leaving} is the only replica of some eventually consistent objects, which a replacement may lose: "
+            f"add and promote the new node instead, and then remove node {leaving}"
+        )
+    loop = asyncio.get_running_loop()
+    started_s, timeout_s = loop.time(), DRY_RUN_TIMEOUT_S if dry_run else WAIT_TIMEOUT_S
+    while leaving in node.peer_status.connected_nodes():
+        needs_drain = not is_replaced and bool(node.members.shards_to_drain(leaving))
+        if needs_drain and not dry_run:
+            return WriteLossRisk(is_deferred=True)
+        waited_s = loop.time() - started_s
+        report = (await node.collect_reports()).get(leaving)
+        if report is None:
+            obstacle: str | None = "it does not report its state"
+        else:
+            is_drained = not is_replaced and not needs_drain
+            obstacle = report.eventual and _find_obstacle(report.eventual, waited_s, is_drained)
+        if obstacle is None:
+            return WriteLossRisk()
+        if loop.time() - started_s >= timeout_s:
+            return WriteLossRisk(
+                f"node {leaving} may hold the only copy of writes to eventually consistent objects, which would be "
+                f"lost: {obstacle}. Check that all replicas are up with `quorate status`, and try again"
+            )
+        await asyncio.sleep(POLL_INTERVAL_S)
+    lost = "the objects of which it is the only replica, and " if is_only_replica else ""
+    return WriteLossRisk(
+        warning=f"warning: node {leaving} cannot be reached. Its removal loses {lost}any writes to eventually "
+        "consistent objects that it has not replicated, such as those that it accepted while partitioned"
+    )
+
+
+def _find_obstacle(report: EventualReport, waited_s: float, is_drained: bool) -> str | None:
+    if report.handoff_slots:
+        return f"it has not handed off {report.handoff_slots} slots to their new replicas"
+    if is_drained and report.shard_count:
+        return "it has not learned yet that its shards have moved"
+    if report.lag_ms > waited_s * 1000:
+        return f"a replica has not confirmed its writes for {report.lag_ms / 1000:.1f} s"
+    if report.divergent_slots:
+        # The lag covers only the member's own writes. A new replica may also lack older data.
+        return f"it may differ from another replica in {report.divergent_slots} slots"
+    return None
