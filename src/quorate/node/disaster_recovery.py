@@ -73,7 +73,7 @@ from quorate.services.membership.commands import Member, Recover, encode
 from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.store import ClusterStore
 from quorate.services.registry import SERVICES
-from quorate.storage.backup import open_snapshots, prepare_staging, unpack
+from quorate.storage.backup import open_local_records, open_snapshots, prepare_staging, unpack
 from quorate.storage.datadir.metadata import Identity
 from quorate.storage.disk.api import Disk
 from quorate.storage.rebuild import (
@@ -168,6 +168,8 @@ class RecoverySource:
     """
     local_logs: Mapping[int, RecoveredState] = field(default_factory=dict)
     """A survivor's local logs, by their own group IDs. The other fields do not include them."""
+    local_groups: tuple[int, ...] = ()
+    """The first group of each service that has local records in a backup."""
 
     def records(self) -> dict[int, GroupRecord]:
         """Return the service and protocol of each group, by group ID."""
@@ -313,9 +315,24 @@ def inspect_backup(path: Path) -> RecoverySource:
     for group, record in members.directory.groups.items():
         if group not in groups and record.service in SERVICES:  # The service was enabled while the backup was taken.
             stores[group] = LoadedStore(record.service, SERVICES[record.service].create_store(), 0)
-    return RecoverySource(
+    local_groups = tuple(group for group in info.local_bytes if not members.directory.is_dropped(group))
+    _check_local_records(path, local_groups, records)
+    source = RecoverySource(
         header.cluster, header.cluster_id, header.protocol, None, groups, members, False, {}, recovered, stores
     )
+    return replace(source, local_groups=local_groups)
+
+
+def _check_local_records(path: Path, first_groups: Sequence[int], records: Mapping[int, GroupRecord]) -> None:
+    """Replay a backup's local records, as the restored node will. Raises `RecoveryError` or `UnknownFormatError`."""
+    for group in first_groups:
+        spec = SERVICES.get(records[group].service) if group in records else None
+        if spec is None or not spec.is_sharded:
+            raise RecoveryError(f"the backup has local records of group {group}, which is not a sharded service")
+        state = spec.create_local_state()
+        with open_local_records(path) as (_, read_records), decoding(f"the local records of {spec.name} in {path}"):
+            for record in read_records(group):
+                state.replay(record)
 
 
 async def recover(disk: Disk, source: RecoverySource, options: RecoveryOptions, reason: str) -> RecoveryResult:
@@ -346,6 +363,9 @@ async def restore_backup(disk: Disk, path: Path, source: RecoverySource, options
     assert options.node is not None, "a backup has no node ID, so the caller must provide one"
     dropped = filter(source.members.directory.is_dropped, range(source.members.directory.next_group))
     staged = await unpack(path, disk, skip={*source.stores, *dropped})
+    if source.local_groups:
+        with open_local_records(path) as (_, read_records):
+            staged += [await stage_local_records(disk, group, read_records(group)) for group in source.local_groups]
     return await _rebuild_data_dir(disk, source, options, f"restored from {path.name}", staged)
 
 

@@ -90,6 +90,7 @@ from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.context import SecurityContext
 from quorate.node.sharding.controller import PlacementController
 from quorate.node.sharding.hosted_router import HostedRouter
+from quorate.node.sharding.local_log import HostedLocalLog
 from quorate.node.sharding.operations import ShardOperations
 from quorate.runtime.memory import MemoryBudget
 from quorate.runtime.scheduler import Scheduler
@@ -762,6 +763,10 @@ class Node:
     def groups(self) -> list[ReplicatedGroup]:
         """Return the consensus groups by ID, with the cluster group last. A non-member has none."""
         return sorted(self._groups.values(), key=lambda group: (group.group_id == CLUSTER_GROUP, group.group_id))
+
+    def local_logs(self) -> list[HostedLocalLog]:
+        """See `AdministeredNode`."""
+        return [*self._group_manager.local_logs.values()]
 
     def routers(self) -> list[HostedRouter]:
         """Return the routers of the sharded services."""

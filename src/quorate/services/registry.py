@@ -18,6 +18,7 @@ from quorate.services.zookeeper.config import ZooKeeperConfig
 
 if TYPE_CHECKING:
     from quorate.services.api import RestorableStore, Service
+    from quorate.services.sharded import LocalState
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +65,11 @@ class ServiceSpec:
         module = importlib.import_module(self.module)
         store: RestorableStore = module.create_store(shard) if self.is_sharded else module.create_store()
         return store
+
+    def create_local_state(self) -> LocalState:
+        """Return the empty local state of a sharded service's router, for use outside a node."""
+        state: LocalState = importlib.import_module(self.module).create_local_state()
+        return state
 
 
 _SPECS: Final = (

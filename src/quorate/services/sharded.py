@@ -7,7 +7,7 @@ sends each request to the right shard. The frontend of a shard serves no clients
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias
 
@@ -156,6 +156,14 @@ class Router(Protocol):
 
     def stats(self) -> dict[str, int]:
         """Return counters for status and metrics by name."""
+        ...
+
+    def export_local_state(self) -> AsyncGenerator[bytes]:
+        """Yield, for a backup, records that recreate the local state of all shards when an empty node replays them.
+
+        Raises:
+            ConnectionError: A shard has no reachable replica.
+        """
         ...
 
     def data_browser(self) -> DataBrowser | None:

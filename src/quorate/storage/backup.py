@@ -4,6 +4,7 @@
 encoder = BackupEncoder()        # On a node. Every call returns bytes to send.
 encoder.begin(header)
 for frame in encoder.snapshot(info, file): ...
+for frame in encoder.local_record(group, record): ...
 encoder.finish()
 
 receiver = BackupReceiver(path)  # On the machine that stores the backup.
@@ -18,6 +19,9 @@ A backup is accepted only if all of it is intact. The file is a sequence of fram
 frame's checksum covers the whole file and detects truncation, reordering or a flipped bit anywhere. The snapshots' own
 checksums are verified too, so that a snapshot that was already corrupt on the node's disk is noticed now and not on the
 day it is needed. docs/internals/storage.md describes the layout.
+
+The snapshots may be followed by *local records*, which recreate the state that a service replicates without consensus.
+They are streamed, because their total size is not known in advance. A release without them refuses their frames.
 """
 
 from __future__ import annotations
@@ -56,8 +60,10 @@ _MAGIC: Final = b"QUORBKUP"
 _PREAMBLE: Final = struct.Struct("<8sI")
 _FRAME_HEADER: Final = struct.Struct("<II")
 _CRC: Final = struct.Struct("<I")
+_LOCAL_HEADER: Final = struct.Struct("<I?")
+"""Starts the body of a local frame: the service's first group, and whether this frame ends a record."""
 _FRAME_OVERHEAD_BYTES: Final = _FRAME_HEADER.size + _CRC.size
-_HEADER_FRAME, _GROUP_FRAME, _CHUNK_FRAME, _END_FRAME = 1, 2, 3, 4
+_HEADER_FRAME, _GROUP_FRAME, _CHUNK_FRAME, _END_FRAME, _LOCAL_FRAME = 1, 2, 3, 4, 5
 _MAX_BODY_BYTES: Final = 16 << 20
 _PARTIAL_SUFFIX: Final = ".partial"
 
@@ -108,6 +114,8 @@ class BackupInfo(msgspec.Struct, frozen=True):
     groups: tuple[BackupGroup, ...]
     size_bytes: int
     """The size of the whole backup file."""
+    local_bytes: dict[int, int] = {}
+    """The size of the local records of each service that has some, by the service's first group."""
 
 
 class _BackupTrailer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -122,7 +130,7 @@ class _BackupTrailer(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
 class BackupEncoder:
     """Encodes snapshots as the byte stream of a backup.
 
-    Call `begin`, then `snapshot` for each group, then `finish`, and concatenate the bytes that they produce.
+    Call `begin`, `snapshot` for each group, `local_record` for each record and `finish`, and concatenate their bytes.
     """
 
     def __init__(self, cluster_format: int = format_version.NEWEST) -> None:
@@ -170,6 +178,13 @@ class BackupEncoder:
         """Return the frame for the next `CHUNK_BYTES` of the announced snapshot, or for its remainder."""
         self._snapshot_bytes += len(data)
         return self._encode_frame(_CHUNK_FRAME, data)
+
+    def local_record(self, first_group: int, record: bytes) -> Iterator[bytes]:
+        """Yield the frames for one local record of the service whose first group is `first_group`."""
+        for offset in range(0, len(record) or 1, CHUNK_BYTES):
+            end = offset + CHUNK_BYTES
+            body = _LOCAL_HEADER.pack(first_group, end >= len(record)) + record[offset:end]
+            yield self._encode_frame(_LOCAL_FRAME, body)
 
     def finish(self) -> bytes:
         """Return the end frame, which holds the totals of the backup."""
@@ -256,6 +271,13 @@ def open_snapshots(path: Path) -> Iterator[tuple[BackupInfo, Callable[[int], Ite
         yield info, lambda group: backup.slices(groups[group])
 
 
+@contextmanager
+def open_local_records(path: Path) -> Iterator[tuple[BackupInfo, Callable[[int], Iterator[bytes]]]]:
+    """Like `open_snapshots`, but the function reads the local records of a service, given its first group."""
+    with _BackupFile(path) as backup:
+        yield backup.verify(), backup.local_records
+
+
 async def unpack(path: Path, disk: Disk, skip: Container[int] = ()) -> list[SnapshotInfo]:
     """Copy each group's snapshot durably to the staging directory of `rebuild_data_dir`, except those in `skip`.
 
@@ -298,6 +320,8 @@ class _BackupFile:
         self._frame_offset = 0
         self._first_chunk_offsets: dict[int, int] = {}
         """Maps each group to the file offset of its first chunk frame."""
+        self._local_start = 0, 0
+        """The file offset after the last snapshot, and the checksum up to there."""
 
     def __enter__(self) -> _BackupFile:
         return self
@@ -321,6 +345,7 @@ class _BackupFile:
             raise self._corruption_error(self._frame_offset, "the header is missing")
         header = self._decode(body, BackupHeader)
         groups: dict[int, BackupGroup] = {}
+        self._local_start = self._offset, self._crc
         kind, body = self._read_frame()
         while kind == _GROUP_FRAME:
             group = self._decode(body, BackupGroup)
@@ -329,8 +354,14 @@ class _BackupFile:
             groups[group.group] = group
             self._first_chunk_offsets[group.group] = self._offset
             self._verify_chunks(group)
+            self._local_start = self._offset, self._crc
             kind, body = self._read_frame()
-        if kind not in (_HEADER_FRAME, _CHUNK_FRAME, _END_FRAME):
+        local_bytes: dict[int, int] = {}
+        while kind == _LOCAL_FRAME:
+            first_group, record = self._read_local_record(body)
+            local_bytes[first_group] = local_bytes.get(first_group, 0) + len(record)
+            kind, body = self._read_frame()
+        if kind not in (_HEADER_FRAME, _GROUP_FRAME, _CHUNK_FRAME, _END_FRAME):
             raise format_version.undecodable_error(
                 str(self._path), f"unknown frame kind {kind} at offset {self._frame_offset}"
             )
@@ -344,7 +375,27 @@ class _BackupFile:
         for group in groups.values():
             for _ in self.slices(group):
                 pass
-        return BackupInfo(header, tuple(groups.values()), self._offset)
+        return BackupInfo(header, tuple(groups.values()), self._offset, local_bytes)
+
+    def local_records(self, first_group: int) -> Iterator[bytes]:
+        """Yield a service's local records, verifying their checksums again. No other read may be interleaved."""
+        self._offset, self._crc = self._local_start
+        self._file.seek(self._offset)
+        while (frame := self._read_frame())[0] == _LOCAL_FRAME:
+            group, record = self._read_local_record(frame[1])
+            if group == first_group:
+                yield record
+
+    def _read_local_record(self, body: bytes) -> tuple[int, bytes]:
+        """Return the group and the contents of the record that starts with the local frame `body`."""
+        kind, parts = _LOCAL_FRAME, []
+        while kind == _LOCAL_FRAME and len(body) >= _LOCAL_HEADER.size:
+            first_group, is_last = _LOCAL_HEADER.unpack_from(body)
+            parts.append(body[_LOCAL_HEADER.size :])
+            if is_last:
+                return first_group, b"".join(parts)
+            kind, body = self._read_frame()
+        raise self._corruption_error(self._frame_offset, "a local record is incomplete")
 
     async def stage_snapshot(self, group: BackupGroup, disk: Disk) -> SnapshotInfo:
         """Copy a group's snapshot durably to the staging directory on `disk`, and verify the copy."""

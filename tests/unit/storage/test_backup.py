@@ -21,6 +21,7 @@ from quorate.storage.backup import (
     CorruptBackupError,
     DataDirNotEmptyError,
     inspect,
+    open_local_records,
     unpack,
 )
 from quorate.storage.datadir.metadata import Identity
@@ -303,3 +304,18 @@ def test_unpack_can_be_retried_after_crash_at_any_operation(tmp_path: Path) -> N
         snapshots = SnapshotStore(image, f"{STAGING_DIR}/snapshots")
         assert {info.group: list(snapshots.open(info)) for info in infos} == SMALL
         assert len(image.list(f"{STAGING_DIR}/snapshots")) == len(SMALL)
+
+
+def test_local_records_of_any_size_are_read_back_and_verified(tmp_path: Path) -> None:
+    records = [b"first", b"", b"x" * CHUNK_BYTES, bytes(range(256)) * 3000]
+    encoder = BackupEncoder()
+    frames = [encoder.begin(HEADER), *encoder.local_record(9, b"other")]
+    frames += [frame for record in records for frame in encoder.local_record(3, record)]
+    frames.append(encoder.finish())
+    assert max(map(len, frames)) < CHUNK_BYTES + 100
+    with open_local_records(write_backup(tmp_path, b"".join(frames))) as (info, read_records):
+        assert info.local_bytes == {9: 5, 3: sum(map(len, records))}
+        assert [*read_records(3)] == records
+    for missing in range(1, len(frames)):
+        with pytest.raises(CorruptBackupError):
+            inspect(write_backup(tmp_path, b"".join(frames[:missing] + frames[missing + 1 :])))

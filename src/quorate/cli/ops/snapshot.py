@@ -47,7 +47,7 @@ Examples:
 
 A backup is a single checksummed file with a snapshot of every group. It is taken from one node while the cluster is
 running, and contains the state that the node had applied at that time. In a sharded cluster, the node collects all
-shards, as of one instant.
+shards, as of one instant. Eventually consistent objects are merged from all reachable replicas.
 """
 
 skip_hash_check_option = click.option(
@@ -131,11 +131,19 @@ async def _download_backup(endpoints: Endpoints, receiver: BackupReceiver) -> No
         raise CommandError(f"{admin}: {error}") from error
     except AdminRequestError as error:
         raise CommandError(
-            f"node {status.node} ({admin}) did not send a complete backup: {error}; nothing was saved. Try again, or "
-            "use another node with --endpoint."
+            f"node {status.node} ({admin}) did not send a complete backup: {error}; nothing was saved. Check its log, "
+            "and try again or use another node with --endpoint."
         ) from error
     finally:
         progress.clear()
+    if status.eventual_stats() is not None:
+        for member in status.members:
+            if not member.connected and member.incarnation:
+                click.echo(
+                    f"warning: node {member.node} cannot be reached, so the backup lacks any writes to eventually "
+                    "consistent objects that only it holds",
+                    err=True,
+                )
 
 
 # --- inspect ---------------------------------------------------------------------------------
@@ -227,6 +235,7 @@ def backup_to_dict(info: BackupInfo) -> dict[str, object]:
             }
             for group in info.groups
         ],
+        **({"eventual_bytes": sum(info.local_bytes.values())} if info.local_bytes else {}),
     }
 
 
@@ -257,6 +266,8 @@ def describe_backup(info: BackupInfo) -> str:
         [names[g.group], f"{g.index:,}", str(g.term), format_bytes(g.size_bytes)]
         for g in sorted(info.groups, key=lambda g: (g.group == 0, g.group))
     ]
+    if info.local_bytes:
+        rows.append(["eventual objects", "-", "-", format_bytes(sum(info.local_bytes.values()))])
     numeric_columns = frozenset({"index", "term", "size"})
     table = render_table(["service", "index", "term", "size"], rows, right_aligned=numeric_columns)
     return (

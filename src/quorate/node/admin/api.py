@@ -15,6 +15,7 @@ from quorate.node.replication.leader_transfer import LeaderTransfer
 from quorate.node.replication.messages import ServiceReport
 from quorate.node.replication.snapshotter import Snapshotter
 from quorate.node.sharding.hosted_router import HostedRouter
+from quorate.node.sharding.local_log import HostedLocalLog
 from quorate.node.sharding.operations import ShardOperations
 from quorate.services.membership.frontend import ClusterFrontend
 from quorate.services.membership.store import ClusterStore
@@ -43,6 +44,10 @@ class AdministeredNode(Protocol):
 
     def routers(self) -> list[HostedRouter]:
         """Return the routers of the sharded services."""
+        ...
+
+    def local_logs(self) -> list[HostedLocalLog]:
+        """Return the local logs of the routers, and of the services that cannot run on this node."""
         ...
 
     def local_identity(self) -> LocalIdentity:

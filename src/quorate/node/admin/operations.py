@@ -22,6 +22,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator
+from contextlib import aclosing
 from http import HTTPStatus
 from typing import Final, NamedTuple, TypeVar
 
@@ -36,11 +37,13 @@ from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.server import Body, Handler, Route
 from quorate.node.admin.unreplicated_writes import WriteLossRisk, assess_write_loss
 from quorate.node.backup.coordinator import Cut
+from quorate.node.backup.local_state import check_logs_loaded, check_no_member_has_state, stream_local_state
 from quorate.node.config.address import parse_address, unreachable_reason
 from quorate.node.config.protocols import fixed_membership_reason
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.snapshotter import SnapshotError
-from quorate.runtime.format_version import SHARDING_FORMAT
+from quorate.node.sharding.operations import SHARDED_SERVICE
+from quorate.runtime.format_version import EVENTUAL_FORMAT, SHARDING_FORMAT
 from quorate.services.api import ClusterChangeError, OutboundResumer
 from quorate.services.membership.commands import NO_NODE, Add, Promote, Remove
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
@@ -310,6 +313,7 @@ class AdminOperations:
         if not self._node.groups():
             return _rejection_response("this node is not a member of a cluster yet", HTTPStatus.SERVICE_UNAVAILABLE)
         try:
+            await self._check_local_state()
             if not self._needs_cut():
                 snapshots = await self._snapshot_local_groups(None)
                 if self._node.local_identity().format >= SHARDING_FORMAT:
@@ -326,6 +330,15 @@ class AdminOperations:
         except SnapshotError as error:
             return _rejection_response(str(error), HTTPStatus.SERVICE_UNAVAILABLE)
         return StreamingResponse("application/octet-stream", self._stream_backup(snapshots, cut), on_close=cut.close)
+
+    async def _check_local_state(self) -> None:
+        """Raise `SnapshotError` if there are eventually consistent objects that this node cannot export."""
+        node = self._node
+        check_logs_loaded(node.local_logs())
+        if node.local_identity().format < EVENTUAL_FORMAT or not node.members.directory.groups_of(SHARDED_SERVICE):
+            return
+        if all(hosted.eventual_report() is None for hosted in node.routers()):
+            check_no_member_has_state(await node.collect_reports())
 
     def _needs_cut(self) -> bool:
         """Return whether the cluster has shards, or other groups that do not run on all members."""
@@ -367,6 +380,7 @@ class AdminOperations:
     async def _stream_backup(self, snapshots: list[SnapshotInfo], cut: Cut | None) -> AsyncIterator[bytes]:
         node = self._node
         local = node.local_identity()
+        routers = [hosted for hosted in node.routers() if hosted.eventual_report() is not None]
         encoder = BackupEncoder(local.format)
         members = (node.members if cut is None else cut.members).serialize()
         header = BackupHeader(node.wall_ms(), __version__, local.cluster, local.cluster_id, local.protocol, members)
@@ -381,6 +395,10 @@ class AdminOperations:
         if cut is not None:
             async for chunk in cut.stream(encoder):
                 yield chunk
+            cut.close()
+        async with aclosing(stream_local_state(routers, encoder)) as frames:
+            async for frame in frames:
+                yield frame
         yield encoder.finish()
 
 

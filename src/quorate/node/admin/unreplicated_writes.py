@@ -18,8 +18,9 @@ from quorate.node.admin.api import AdministeredNode
 from quorate.node.replication.messages import EventualReport
 
 WAIT_TIMEOUT_S: Final = 5.0
-DRY_RUN_TIMEOUT_S: Final = 1.0
-"""A dry run also waits, because a busy member always has some writes in flight."""
+DRY_RUN_TIMEOUT_S: Final = 2.5
+LAG_UNCERTAINTY_S: Final = 1.5
+"""A member measures its lag as of each replica's last summary, which can be this old. Every check takes this long."""
 POLL_INTERVAL_S: Final = 0.1
 
 
@@ -64,7 +65,7 @@ async def assess_write_loss(
             obstacle = report.eventual and _find_obstacle(report.eventual, waited_s, is_drained)
         if obstacle is None:
             return WriteLossRisk()
-        if loop.time() - started_s >= timeout_s:
+        if waited_s >= timeout_s:
             return WriteLossRisk(
                 f"node {leaving} may hold the only copy of writes to eventually consistent objects, which would be "
                 f"lost: {obstacle}. Check that all replicas are up with `quorate status`, and try again"
@@ -82,7 +83,7 @@ def _find_obstacle(report: EventualReport, waited_s: float, is_drained: bool) ->
         return f"it has not handed off {report.handoff_slots} slots to their new replicas"
     if is_drained and report.shard_count:
         return "it has not learned yet that its shards have moved"
-    if report.lag_ms > waited_s * 1000:
+    if report.lag_ms / 1000 + LAG_UNCERTAINTY_S > waited_s:
         return f"a replica has not confirmed its writes for {report.lag_ms / 1000:.1f} s"
     if report.divergent_slots:
         # The lag covers only the member's own writes. A new replica may also lack older data.

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from typing import Final, Protocol
 
@@ -359,7 +359,7 @@ class ObjectsRouter:
             quota.other_shards_bytes = total_bytes - quota.used_bytes()
         self.eventual.tick(now_ms)
 
-    def export_local_state(self) -> AsyncIterator[bytes]:
+    def export_local_state(self) -> AsyncGenerator[bytes]:
         return self.eventual.anti_entropy.export()
 
     async def enable_outbound(self) -> bool:

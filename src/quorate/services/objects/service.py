@@ -10,6 +10,7 @@ from quorate.objects.protocol.worker_api import Worker
 from quorate.services.api import FrontendConfig
 from quorate.services.config import ServiceContext
 from quorate.services.objects.config import ObjectsConfig
+from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.http import HttpListener
 from quorate.services.objects.router import Listener, ObjectsRouter
 from quorate.services.objects.store.store import Store
@@ -34,6 +35,10 @@ def create_service(config: ObjectsConfig, context: ServiceContext) -> ShardedSer
 
 def create_store(shard: int = 0) -> Store:
     return Store(shard=shard)
+
+
+def create_local_state() -> ObjectTable:
+    return ObjectTable()
 
 
 def make_service(

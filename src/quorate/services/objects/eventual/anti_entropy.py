@@ -10,13 +10,15 @@ causal contexts. Under load the summaries always differ, because deltas are in f
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
 from functools import partial
 from typing import Final
 
 from quorate.consensus.api.replica import NodeId
 from quorate.objects.protocol.slot_contexts import SlotContext, SlotContexts
+from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.services.objects.eventual.handoff import Handoffs, has_data, summarize
 from quorate.services.objects.eventual.messages import HandedOff, RangeSummary, Summaries
@@ -36,6 +38,8 @@ SUMMARY_INTERVAL_MS: Final = 500
 MAX_CONCURRENT_PULLS: Final = 16
 EXPORT_SLOTS: Final = 1_024
 """A backup copies this many slots at a time, which bounds its memory."""
+EXPORT_ATTEMPTS: Final = 5
+EXPORT_RETRY_DELAY_S: Final = 0.25
 
 
 class AntiEntropy:
@@ -180,19 +184,29 @@ class AntiEntropy:
                 return pull.node
         return None
 
-    async def export(self) -> AsyncIterator[bytes]:
+    async def export(self) -> AsyncGenerator[bytes]:
         """Yield the records of a backup, which merges the states of all reachable members.
 
         Raises:
             ConnectionError: No replica of some shard is reachable.
         """
-        for slots in [*self._placement.ranges]:
-            for start in range(slots.start, slots.end, EXPORT_SLOTS):
-                table = await self._collect(start, min(start + EXPORT_SLOTS, slots.end))
-                if has_data(table, slots.start, slots.end):
-                    for record in table.snapshot():
-                        yield record
-                        await self._scheduler.turn(Priority.BACKGROUND)
+        start = failure_count = 0
+        while start < SLOT_COUNT:
+            # A reshard can change the ranges at any time, which fails the attempt that is running.
+            end = min(start + EXPORT_SLOTS, self._placement.range_of(start).end)
+            try:
+                table = await self._collect(start, end)
+            except ConnectionError:
+                failure_count += 1
+                if failure_count == EXPORT_ATTEMPTS:
+                    raise
+                await asyncio.sleep(EXPORT_RETRY_DELAY_S)
+                continue
+            if has_data(table, start, end):
+                for record in table.snapshot():
+                    yield record
+                    await self._scheduler.turn(Priority.BACKGROUND)
+            start, failure_count = end, 0
 
     async def _collect(self, start: int, end: int) -> ObjectTable:
         """Return a new table with the slots. Former replicas come first, so that a handoff cannot hide any data."""
@@ -210,7 +224,8 @@ class AntiEntropy:
                     raise ConnectionError(f"cannot copy the eventually consistent objects: {error}") from error
         if not has_replica:
             raise ConnectionError(f"no replica of shard {slots.shard} is reachable")
-        if self._placement.range_of(start) != slots:
+        current = self._placement.range_of(start)
+        if current.end < end or (current.is_local, current.peers) != (slots.is_local, slots.peers):
             raise ConnectionError(f"the replicas of shard {slots.shard} changed while they were being copied")
         for count, key in enumerate([*table.extra_contexts], 1):
             table.discard_extra_context(key)

@@ -1,0 +1,169 @@
+"""Tests that member removals and backups of a simulated cluster never silently lose eventually consistent writes."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+from collections.abc import AsyncGenerator, Iterator
+from pathlib import Path
+from typing import Any, cast
+from unittest.mock import Mock
+
+import pytest
+
+import quorate
+from quorate import crdt
+from quorate.net.http1.messages import StreamingResponse
+from quorate.node.admin.cluster_api import ClusterApi
+from quorate.node.admin.operations import MembershipChangeResult
+from quorate.node.disaster_recovery import inspect_backup
+from quorate.node.replication.snapshotter import SnapshotError
+from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.runtime.format_version import UnknownFormatError
+from quorate.services.api import ClusterChangeError
+from quorate.services.membership.commands import Add, Remove
+from quorate.services.objects.eventual.peers import MESSAGE_PREFIX
+from quorate.services.objects.eventual.requests import EventualOptions, EventualResult
+from quorate.services.objects.eventual.table import ObjectTable
+from quorate.simulation.runtime.gc_control import isolated_run
+from quorate.storage.backup import open_local_records
+from tests.support.objects_cluster import Cluster
+
+
+class Page(quorate.EventualObject):
+    views: crdt.Counter
+
+    def view(self) -> None:
+        self.views.increment()
+
+
+@pytest.fixture(autouse=True)
+def collect_dead_machines() -> Iterator[None]:
+    with isolated_run():
+        yield
+        gc.collect()
+
+
+class PageCluster(Cluster):
+    """A cluster in which the messages about eventually consistent objects can be dropped while consensus works."""
+
+    def __init__(self, node_count: int = 3) -> None:
+        super().__init__(served=[Page], node_count=node_count)
+        self.wait_until(lambda: all(node.local_identity().format >= 8 for node in self.nodes.nodes.values()))
+        self.sleep(1)
+        self.muted: set[int] = set()
+        for node in self.nodes.nodes.values():
+            self._intercept(node.routers()[0])
+
+    def _intercept(self, hosted: Any) -> None:
+        receive = hosted.receive
+
+        def drop_if_muted(sender: int, message: bytes) -> None:
+            if sender not in self.muted or not message.startswith(MESSAGE_PREFIX):
+                receive(sender, message)
+
+        hosted.receive = drop_if_muted
+
+    def call(self, node: int, key: str, method: str) -> Any:
+        async def submit() -> EventualResult:
+            result = asyncio.get_running_loop().create_future()
+            target, call = ObjectName("page", key), Call(method, b"{}")
+            self.frontend(node).eventual.submit_call(target, call, EventualOptions(), result.set_result)
+            return cast(EventualResult, await result)
+
+        result = self.run(node, submit())
+        assert result.problem is None, result
+        return json.loads(result.value)
+
+    def change(self, change: Add | Remove, **options: Any) -> MembershipChangeResult:
+        return self.run(0, self.nodes.nodes[0].operations.change_membership(change, **options))
+
+    def save(self, path: Path) -> None:
+        async def download() -> bytes:
+            response = await self.nodes.nodes[0].operations.backup(None)
+            if not isinstance(response, StreamingResponse):
+                raise SnapshotError(json.loads(response.body)["problem"])
+            try:
+                return b"".join([chunk async for chunk in response.chunks])
+            finally:
+                response.on_close()
+
+        path.write_bytes(self.run(0, download()))
+
+
+def test_removal_is_refused_until_the_writes_are_replicated() -> None:
+    cluster = PageCluster(4)
+    cluster.muted = {3}
+    cluster.call(3, "home", "view")
+    assert "may hold the only copy of writes" in str(cluster.change(Remove(0, 3)).rejection)
+    assert cluster.change(Remove(0, 3), force=True, dry_run=True).rejection is None
+    cluster.muted = set()
+    assert cluster.change(Remove(0, 3)).rejection is None
+    assert cluster.call(0, "home", "") == {"views": 1}
+
+
+@pytest.mark.thorough
+def test_etcd_api_does_not_force_a_removal_that_loses_writes() -> None:
+    cluster = PageCluster()
+    cluster.muted = {2}
+    cluster.call(2, "home", "view")
+    api = ClusterApi(cluster.nodes.nodes[0], "objects", Mock())
+    with pytest.raises(ClusterChangeError, match=r"no further failure.*only copy of writes"):
+        cluster.run(0, api.remove(2))
+    cluster.muted = set()
+    cluster.run(0, api.remove(2))
+
+
+@pytest.mark.thorough
+def test_only_replica_is_not_replaced_and_is_removed_after_its_handoff() -> None:
+    cluster = PageCluster(4)
+    cluster.reshard(4, 1)
+    cluster.sleep(2)
+    keys = [*map(str, range(20))]
+    for key in keys:
+        cluster.call(0, key, "view")
+    assert "is the only replica" in str(cluster.change(Add(0, 4, "10.0.0.9:3181", replaces=3)).rejection)
+    cluster.muted = {3}
+    assert cluster.change(Remove(0, 3)).replicas_to_drain
+    cluster.wait_until(lambda: not cluster.nodes.nodes[0].members.shards_to_drain(3))
+    assert "has not handed off" in str(cluster.change(Remove(0, 3)).rejection)
+    cluster.muted = set()
+    assert cluster.change(Remove(0, 3)).rejection is None
+    assert all(cluster.call(0, key, "") == {"views": 1} for key in keys)
+
+
+@pytest.mark.thorough
+def test_backups_during_a_reshard_are_complete(tmp_path: Path) -> None:
+    cluster, path = PageCluster(4), tmp_path / "backup"
+    for number in range(50):
+        cluster.call(number % 4, str(number), "view")
+    cluster.start_reshard(4, 1)
+    for _ in range(8):
+        cluster.save(path)
+        [group], table = inspect_backup(path).local_groups, ObjectTable()
+        with open_local_records(path) as (_, read_records):
+            for record in read_records(group):
+                table.replay(record)
+        assert len(table.keys) == 50 and not table.replica_id
+
+
+def test_backup_fails_instead_of_omitting_objects(tmp_path: Path) -> None:
+    cluster, path = PageCluster(), tmp_path / "backup"
+    cluster.muted = {2}
+    cluster.call(2, "home", "view")
+    with pytest.raises(SnapshotError, match=r"cannot be backed up.*node 2 did not respond"):
+        cluster.save(path)
+
+    async def export_garbage() -> AsyncGenerator[bytes]:
+        yield b"garbage"
+
+    hosted: Any = cluster.nodes.nodes[0].routers()[0]
+    hosted.router = Mock(wraps=hosted.router, export_local_state=export_garbage)
+    cluster.save(path)
+    with pytest.raises(UnknownFormatError, match="local records"):
+        inspect_backup(path)
+
+    hosted.eventual_report = lambda: None
+    with pytest.raises(SnapshotError, match="this node has not loaded their classes"):
+        cluster.save(path)
