@@ -14,7 +14,7 @@ import quorate
 from quorate import crdt
 from quorate.net.http1.client import ClientResponse, HttpClient
 from quorate.net.http1.messages import HandlerResult, Request
-from quorate.objects.protocol.causal_token import MAX_VECTORS_CHARS, parse_client_token
+from quorate.objects.protocol.causal_token import MAX_CONTEXTS_CHARS, parse_client_token
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.http import HttpListener
@@ -154,7 +154,7 @@ def test_every_operation_reports_its_level(healthy: Site, level: str) -> None:
         ("POST /cart/a/view", {"key": "k"}, 400, "would run twice"),
         ("DELETE /cart/a", {"key": "k", "attempt": "2"}, 400, "would run twice"),
         ("GET /cart/a", {"token": "0~a~5-1.0-1"}, 400, "the token from a previous response"),
-        ("GET /cart/a", {"token": "0~" + "a" * (MAX_VECTORS_CHARS + 1)}, 400, "start a new session"),
+        ("GET /cart/a", {"token": "0~" + "a" * (MAX_CONTEXTS_CHARS + 1)}, 400, "start a new session"),
         ("GET /cart?limit=0", {}, 400, "limit=0"),
         ("POST /cart/a/add", {}, 400, "item"),
         ("POST /cart/a/missing", {}, 404, "available: add"),
@@ -174,11 +174,11 @@ def test_one_token_covers_both_models(healthy: Site) -> None:
     first = healthy.send(0, "POST /cart/both/view", key="k", attempt="1").headers["quorate-token"]
     second = healthy.send(1, "POST /cell/both/add", {"n": 1}, token=first).headers["quorate-token"]
     token = parse_client_token(second)
-    assert token.vectors and token.vectors == parse_client_token(first).vectors and token.strong.indexes
+    assert token.contexts and token.contexts == parse_client_token(first).contexts and token.strong.indexes
     for line in ("GET /cart/both", "GET /cart", "GET /cell/both", "GET /cell", "DELETE /cell/both"):
         response = healthy.send(2, line, token=second, consistency="session")
         later = parse_client_token(response.headers["quorate-token"])
-        assert later.vectors and later.strong.index_of(0) >= token.strong.index_of(0)
+        assert later.contexts and later.strong.index_of(0) >= token.strong.index_of(0)
 
 
 def test_lost_session_returns_a_token_for_a_new_one(healthy: Site) -> None:
@@ -261,7 +261,7 @@ def test_client_resends_a_read_but_never_a_write(healthy: Site, monkeypatch: pyt
 
 def test_client_reports_a_lost_session_once(healthy: Site) -> None:
     client = quorate.AsyncObjects(healthy.urls[0], eventual_consistency="session")
-    client._causal_session.observe(parse_client_token("0~wiped~0-16384.0-5").vectors)
+    client._causal_session.observe(parse_client_token("0~wiped~0-16384.0-5").contexts)
     with pytest.raises(quorate.SessionLost):
         healthy.run(client.call(Cart.view, "again"))
     assert healthy.run(client.call(Cart.view, "again")) == 1

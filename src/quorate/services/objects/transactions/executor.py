@@ -215,11 +215,11 @@ class TransactionExecutor:
                 remaining_s = expires_at_s - asyncio.get_running_loop().time()
                 was_in_doubt, txn.in_doubt = txn.in_doubt, True
                 target, forward = ObjectName("", transaction), self._forwarder.submit
-                outcome = await await_result(
+                result: RequestResult = await await_result(
                     lambda on_result: forward(target, call, remaining_s, on_result, is_retry=txn.must_cache_result)
                 )
-                was_rejected = outcome.problem is not None and outcome.problem.code == "unavailable"
-                return outcome_unknown() if was_in_doubt and (was_rejected or _is_too_old(outcome)) else outcome
+                was_rejected = result.problem is not None and result.problem.code == "unavailable"
+                return outcome_unknown() if was_in_doubt and (was_rejected or _is_too_old(result)) else result
         except TimeoutError:
             return self._timeout_result(txn)
 
