@@ -31,6 +31,18 @@ class CausalContext(msgspec.Struct, frozen=True, array_like=True, gc=False):
         bounds = self.bounds.get(dot[0])
         return bounds is not None and bisect_left(bounds, dot[1]) % 2 == 1
 
+    def dot_count(self) -> int:
+        return sum([sum(bounds[1::2]) - sum(bounds[::2]) for bounds in self.bounds.values()])
+
+    def dots(self) -> list[Dot]:
+        """Return all dots. Use it only for a small context, such as that of a delta."""
+        return [
+            (replica, number)
+            for replica, bounds in self.bounds.items()
+            for index in range(0, len(bounds), 2)
+            for number in range(bounds[index] + 1, bounds[index + 1] + 1)
+        ]
+
     def union(self, other: CausalContext) -> CausalContext:
         """Return the dots that are in either context."""
         bounds = self.bounds.copy()

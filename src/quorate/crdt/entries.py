@@ -9,7 +9,7 @@ from "not received yet" (in neither). A state and a delta have the same form, an
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
@@ -78,13 +78,21 @@ class Tally(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
 Entry: TypeAlias = Element | Assignment | Sibling | Tally
 Entries: TypeAlias = dict[Dot, Entry]
 
+_MAX_SCANNED_ENTRIES: Final = 4
+
 
 def join(ours: Entries, our_context: CausalContext, theirs: Entries, their_context: CausalContext) -> Entries:
     """Return the entries of the merge of two states or deltas. Its context is the union of both contexts.
 
     An entry survives if both sides have it, or if the side that lacks it has never seen its dot.
     """
-    joined = {dot: entry for dot, entry in ours.items() if dot in theirs or dot not in their_context}
+    if len(ours) > _MAX_SCANNED_ENTRIES and their_context.dot_count() < len(ours):
+        joined = ours.copy()  # A small delta need not look at every entry of a large state.
+        for dot in their_context.dots():
+            if dot not in theirs:
+                joined.pop(dot, None)
+    else:
+        joined = {dot: entry for dot, entry in ours.items() if dot in theirs or dot not in their_context}
     for dot, entry in theirs.items():
         existing = joined.get(dot)
         if existing is None:

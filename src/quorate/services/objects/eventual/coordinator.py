@@ -34,7 +34,7 @@ from quorate.services.objects.eventual.monitor import ReplicationMonitor
 from quorate.services.objects.eventual.peers import PeerChannel
 from quorate.services.objects.eventual.placement import Placement, ReplicatedRange
 from quorate.services.objects.eventual.pull import describe_spans, fetch_objects
-from quorate.services.objects.eventual.quorums import Quorums, rounds
+from quorate.services.objects.eventual.quorums import Quorums, Rounds
 from quorate.services.objects.eventual.records import Update, encode_record
 from quorate.services.objects.eventual.requests import (
     EventualOptions,
@@ -158,7 +158,7 @@ class Coordinator:
         """Run a request on this node if it is a replica, and otherwise on another one."""
         slot = key_slot(request.target.key)
         slots = self._placement.range_of(slot)
-        async for timeout_s in rounds(deadline_s):
+        async for timeout_s in Rounds(deadline_s):
             slots = self._placement.range_of(slot)
             if slots.is_local:
                 result = await self._coordinate(request, slots, deadline_s)

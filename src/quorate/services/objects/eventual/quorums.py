@@ -11,7 +11,6 @@ operations linearizable: two concurrent calls can both run on the state that pre
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from typing import Final
 
 from quorate.consensus.api.replica import NodeId
@@ -43,14 +42,24 @@ ROUND_DELAY_S: Final = 0.1
 INITIAL_SOURCE_TIMEOUT_S: Final = 0.25
 
 
-async def rounds(deadline_s: float) -> AsyncIterator[float]:
-    """Yield the timeout of each attempt that can start before the deadline. There is at least one."""
-    loop = asyncio.get_running_loop()
-    for timeout_s in ROUND_TIMEOUTS_S:
-        yield min(timeout_s, deadline_s - loop.time())
-        if deadline_s - loop.time() <= ROUND_DELAY_S:
-            return
-        await asyncio.sleep(ROUND_DELAY_S)
+class Rounds:
+    """An asynchronous iterator over the timeouts of the attempts that can start before a deadline, at least one."""
+
+    def __init__(self, deadline_s: float) -> None:
+        self._deadline_s = deadline_s
+        self._count = 0
+
+    def __aiter__(self) -> Rounds:
+        return self
+
+    async def __anext__(self) -> float:
+        loop = asyncio.get_running_loop()
+        if self._count:
+            if self._count == len(ROUND_TIMEOUTS_S) or self._deadline_s - loop.time() <= ROUND_DELAY_S:
+                raise StopAsyncIteration
+            await asyncio.sleep(ROUND_DELAY_S)
+        self._count += 1
+        return min(ROUND_TIMEOUTS_S[self._count - 1], self._deadline_s - loop.time())
 
 
 class Quorums:
@@ -95,7 +104,7 @@ class Quorums:
         if needed == 1 and self.satisfies_session(key, options):
             return None
         nodes, complete_rounds = [*slots.peers], 0
-        async for timeout_s in rounds(deadline_s):
+        async for timeout_s in Rounds(deadline_s):
             responses = self._peers.ask_all(nodes, ReadReplica(key), timeout_s)
             members = {self._host.node_id: True} | dict.fromkeys(self._host.peers(), False)
             for _ in nodes:
@@ -135,7 +144,7 @@ class Quorums:
     async def replicate(self, push: Push, slots: ReplicatedRange, level: Replicas, deadline_s: float) -> Problem | None:
         """Send an object's state to the other replicas, and wait until enough of them have logged it."""
         needed, unconfirmed = level.count(slots.replica_count), [*slots.peers]
-        async for timeout_s in rounds(deadline_s):
+        async for timeout_s in Rounds(deadline_s):
             responses = self._peers.ask_all(unconfirmed, push, timeout_s)
             for _ in range(len(unconfirmed)):
                 node, response = await responses.get()
@@ -163,7 +172,7 @@ class Quorums:
         ranges, lists = self._placement.ranges, {}
         problem: Problem | None = None
         nodes = [node_id]
-        async for timeout_s in rounds(asyncio.get_running_loop().time() + options.timeout_s):
+        async for timeout_s in Rounds(asyncio.get_running_loop().time() + options.timeout_s):
             if options.required or _find_list_problem(ranges, {node_id: self.local_keys(request)}, options):
                 nodes = [node_id, *sorted(self._host.peers())]
             responses = self._peers.ask_all(nodes, request, timeout_s)

@@ -153,10 +153,11 @@ class ObjectTable:
             return position, old, delta.state
         ours: Entries = {} if old is None else decode_entries(old)
         slot = slot_at(position)
-        entries = join(ours, self._context_at(key, slot), decode_entries(delta.state), delta.context)
+        theirs = decode_entries(delta.state)
+        entries = join(ours, self._context_at(key, slot), theirs, delta.context)
         for observer in self.observers:
-            observer(key, slot, [dot for dot in entries if dot not in ours])
-        if any(map(_is_reset, entries.values())):
+            observer(key, slot, [dot for dot in theirs if dot in entries and dot not in ours])
+        if any(_is_reset(entries.get(dot)) for dot in (entries if key in self.reset_keys else theirs)):
             self.reset_keys[key] = None
         else:
             self.reset_keys.pop(key, None)
