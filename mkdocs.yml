@@ -107,6 +107,7 @@ nav:
           - guides/object-http.md
           - guides/object-upgrades.md
           - guides/read-consistency.md
+          - guides/eventual-objects.md
           - guides/state-machines.md
       - Tools:
           - guides/shell.md
@@ -152,6 +153,7 @@ nav:
       - concepts/failure-detection.md
       - concepts/leases.md
       - concepts/sharding.md
+      - concepts/crdts.md
       - concepts/choosing.md
   - Reference:
       - reference/index.md
@@ -210,4 +212,5 @@ nav:
           - zh/concepts/failure-detection.md
           - zh/concepts/leases.md
           - zh/concepts/sharding.md
+          - zh/concepts/crdts.md
           - zh/concepts/choosing.md
