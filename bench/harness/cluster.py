@@ -36,6 +36,7 @@ IDLE_CPU_FRACTION = 0.15
 """A cluster without load uses less than this fraction of a core."""
 PEER_PORT_OFFSET, ADMIN_PORT_OFFSET = 1000, 2000
 """The offsets of a node's peer and admin ports from its client port."""
+PROXY_PORT_OFFSET = 3000
 
 
 CA_ENV_VAR = "BENCH_AUTHORITY"
@@ -369,7 +370,8 @@ class QuorateNodes:
     """A Quorate cluster of separate `quorate node` processes that can be killed and restarted individually.
 
     The nodes run one service with default settings. `get_mode` queries the mode of a node of that service, and
-    `settings` returns extra text to append to a node's `node.toml`.
+    `settings` returns extra text to append to a node's `node.toml`. With `is_proxied`, the nodes reach each other at
+    the keys of `proxy_routes`, and the caller must forward those ports to the values.
     """
 
     def __init__(
@@ -379,24 +381,28 @@ class QuorateNodes:
         service: str = "zookeeper",
         get_mode: ModeGetter = zookeeper_mode,
         settings: Callable[[int], str] = lambda node: "",
+        is_proxied: bool = False,
     ) -> None:
         self.name = "Quorate"
         self.program = ["-m", "quorate"]
         """The interpreter's arguments that run the `quorate` command."""
         self._get_mode = get_mode
-        base_port = find_free_ports(nodes, (0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET))
+        member_offset = PROXY_PORT_OFFSET if is_proxied else PEER_PORT_OFFSET
+        base_port = find_free_ports(nodes, [*{0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET, member_offset}])
         self.endpoints = [f"127.0.0.1:{base_port + i}" for i in range(nodes)]
+        self.proxy_routes = {base_port + member_offset + i: base_port + PEER_PORT_OFFSET + i for i in range(nodes)}
         self.processes: list[subprocess.Popen[bytes]] = []
         # The nodes stop when the write end is closed, which the kernel does if the benchmark is killed.
         self._stop_read_fd, self._stop_write_fd = os.pipe()
         self._node_dirs = [directory / f"quorate-{i}" for i in range(nodes)]
-        members = "".join(f'{i} = "127.0.0.1:{base_port + PEER_PORT_OFFSET + i}"\n' for i in range(nodes))
+        members = "".join(f'{i} = "127.0.0.1:{base_port + member_offset + i}"\n' for i in range(nodes))
         for i, node_dir in enumerate(self._node_dirs):
             node_dir.mkdir(parents=True)
             (node_dir / "node.toml").write_text(
                 f'cluster = "bench"\nnode = {i}\ndata = "data"\nservices = ["{service}"]\n'
                 f'[listen]\n{service} = "127.0.0.1:{base_port + i}"\nadmin = '
                 f'"127.0.0.1:{base_port + ADMIN_PORT_OFFSET + i}"\n'
+                f'peer = "127.0.0.1:{base_port + PEER_PORT_OFFSET + i}"\n'
                 f"[members]\n{members}{settings(i)}"
             )
 
@@ -420,6 +426,9 @@ class QuorateNodes:
         """Wait for a node's process to exit, then restart it with its existing data."""
         self.processes[index].wait()
         self.processes[index] = self._start(index)
+
+    def data_dir(self, index: int) -> Path:
+        return self._node_dirs[index] / "data"
 
     def modes(self) -> dict[str, str]:
         def check_alive() -> None:
