@@ -6,9 +6,9 @@
     size         the size of one object during a million add and remove operations
     outage       the time until all replicas agree, after one node has accepted writes alone
 
-The `latency` and `repair` parts route the nodes' traffic through a proxy. It counts every byte, including heartbeats and
-consensus messages, so the figure for `repair` is an upper bound. Loading a million objects over HTTP would take minutes,
-so that part writes them to the data directories as a snapshot.
+The `latency` and `repair` parts route the nodes' traffic through a proxy. It counts every byte, including heartbeats
+and consensus messages, so the figure for `repair` is an upper bound. Loading a million objects over HTTP would take
+minutes, so that part writes them to the data directories as a snapshot.
 
 Exit code: 0 if all figures meet their targets, and 1 otherwise.
 """

@@ -40,8 +40,7 @@ class PeerProxy:
             await asyncio.start_server(partial(self._connect, target), "127.0.0.1", port)
             for port, target in self._routes.items()
         ]
-        while not self._stopping.is_set():
-            await asyncio.sleep(0.1)
+        await asyncio.to_thread(self._stopping.wait)
         for server in servers:
             server.close()
 

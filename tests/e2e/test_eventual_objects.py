@@ -241,7 +241,9 @@ def test_rolling_class_upgrade_keeps_a_field_that_old_nodes_do_not_know(
     cluster = start_cluster(make_cluster, code=code)
     views = Views(cluster)
     first, second, third = cluster.nodes
-    addition = "\n    note: crdt.Register[str]\n\n    def write(self, text: str) -> None:\n        self.note.set(text)\n"
+    addition = (
+        "\n    note: crdt.Register[str]\n\n    def write(self, text: str) -> None:\n        self.note.set(text)\n"
+    )
 
     def restart(node: Node) -> None:
         assert node.stop() == 0
