@@ -434,7 +434,7 @@ class AsyncObjects:
 
     async def _read(
         self,
-        cls: type[Object | EventualObject],
+        cls: type[O],
         path: str,
         key: str,
         consistency: Consistency | None,

@@ -7,6 +7,7 @@ import json
 from collections.abc import Coroutine
 from itertools import permutations
 from typing import Any, TypeVar
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,6 +18,7 @@ from quorate.net.http1.messages import HandlerResult, Request
 from quorate.objects.protocol.causal_token import MAX_CONTEXTS_CHARS, parse_client_token
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
+from quorate.services.objects.eventual.requests import EventualResult, outcome_unknown
 from quorate.services.objects.http import HttpListener
 from quorate.simulation.harness.cluster import node_host
 from tests.support.objects_cluster import Cell, Cluster, move
@@ -170,6 +172,25 @@ def test_bad_request_is_explained(healthy: Site, line: str, options: dict[str, s
     assert "etag" not in healthy.send(0, "GET /cart/a").headers
 
 
+def test_requests_are_authenticated_and_audited(healthy: Site) -> None:
+    sink = Mock(logs_reads=True, logs_writes=True)
+
+    async def scenario() -> None:
+        config = FrontendConfig(node_host(0), 8001, audit=sink)
+        listener = HttpListener(healthy.cluster.frontend(0), config, {"sesame": "ann"}.get)
+        await listener.start()
+        await listener.open()
+        for token, status in (("guess", 401), ("sesame", 200)):
+            headers = {"authorization": f"Bearer {token}", "content-type": "application/json"}
+            response = await HttpClient(node_host(0), 8001).request("POST", "/cart/audited/view", headers)
+            assert response.status == status
+        await listener.stop()
+
+    healthy.cluster.run(0, scenario())
+    assert sink.record_denial.call_count == 1
+    assert [call.args[3:] for call in sink.record.call_args_list] == [("POST /cart/audited/view", None, "ok")]
+
+
 def test_one_token_covers_both_models(healthy: Site) -> None:
     first = healthy.send(0, "POST /cart/both/view", key="k", attempt="1").headers["quorate-token"]
     second = healthy.send(1, "POST /cell/both/add", {"n": 1}, token=first).headers["quorate-token"]
@@ -259,6 +280,15 @@ def test_client_resends_a_read_but_never_a_write(healthy: Site, monkeypatch: pyt
     assert healthy.run(client.get(Cart, "once")).views.value == 2
 
 
+def test_client_does_not_resend_after_a_gateway_timeout(healthy: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    result = EventualResult(problem=outcome_unknown("too few replicas confirmed"))
+    monkeypatch.setattr(healthy.cluster.frontend(0).eventual, "submit_call", lambda *args: args[-1](result))
+    healthy.receivers()
+    with pytest.raises(quorate.OutcomeUnknown, match="too few replicas confirmed"):
+        healthy.run(quorate.AsyncObjects([*healthy.urls.values()]).call_with("all", Cart.view, "late"))
+    assert healthy.receivers() == [0]
+
+
 def test_client_reports_a_lost_session_once(healthy: Site) -> None:
     client = quorate.AsyncObjects(healthy.urls[0], eventual_consistency="session")
     client._causal_session.observe(parse_client_token("0~wiped~0-16384.0-5").contexts)
@@ -269,6 +299,7 @@ def test_client_reports_a_lost_session_once(healthy: Site) -> None:
     assert "~" in healthy.requests[-1][1].headers["quorate-token"]
 
 
+@pytest.mark.thorough
 def test_client_learns_where_the_replicas_are() -> None:
     site = Site(node_count=4)
     site.cluster.reshard(4, 3)
