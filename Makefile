@@ -92,6 +92,7 @@ campaigns: compile-simulator
 	$(BIN)/quorate simulate --service recipes --seeds 30 --keep-going $(ARGS)
 	$(BIN)/quorate simulate --service objects --seeds 30 --keep-going $(ARGS)
 	$(BIN)/quorate simulate --service objects --nodes 3-9 --shards 2-8 --rate 50 --duration 40 --seeds 30 --keep-going $(ARGS)
+	$(BIN)/quorate simulate --service eventual --nodes 3-5 --shards 1-4 --rate 50 --duration 20 --seeds 60 --keep-going $(ARGS)
 
 .PHONY: soak
 soak: compile-simulator

@@ -17,6 +17,10 @@ SHOP_CAMPAIGN: Final = "two_phase_commit/shop"
 SHARDED_OBJECTS: Final = "sharded-objects"
 """In place of a service's name, it selects the objects service with three to six shards on three to five nodes."""
 SHARDED_DURATION_S: Final = 15.0
+EVENTUAL: Final = "eventual"
+"""This workload runs with one to four shards on three to five nodes, as in `make campaigns`."""
+EVENTUAL_DURATION_S: Final = 20.0
+EVENTUAL_OPERATIONS_PER_S: Final = 50.0
 MAX_TEXT_CHARS = 4000
 """Maximum length of a finding's text, which the worker sends to the runner in a single line."""
 
@@ -64,6 +68,10 @@ def _simulate(campaign: str, seed: int, duration_s: float | None) -> Violation |
     if service == SHARDED_OBJECTS:
         nodes, shards = choose_size(seed, range(3, 6), range(3, 7))
         options = replace(options, service="objects", nodes=nodes, shards=shards, duration_s=SHARDED_DURATION_S)
+    elif service == EVENTUAL:
+        nodes, shards = choose_size(seed, range(3, 6), range(1, 5))
+        options = replace(options, nodes=nodes, shards=shards, duration_s=EVENTUAL_DURATION_S)
+        options = replace(options, operations_per_s=EVENTUAL_OPERATIONS_PER_S)
     if duration_s is not None:
         options = replace(options, duration_s=duration_s)
     return run_seed(seed, options).violation

@@ -22,6 +22,7 @@ from tests.mutation.service_mutants import (
     etcd_frontend,
     etcd_maintenance,
     etcd_store,
+    eventual,
     objects,
     recipes,
     sharding,
@@ -53,6 +54,7 @@ ALL: Final[tuple[Mutant, ...]] = (
     *recipes.MUTANTS,
     *objects.MUTANTS,
     *sharding.MUTANTS,
+    *eventual.MUTANTS,
 )
 
 MUTANTS: Final[Mapping[str, Mutant]] = MappingProxyType({mutant.name: mutant for mutant in ALL})

@@ -202,8 +202,9 @@ class CountRange(click.ParamType[range]):
     default="zookeeper",
     show_default=True,
     metavar="LIST",
-    help="Comma-separated services that the cluster hosts together: zookeeper, etcd, objects, or recipes "
-    "(quorate.AsyncClient on the etcd service). `all` selects every service.",
+    help="Comma-separated services that the cluster hosts together: zookeeper, etcd, objects, recipes "
+    "(quorate.AsyncClient on the etcd service), or eventual (eventually consistent objects on the objects service). "
+    "`all` selects every service.",
 )
 @click.option(
     "--nodes",
@@ -449,8 +450,9 @@ def _validate_plan(plan: Plan, simulator: SimulatorApi) -> str:
     for name in services:
         if name not in simulator.services:
             return f"unknown service {name!r}; expected one of: {', '.join(simulator.services)}"
-    if {"etcd", "recipes"} <= set(services):
-        return "the etcd and recipes workloads cannot run together, because each needs its own etcd service"
+    for name, other in (("etcd", "recipes"), ("objects", "eventual")):
+        if name in services and other in services:
+            return f"the {name} and {other} workloads cannot run together, because each needs its own {name} service"
     for name in plan.faults:
         if name not in simulator.faults:
             return f"faults: unknown fault {name!r}; expected one of: {', '.join(simulator.faults)}"

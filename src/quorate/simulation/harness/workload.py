@@ -21,6 +21,7 @@ from quorate.consensus.api.replica import NodeId
 from quorate.services.sharded import AnyService
 from quorate.simulation.harness.cluster import client_host
 from quorate.simulation.harness.history import ClientHistory, RunHistory
+from quorate.simulation.harness.world import World
 from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runtime.machine import EPOCH_MS, Machine
 from quorate.simulation.runtime.plan import Plan
@@ -137,6 +138,8 @@ class Scenario:
     check: Check | None = None
     find_violations: Callable[[], Iterable[Violation]] = tuple
     """Checks anything that the clients recorded elsewhere than in `ClientWorld.history`."""
+    unsettled_reason: Callable[[], str] = str
+    """Returns why state that is replicated without consensus has not converged, or "". The run waits for it last."""
 
 
 class CheckedStore(Protocol):
@@ -169,6 +172,8 @@ class SimulatedService:
     """Whether the `write-burst` fault makes some clients write without waiting for responses."""
     required_coverage: tuple[str, ...] = ()
     """Coverage counters that the clients must reach in a campaign with all faults."""
+    sharded_coverage: tuple[str, ...] = ()
+    """Further counters that such a campaign must reach if it has several shards."""
 
 
 class Workload:
@@ -182,6 +187,7 @@ class Workload:
         checker: Receives the reports of the service's stores.
         position: The position of `service` among the run's services.
         service_count: The number of services in the run.
+        world: The cluster and its faults, for a scenario whose checks inspect the nodes.
     """
 
     def __init__(
@@ -193,7 +199,10 @@ class Workload:
         checker: StateHashChecker,
         position: int = 0,
         service_count: int = 1,
+        *,
+        world: World | None = None,
     ) -> None:
+        self.world = world
         self.simulation = simulation
         self.servers = list(servers)
         self.plan = plan
@@ -278,6 +287,9 @@ class Workload:
 
     def is_done(self) -> bool:
         return self._finished
+
+    def unsettled_reason(self) -> str:
+        return self._scenario.unsettled_reason()
 
     # --- checks ------------------------------------------------------------------------------
 

@@ -50,7 +50,7 @@ from quorate.simulation.harness.workload import CheckedStore, SimulatedService, 
 from quorate.simulation.harness.world import World
 from quorate.simulation.invariants.observer import InvariantObserver
 from quorate.simulation.invariants.registry import PROTOCOL_COVERAGE_KEYS
-from quorate.simulation.invariants.shards import OVERLAPS_KEY, RECOVERIES_KEY, ShardInvariants
+from quorate.simulation.invariants.shards import ShardInvariants
 from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.runner.campaign import FULL_COVERAGE_MIN_RUNS
 from quorate.simulation.runner.fault_generator import generate_injections
@@ -102,12 +102,6 @@ REQUIRED_COVERAGE = (
 
 A check proves nothing if the situation that it checks never occurs.
 """
-SHARDING_COVERAGE = (
-    *(RECOVERIES_KEY, "in-doubt transactions committed", "slot moves", OVERLAPS_KEY, "commands for moved slots"),
-    *("cross-shard commits", "lock conflicts", "shards dropped", "listings", "responses discarded", "opaque ids"),
-    "late commits",
-)
-"""The coverage counters that a campaign with all faults and several shards must hit too."""
 LATE_SHARDING_PROBABILITY = 0.3
 """The fraction of sharded runs that are first resharded when they already have data, up to a third into the run."""
 RARE_SCENARIO_COVERAGE = (
@@ -153,7 +147,7 @@ def required_coverage(plan: Plan, runs: int) -> tuple[str, ...]:
     service_keys = dict.fromkeys(name for service in services for name in service.required_coverage)
     required = (*REQUIRED_COVERAGE, *RARE_SCENARIO_COVERAGE, *protocol_keys, *service_keys)
     if plan.shards > 1:
-        required += SHARDING_COVERAGE
+        required += tuple(name for service in services for name in service.sharded_coverage)
     if len(services) > 1:
         required += (LATE_SERVICE_KEY,)
     if not any(service.supports_write_burst for service in services):
@@ -355,6 +349,7 @@ class _Run:
                 self._replicas[group_id].checker,
                 position,
                 len(services),
+                world=self._world,
             )
             for position, (group_id, service) in enumerate(by_group.items())
         ]
@@ -451,6 +446,7 @@ class _Run:
             self._wait_for(self._are_groups_settled, MEMBERSHIP_TIMEOUT_S, "all changes to groups to finish")
             self._wait_for(self._are_shards_settled, MEMBERSHIP_TIMEOUT_S, "all slot moves and transactions to finish")
             self._wait_for(self._has_converged, CONVERGENCE_TIMEOUT_S, "all nodes to reach the same state version")
+            self._wait_for(self._are_workloads_settled, CONVERGENCE_TIMEOUT_S, "anti-entropy and handoffs to finish")
             self._wait_for(
                 self._has_no_pending_reads, PENDING_READS_TIMEOUT_S, "all pending read index requests to finish"
             )
@@ -533,6 +529,9 @@ class _Run:
     def _are_shards_settled(self) -> bool:
         return not self._world.shards.unsettled_reason()
 
+    def _are_workloads_settled(self) -> bool:
+        return not any(workload.unsettled_reason() for workload in self._workloads)
+
     def _has_no_pending_reads(self) -> bool:
         """Return whether every read has been confirmed or failed.
 
@@ -555,6 +554,8 @@ class _Run:
         members = f"; members: {unsettled}" if unsettled else ""
         if unsettled := self._world.shards.unsettled_reason():
             members += f"; shards: {unsettled}"
+        for unsettled in filter(None, map(Workload.unsettled_reason, self._workloads)):
+            members += f"; replicas: {unsettled}"
         return f"{nodes}{members}; {self._completed()} operations completed in total"
 
     def _completed(self) -> int:

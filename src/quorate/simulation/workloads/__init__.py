@@ -1,5 +1,5 @@
 """Client workloads that exercise each service in the simulator and check the results.
 
-Each sub-package (`etcd`, `zookeeper`, `recipes`, `objects`) contains the clients and checks for one service. Workloads
-do not inject faults and are not informed of them. Start with `registry`, which maps service names to workloads.
+Each sub-package (`etcd`, `zookeeper`, `recipes`, `objects`, `eventual`) has the clients and checks of one workload.
+Clients do not inject faults and are not informed of them. Start with `registry`, which maps service names to workloads.
 """

@@ -9,6 +9,7 @@ from quorate.simulation.harness.workload import SimulatedService
 from quorate.simulation.tracing.labels import describe_http2, describe_zookeeper
 from quorate.simulation.workloads.etcd.observed_store import make_observed_etcd
 from quorate.simulation.workloads.etcd.workload import EtcdClients
+from quorate.simulation.workloads.eventual.workload import EVENTUAL
 from quorate.simulation.workloads.objects.workload import OBJECTS
 from quorate.simulation.workloads.recipes import workload as recipes
 from quorate.simulation.workloads.zookeeper.observed_store import make_observed_zookeeper
@@ -62,6 +63,6 @@ _RECIPES = SimulatedService(
 )
 
 SERVICES: Mapping[str, SimulatedService] = MappingProxyType(
-    {"zookeeper": _ZOOKEEPER, "etcd": _ETCD, "recipes": _RECIPES, "objects": OBJECTS}
+    {"zookeeper": _ZOOKEEPER, "etcd": _ETCD, "recipes": _RECIPES, "objects": OBJECTS, "eventual": EVENTUAL}
 )
 """Has an entry for every service that a node can host, and one for each additional workload."""

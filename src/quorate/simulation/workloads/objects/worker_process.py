@@ -52,6 +52,10 @@ class ProcessBehavior:
     """The probability that the process exits instead of reading its input."""
     can_load: bool = True
     """If false, new processes fail to load the code."""
+    has_true_time: bool = True
+    """If false, user code sees the wall clock of its machine. See `SimulatedProcess.wall_ms`."""
+    on_report: Callable[[Any], None] = lambda event: None
+    """Receives the events that user code passes to `SimulatedProcess.report`."""
 
 
 async def _respond_ok(request: OutboundRequest) -> int:
@@ -151,12 +155,18 @@ class SimulatedProcess:
         """Block the process for this long, as `time.sleep` would."""
         self._busy_until_s = self._clock_s() + duration_s
 
+    def report(self, event: Any) -> None:
+        """Tell the checker about an event, even if the result of the call never reaches the node."""
+        self._behavior.on_report(event)
+
     def wall_ms(self) -> int:
-        """Return the true Unix time in milliseconds.
+        """Return the Unix time in milliseconds, which is the true time unless the `ProcessBehavior` says otherwise.
 
         The clocks of simulated machines differ by many minutes.  A task that was dated by one of them might not become
         due under the next leader before the run ends.
         """
+        if not self._behavior.has_true_time:
+            return self._loop.machine.wall_ms()
         return EPOCH_MS + int((self._loop.machine.true_s() + self._clock_s() - self._loop.time()) * 1000)
 
     def _clock_s(self) -> float:

@@ -12,6 +12,7 @@ from quorate.services.objects.service import make_service
 from quorate.services.sharded import ShardedService
 from quorate.simulation.harness.framed_wire import describe
 from quorate.simulation.harness.workload import Scenario, SimulatedService, Workload
+from quorate.simulation.invariants.shards import OVERLAPS_KEY, RECOVERIES_KEY
 from quorate.simulation.invariants.state_hash import StateHashChecker
 from quorate.simulation.workloads.objects.client import WorkloadClient, check_final_state, run_client
 from quorate.simulation.workloads.objects.fixtures import DEFINITIONS
@@ -50,5 +51,10 @@ OBJECTS: Final = SimulatedService(
         *("calls completed", "transactions completed", "application errors", "requests retried", "unknown outcomes"),
         *("strong reads", "bounded reads", "session reads", "eventual reads", "problem too_old", "problem conflict"),
         *("deletion requests completed", "journal writes", "journal revisions", "journal timers fired"),
+    ),
+    sharded_coverage=(
+        *(RECOVERIES_KEY, "in-doubt transactions committed", "slot moves", OVERLAPS_KEY, "commands for moved slots"),
+        *("cross-shard commits", "lock conflicts", "shards dropped", "listings", "responses discarded", "opaque ids"),
+        "late commits",
     ),
 )
