@@ -21,14 +21,24 @@ from quorate.consensus.api.records import CompactedThrough, Entry, SaveEntry, Sa
 from quorate.consensus.paxos import hard_state as paxos
 from quorate.consensus.raft import hard_state as raft
 from quorate.consensus.zab import hard_state as zab
+from quorate.crdt.context import interval
+from quorate.crdt.entries import Element, Entries, Tally
 from quorate.node.replication.messages import Batch, Payload, PayloadCodec
 from quorate.node.replication.snapshot_header import SnapshotHeader, decode_header
+from quorate.node.sharding.local_log import decode_records, encode_records, local_group_of
 from quorate.objects.model.reflection import object_type_of
-from quorate.objects.protocol.messages import without_shared_positions
+from quorate.objects.protocol.eventual import encode_entries
+from quorate.objects.protocol.messages import ObjectName, without_shared_positions
+from quorate.objects.protocol.slot_contexts import SlotContext
+from quorate.objects.protocol.slots import SLOT_COUNT
+from quorate.runtime.format_version import EVENTUAL_FORMAT, OLDEST
 from quorate.services.etcd.store import snapshot as etcd_snapshot
 from quorate.services.etcd.store.store import Store as EtcdStore
 from quorate.services.membership import commands as cluster_commands
 from quorate.services.membership import store as cluster_store
+from quorate.services.objects.eventual import records as eventual_records
+from quorate.services.objects.eventual.merkle import span_of
+from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.store import commands as objects_commands
 from quorate.services.objects.store import snapshot as objects_snapshot
 from quorate.services.zookeeper.store import snapshot as zookeeper_snapshot
@@ -57,6 +67,8 @@ class Format:
     """Returns the sample as written by a cluster with the given format version."""
     read: Callable[[bytes, int], object]
     """Loads a sample of the given format version and returns its content as plain values with fixed labels."""
+    since: int = OLDEST
+    """The format version that introduced it."""
 
     def describe(self, data: bytes, version: int) -> str:
         return pformat(self.read(data, version), width=120, sort_dicts=False) + "\n"
@@ -273,6 +285,35 @@ def read_store(service: ServiceSample, data: bytes, version: int) -> object:
     return service.describe(store)
 
 
+def write_local_log(version: int) -> bytes:
+    """Return a local log's entry that holds a snapshot of eventually consistent objects, and a later record."""
+
+    def update(key: str, entries: Entries) -> eventual_records.Update:
+        dots = interval("n1", 0, max(number for _, number in entries))
+        delta = eventual_records.ObjectDelta(
+            objects_commands.object_key(ObjectName("cart", key)), encode_entries(entries), dots
+        )
+        return eventual_records.Update((delta,), (SlotContext(0, SLOT_COUNT, dots),))
+
+    table = ObjectTable()
+    table.apply(eventual_records.SetIdentity("n1"))
+    table.apply(update("ann", {("n1", 1): Element(("items",), "apple")}))
+    later = eventual_records.encode_record(update("bob", {("n1", 2): Tally(("views",), 3)}))
+    return encode_records([*table.snapshot(), later])
+
+
+def read_local_log(data: bytes, version: int) -> object:
+    table = ObjectTable()
+    for record in decode_records(data):
+        table.replay(record)
+    return {
+        "group": local_group_of(3),
+        "identity": (table.replica_id, table.last_dot),
+        "rows": [(key, state, table.context_of(key).bounds) for key, state in table.rows()],
+        "merkle hash": table.tree.summarize(span_of(0, SLOT_COUNT))[0],  # Peers compare it.
+    }
+
+
 FORMATS = {
     "wal_segment": Format(write_wal, read_wal),
     "snapshot_file": Format(write_snapshot_file, read_snapshot_file),
@@ -300,6 +341,7 @@ FORMATS = {
         read_snapshot_header,
     ),
     "object_state": Format(write_object_state, read_object_state),
+    "local_log": Format(write_local_log, read_local_log, EVENTUAL_FORMAT),
     **{
         f"{name}_{kind}": Format(partial(write, service), partial(read, service))
         for name, service in SERVICES.items()
@@ -324,6 +366,7 @@ STORED_TYPES: dict[str, Any] = {
     "objects command": objects_commands.Command,
     "objects response": objects_commands.CachedResult,
     "objects snapshot": objects_snapshot.SnapshotHeader | objects_snapshot.RowChunk,
+    "eventual record": eventual_records.Record,
     "statemachine snapshot": machine_store._SnapshotHeader,
 }
 

@@ -26,6 +26,7 @@ from quorate.objects.model import schema as objects_schema
 from quorate.objects.protocol import eventual as objects_eventual
 from quorate.objects.protocol import messages as objects_messages
 from quorate.objects.protocol import session_token
+from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.services.api import ConsistencyLevel, RejectReason
 from quorate.services.common import shard_map
 from quorate.services.etcd.mvcc import key_value as etcd_key_value
@@ -35,6 +36,9 @@ from quorate.services.etcd.store import snapshot as etcd_snapshot
 from quorate.services.membership import commands as cluster_commands
 from quorate.services.membership import directory, sharding
 from quorate.services.membership import store as cluster_store
+from quorate.services.objects.eventual import messages as eventual_messages
+from quorate.services.objects.eventual import records as eventual_records
+from quorate.services.objects.eventual import requests as eventual_requests
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
 from quorate.services.objects.routing import messages as routing_messages
 from quorate.services.objects.store import commands as objects_commands
@@ -52,6 +56,16 @@ from quorate.textbook.single_decree_paxos import messages as single_decree_messa
 from quorate.textbook.two_phase_commit import messages as two_phase_commit_messages
 from quorate.textbook.two_phase_commit import records as two_phase_commit_records
 from quorate.textbook.two_phase_commit import table as two_phase_commit_table
+
+_CONTEXT = crdt_context.CausalContext(bounds={"s90": (91, 92)})
+_SLOTS = SlotContext(start=93, end=94, context=_CONTEXT)
+_DELTA = eventual_records.ObjectDelta(key=b"b95", state=b"b96", context=_CONTEXT)
+_PROBLEM = objects_messages.Problem("s80", "s81", "s82")
+_EVENTUAL_OPTIONS = eventual_requests.EventualOptions(
+    replicas=eventual_requests.Replicas.QUORUM, required=(_SLOTS,), timeout_s=83.5
+)
+_EVENTUAL_RESULT = eventual_requests.EventualResult(value=b"b84", problem=_PROBLEM, observed=(_SLOTS,), revision=85)
+_RANGE_SUMMARY = eventual_messages.RangeSummary(start=86, end=87, hash=88, contexts=[_SLOTS], handoff_id=89)
 
 SAMPLES: tuple[msgspec.Struct, ...] = (
     membership.Configuration(version=1, voters={2: "s3"}, learners={4: "s5"}, old_voters={6: "s7"}),
@@ -391,6 +405,35 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         context=crdt_context.CausalContext(bounds={"s5": (6, 7)}),
     ),
     objects_eventual.Changes(entries={("s1", 2): crdt_entries.Element(path=("s3",), value=4)}, removed=[("s5", 6)]),
+    _SLOTS,
+    _DELTA,
+    _EVENTUAL_OPTIONS,
+    _EVENTUAL_RESULT,
+    _RANGE_SUMMARY,
+    eventual_requests.EventualPage(keys=("s1",), has_more=True, problem=_PROBLEM, observed=(_SLOTS,)),
+    eventual_records.Update(objects=(_DELTA,), contexts=(_SLOTS,)),
+    eventual_records.DropSlots(start=1, end=2),
+    eventual_records.SetIdentity(replica_id="s1", last_dot=2, sealed=((3, 4),)),
+    eventual_records.LoadRows(rows=[(b"b1", b"b2")], extra_contexts={b"b3": _CONTEXT}, reset_keys=[b"b4"]),
+    eventual_messages.Push(records=[b"b1"]),
+    eventual_messages.Logged(),
+    eventual_messages.ReadReplica(key=b"b1"),
+    eventual_messages.ReplicaState(state=_DELTA, is_replica=True, peers=(1,)),
+    eventual_messages.Forward(
+        target=objects_messages.ObjectName("s1", "s2"),
+        call=objects_messages.Call("s3", b"b4", "s5"),
+        options=_EVENTUAL_OPTIONS,
+    ),
+    eventual_messages.Forwarded(result=_EVENTUAL_RESULT),
+    eventual_messages.ListKeys(type_name="s1", after_key="s2", limit=3),
+    eventual_messages.KeyList(keys=["s1"], contexts=[_SLOTS], held=[(2, 3)]),
+    eventual_messages.Summaries(ranges=[_RANGE_SUMMARY]),
+    eventual_messages.HandedOff(handoff_id=1),
+    eventual_messages.DescribeSpans(start=1, end=2, spans=[(3, 4)]),
+    eventual_messages.SpanDescriptions(contexts=[_SLOTS], spans=[[1], {b"b2": 3}]),
+    eventual_messages.FetchObjects(keys=[b"b1"]),
+    eventual_messages.FetchedObjects(objects=[_DELTA]),
+    eventual_messages.Envelope(body=eventual_messages.Logged(), call_id=1, is_response=True),
     objects_schema.StateSchema(name="s1", version=2, fields={"s3": "s4"}, with_default=("s5",), has_upgrade=True),
     objects_schema.Schema(
         digest="s1",

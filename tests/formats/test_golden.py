@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
-from quorate.runtime.format_version import NEWEST, OLDEST
+from quorate.runtime.format_version import NEWEST
 from quorate.services.objects.store.commands import Commit, EnableOutbound, Sweep, Task, make_result_key, object_key
 from quorate.services.objects.store.store import Aborted, AbortReason, Store
 from tests.formats.catalog import FORMATS, SCHEMA, golden_file, schema
@@ -22,7 +22,7 @@ FORMAT_CHANGED_MESSAGE = (
     "an on-disk format changed. Increment format_version.NEWEST, enable the change only from that version on, and "
     'run `python -m tests.formats`. See "Changing a format" in docs/internals/formats.md'
 )
-VERSIONS = range(OLDEST, NEWEST + 1)
+CASES = [(name, version) for name, format_ in FORMATS.items() for version in range(format_.since, NEWEST + 1)]
 
 
 def require_golden_file(name: str, version: int) -> Path:
@@ -31,8 +31,7 @@ def require_golden_file(name: str, version: int) -> Path:
     return path
 
 
-@pytest.mark.parametrize("version", VERSIONS)
-@pytest.mark.parametrize("name", FORMATS)
+@pytest.mark.parametrize(("name", "version"), CASES)
 def test_golden_file_loads_with_the_same_content(name: str, version: int) -> None:
     content = FORMATS[name].describe(require_golden_file(f"{name}.bin", version).read_bytes(), version)
     assert content == require_golden_file(f"{name}.txt", version).read_text(), FORMAT_CHANGED_MESSAGE
@@ -40,7 +39,7 @@ def test_golden_file_loads_with_the_same_content(name: str, version: int) -> Non
 
 @pytest.mark.parametrize(
     ("name", "version"),
-    [(name, v) for name in FORMATS for v in VERSIONS if v == NEWEST or not name.endswith("_commands")],
+    [(name, v) for name, v in CASES if v == NEWEST or not name.endswith("_commands")],
 )
 def test_current_code_writes_the_golden_file(name: str, version: int) -> None:
     """Older versions are included, because a node writes them until every member has been upgraded.

@@ -82,6 +82,10 @@ class RouterHost(Protocol):
         """Return whether a message to the node can be sent now."""
         ...
 
+    def is_congested(self, node: NodeId) -> bool:
+        """Return whether the link to the node has a backlog, which also delays the messages of consensus."""
+        ...
+
     def send_message(self, node: NodeId, message: bytes) -> None:
         """Send a message to `Router.on_message` on a node. It is delivered at most once, and it may be lost."""
         ...

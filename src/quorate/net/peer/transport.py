@@ -154,6 +154,11 @@ class PeerLink:
             return
         connection.transport.write(self._encoder.encode(items))
 
+    def unsent_bytes(self) -> int:
+        """Return the size of the flushed messages that the network has not accepted yet."""
+        transport = None if self._connection is None else self._connection.transport
+        return 0 if transport is None else transport.get_write_buffer_size()
+
     def is_available(self) -> bool:
         """Return whether the peer is connected and has not announced its shutdown."""
         return self.is_connected and not self.is_stopping

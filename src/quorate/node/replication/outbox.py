@@ -77,6 +77,10 @@ class Outbox:
         link = self._links.links.get(peer)
         return link is not None and link.is_connected
 
+    def unsent_bytes(self, peer: NodeId) -> int:
+        link = self._links.links.get(peer)
+        return 0 if link is None else link.unsent_bytes()
+
     def _address(self, group_id: int, to: NodeId, message: Message) -> Message:
         """Put the message in a `ReplicaEnvelope`, unless both replica IDs are 0."""
         ids = self.replica_ids.get(group_id)

@@ -35,6 +35,7 @@ from quorate.services.sharded import ShardedService
 _log = logging.getLogger(__name__)
 
 IDLE_TICK_INTERVAL_MS: Final = 250
+CONGESTED_BYTES: Final = 1 << 20
 SHARD_WAIT_ELECTION_TIMEOUTS: Final = 3
 """How long the listener of a sharded service waits for the local replicas. It is enough for an ordinary election."""
 
@@ -204,6 +205,9 @@ class HostedRouter:
 
     def is_connected(self, node: NodeId) -> bool:
         return node == self.node_id or self._environment.outbox.is_connected(node)
+
+    def is_congested(self, node: NodeId) -> bool:
+        return self._environment.outbox.unsent_bytes(node) > CONGESTED_BYTES
 
     def send_message(self, node: NodeId, message: bytes) -> None:
         if node == self.node_id:

@@ -30,6 +30,8 @@ from quorate.services.sharded import RouterHost
 
 MESSAGE_PREFIX: Final = b"\xc1"
 """Distinguishes these messages from the router's others, because MessagePack never uses this byte."""
+MAX_WAITING_BYTES: Final = 32 << 20
+"""Further messages are dropped while this many wait for a disk that has stalled."""
 
 _ANTI_ENTROPY_MESSAGES: Final = (Summaries, HandedOff, DescribeSpans, SpanDescriptions, FetchObjects, FetchedObjects)
 
@@ -56,6 +58,7 @@ class PeerChannel:
         self._pending: dict[int, _PendingRequest] = {}
         self._deadlines: DeadlineQueue[int] = DeadlineQueue(self._abandon)
         self._last_call_id = 0
+        self._waiting_bytes = 0
         self._encode = msgspec.msgpack.Encoder().encode
         self._decode = msgspec.msgpack.Decoder(Envelope).decode
         self.anti_entropy_bytes = 0
@@ -65,8 +68,12 @@ class PeerChannel:
         self._send(node, Envelope(body))
 
     def send_durable(self, node: NodeId, body: Body) -> None:
-        """Send a message at once. The caller knows that everything in it is durable."""
-        self._host.send_message(node, MESSAGE_PREFIX + self._encode(Envelope(body)))
+        """Send a message at once, or drop it if the link is congested. Everything in it must be durable.
+
+        Writes do not wait for a slow link, so their deltas would pile up in front of it. Anti-entropy repairs the loss.
+        """
+        if not self._host.is_congested(node):
+            self._host.send_message(node, MESSAGE_PREFIX + self._encode(Envelope(body)))
 
     def respond(self, node: NodeId, call_id: int, body: Body) -> None:
         if call_id:
@@ -76,7 +83,13 @@ class PeerChannel:
         data = MESSAGE_PREFIX + self._encode(envelope)
         if isinstance(envelope.body, _ANTI_ENTROPY_MESSAGES):
             self.anti_entropy_bytes += len(data)
-        self._host.local_log.when_durable(partial(self._host.send_message, node, data))
+        if self._waiting_bytes <= MAX_WAITING_BYTES:
+            self._waiting_bytes += len(data)
+            self._host.local_log.when_durable(partial(self._on_durable, node, data))
+
+    def _on_durable(self, node: NodeId, data: bytes) -> None:
+        self._waiting_bytes -= len(data)
+        self._host.send_message(node, data)
 
     def ask_all(self, nodes: Iterable[NodeId], body: Body, timeout_s: float) -> Responses:
         """Send a request to several nodes. The caller need not wait for all responses."""
