@@ -295,3 +295,15 @@ def test_graceful_stop_transfers_every_shard_without_waiting_for_other_nodes() -
     cluster.simulation.run(cluster.machine(1), cluster.nodes[1].stop())
     assert all(group.leadership.leader not in (None, 1) for group in shards)
     assert router.calls == ["start", "open", "stop"]
+
+
+def test_link_is_congested_while_the_peer_does_not_receive() -> None:
+    cluster = ShardedCluster()
+    host = cluster.router(0).host
+    cluster.partition(0, 1)
+    for _ in range(8):
+        cluster.call(0, host.send_message, 1, bytes(1 << 20))
+    cluster.pass_time(0.1)
+    assert host.is_congested(1) and not host.is_congested(2)
+    cluster.heal(0, 1)
+    cluster.wait_for(lambda: not host.is_congested(1) or None)
