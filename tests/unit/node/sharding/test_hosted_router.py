@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable, Iterator
 from random import Random
 from typing import Any
 
@@ -37,9 +37,23 @@ class ShardJournal(Journal):
         self.shard = shard
 
 
+class Records:
+    """A state in which a lost, repeated or reordered record is visible."""
+
+    def __init__(self) -> None:
+        self.items: list[bytes] = []
+
+    def replay(self, record: bytes) -> None:
+        self.items.append(record)
+
+    def snapshot(self) -> Iterator[bytes]:
+        return iter([*self.items])
+
+
 class RecordingRouter(NoFrontend):
     def __init__(self, host: RouterHost, config: FrontendConfig) -> None:
         self.host = host
+        self.local_state = Records()
         self.calls: list[str] = []
         self.messages: list[tuple[int, bytes]] = []
 
@@ -60,6 +74,10 @@ class RecordingRouter(NoFrontend):
         self.messages.append((sender, message))
 
     def on_topology_change(self) -> None: ...
+
+    async def export_local_state(self) -> AsyncGenerator[bytes]:
+        for record in self.local_state.snapshot():
+            yield record
 
     def stats(self) -> dict[str, int]:
         return {"requests": 7}

@@ -22,23 +22,9 @@ from tests.unit.node.test_group_manager import Cluster
 T = TypeVar("T")
 
 
-class Records:
-    """A state in which a lost, repeated or reordered record is visible."""
-
-    def __init__(self) -> None:
-        self.items: list[bytes] = []
-
-    def replay(self, record: bytes) -> None:
-        self.items.append(record)
-
-    def snapshot(self) -> Iterator[bytes]:
-        return iter([*self.items])
-
-
 class LoggingRouter(RecordingRouter):
     def __init__(self, host: RouterHost, config: FrontendConfig) -> None:
         super().__init__(host, config)
-        self.local_state = Records()
         self.acknowledged: list[bytes] = []
 
     def write(self, record: bytes) -> None:
@@ -163,7 +149,12 @@ def test_power_loss_keeps_a_prefix_with_every_acknowledged_record(seed: int) -> 
 
 def test_log_is_full_while_its_backlog_is_large(cluster: LocalLogCluster) -> None:
     router, log = cluster.router, cluster.router.host.local_log
-    assert cluster.call(lambda: (router.write(bytes(MAX_UNSYNCED_BYTES + 1)), log.is_full())[1])
+
+    def write() -> bool:
+        router.write(bytes(MAX_UNSYNCED_BYTES + 1))
+        return log.is_full()
+
+    assert cluster.call(write)
     cluster.wait_for(lambda: router.acknowledged or None)
     assert not log.is_full()
 
