@@ -136,6 +136,11 @@ def failure_of(result: RequestResult) -> tuple[str, int, str]:
 
 
 def test_every_node_serves_every_shard_and_fails_over_with_the_leader(cluster: TwoShards) -> None:
+    # Simulated clocks are minutes apart. A new leader that is so far ahead no longer has the results of recent calls.
+    machines = [cluster.nodes.machine(node) for node in NODES]
+    latest_ms = max(machine.wall_ms() for machine in machines)
+    for machine in machines:
+        machine.wall_offset_ms += latest_ms - machine.wall_ms()
     cluster.split()
     for cell in (cluster.staying[0], cluster.moving[0]):
         for node in NODES:
