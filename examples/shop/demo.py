@@ -7,6 +7,8 @@ This starts `quorate serve shop.py` and shows a live view at http://localhost:80
     transaction    place_order updates the stock and the purse atomically
     two calls      the same without a transaction: if the payment fails, the items are already gone
     stale read     check the stock with an eventually consistent read, then take an item unconditionally
+
+cap_demo.py shows the same shop during a network partition.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The replicated objects and the order transaction of an example shop. Run it with `quorate serve shop.py`."""
 
 import quorate
+from quorate import crdt
 
 
 class OutOfStock(quorate.ObjectError):
@@ -44,6 +45,22 @@ class Purse(quorate.Object):
             raise Broke(self.key)
         self.money -= amount
         return self.money
+
+
+class Cart(quorate.EventualObject):
+    """The products that one customer intends to buy. Unlike the stock, it can be changed during a network partition."""
+
+    products: crdt.Set[str]
+
+    def add(self, product: str) -> list[str]:
+        """Add a product and return the cart's contents. An add wins over a concurrent remove."""
+        self.products.add(product)
+        return sorted(self.products)
+
+    def remove(self, product: str) -> list[str]:
+        """Remove a product and return the cart's contents."""
+        self.products.discard(product)
+        return sorted(self.products)
 
 
 class Order(quorate.Object):

@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Generates the console screenshots in docs/images from a live cluster with sample data.
+"""Generates the screenshots in docs/images from live clusters with sample data.
 
     python scripts/docs/make_screenshots.py              # all screenshots
     python scripts/docs/make_screenshots.py --only data
 
 The script starts `quorate up` in a temporary directory and runs clients that use locks, elections, queues and keys. It
-then kills the leader and captures the console with Chromium. It requires `pip install '.[dev]'` and
-scripts/install-peers.sh.
+then kills the leader and captures the console with Chromium. For `shop-partition`, it operates the shop example's CAP
+demonstration instead. It requires `pip install '.[dev]'` and scripts/install-peers.sh.
 """
 
 from __future__ import annotations
@@ -44,6 +44,8 @@ SCREENSHOTS: dict[str, dict[str, Any]] = {
     "locks": {"view": "locks", "size": (1180, 640)},
 }
 """The console view and browser settings of each screenshot, by name."""
+SHOP_SCREENSHOT = "shop-partition"
+SHOP_DEMO = Path(__file__).parents[2] / "examples" / "shop" / "cap_demo.py"
 LOAD_DURATION_S = 40.0
 """How long to generate load before taking the screenshots."""
 
@@ -182,6 +184,35 @@ async def wait_for_render(page: Page) -> None:
     await page.wait_for_timeout(2500)
 
 
+async def take_shop_screenshot(directory: Path) -> None:
+    """Capture the shop's CAP demonstration after both sides of a partition have tried to write."""
+    demo = await asyncio.create_subprocess_exec(sys.executable, SHOP_DEMO, "--page", "0", stdout=subprocess.PIPE)
+    try:
+        assert demo.stdout is not None
+        url = (await demo.stdout.readuntil(b" shows the shop")).split()[-4].decode()
+        async with async_playwright() as playwright:
+            browser = await playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
+            page = await browser.new_page(viewport={"width": 1080, "height": 600})
+            await page.goto(url)
+            await page.get_by_role("button", name="Partition the network").click()
+            await page.get_by_role("button", name="Heal the network").wait_for()
+            for place, button in (
+                ("#phone", "Buy an apple"),
+                ("#laptop", "Buy an apple"),
+                ("#phone [data-key=cheese]", "Add"),
+                ("#phone [data-key=milk]", "Remove"),
+                ("#laptop [data-key=tea]", "Add"),
+                ("#laptop [data-key=milk]", "Add again"),
+            ):
+                await page.locator(place).get_by_role("button", name=button).click()
+                await page.wait_for_timeout(500)
+            await page.screenshot(path=directory / f"{SHOP_SCREENSHOT}.png", full_page=True)
+            await browser.close()
+    finally:
+        demo.send_signal(signal.SIGINT)
+        await demo.wait()
+
+
 async def run(names: list[str], directory: Path, load_s: float) -> None:
     with (
         tempfile.TemporaryDirectory(prefix="quorate-pictures-") as temp_dir,
@@ -196,9 +227,8 @@ async def run(names: list[str], directory: Path, load_s: float) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--only", choices=SCREENSHOTS, action="append", help="take only this screenshot; may be repeated"
-    )
+    all_names = [*SCREENSHOTS, SHOP_SCREENSHOT]
+    parser.add_argument("--only", choices=all_names, action="append", help="take only this screenshot; may be repeated")
     parser.add_argument("--dir", type=Path, default=OUTPUT_DIR)
     parser.add_argument(
         "--seconds",
@@ -208,7 +238,11 @@ def main() -> None:
     )
     options = parser.parse_args()
     options.dir.mkdir(parents=True, exist_ok=True)
-    asyncio.run(run(options.only or [*SCREENSHOTS], options.dir, options.seconds))
+    names = options.only or all_names
+    if console_names := [name for name in names if name in SCREENSHOTS]:
+        asyncio.run(run(console_names, options.dir, options.seconds))
+    if SHOP_SCREENSHOT in names:
+        asyncio.run(take_shop_screenshot(options.dir))
 
 
 if __name__ == "__main__":

@@ -262,7 +262,7 @@ def test_calls_see_earlier_changes_and_a_rejected_call_changes_nothing(shop: Use
             ObjectName("shelf", "1"),
             call("take"),
             "not_found",
-            "there is no class shelf; available: stock, purse, order",
+            "there is no class shelf; available: stock, purse, cart, order",
         ),
         (ObjectName("order", "1"), call(""), "not_found", "Order 1"),
     ],
