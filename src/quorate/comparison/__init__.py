@@ -1,7 +1,7 @@
 """Benchmarks that compare Raft, Multi-Paxos, ZAB and Flexible Paxos on simulated networks.
 
-Each benchmark runs complete nodes with the etcd frontend and etcd clients, using `quorate.simulation`. Read `profiles`
-first.
+Each benchmark runs complete nodes in `quorate.simulation`, and all but `objects` use the etcd frontend and etcd
+clients. Read `profiles` first.
 
 - `profiles`: the network profiles and the protocol variants
 - `recorder`: records the messages and leaderships of the replicas
@@ -9,6 +9,7 @@ first.
 - `commits`: measures the messages, bytes and latency of writes and reads
 - `crashes`: measures failover time and failed elections after a leader crash
 - `partitions`: measures which nodes can serve writes and reads during a partition
+- `objects`: compares strong and eventually consistent objects under the same partitions
 - `jobs`: runs all benchmarks of a comparison in worker processes
 
 The results are determined by the seed. `quorate compare` prints them, together with measurements of real processes.

@@ -9,6 +9,7 @@ from typing import Final, TypeAlias
 
 from quorate.comparison.commits import CommitBenchmarkResult, CommitWorkload, measure_commits
 from quorate.comparison.crashes import CrashType, FailoverResult, measure_crashes
+from quorate.comparison.objects import NO_PARTITION, OBJECT_PARTITIONS, WRITES, ObjectsResult, measure_objects
 from quorate.comparison.partitions import PartitionResult, PartitionScenario, measure_partition, scenarios_for
 from quorate.comparison.profiles import PROFILES, STEPS, VARIANTS, parse_variant
 from quorate.comparison.testbed import BenchmarkConfig
@@ -18,7 +19,7 @@ TASK_TIMEOUT_S: Final = 300.0
 """In wall-clock time. A task normally takes a few seconds."""
 POLL_INTERVAL_S: Final = 0.1
 
-BenchmarkResult: TypeAlias = CommitBenchmarkResult | FailoverResult | PartitionResult
+BenchmarkResult: TypeAlias = CommitBenchmarkResult | FailoverResult | PartitionResult | ObjectsResult
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,13 +33,16 @@ class ComparisonOptions:
     commits: CommitWorkload = field(default_factory=CommitWorkload)
     crashes: int = 15
     """Number of crashes of each type."""
+    object_writes: int = WRITES
+    """Number of writes to objects per client and consistency level."""
 
 
 @dataclass(frozen=True, slots=True)
 class BenchmarkTask:
     """One simulated benchmark of a consensus protocol variant, which `quorate compare` runs in a worker process.
 
-    It measures crashes if `crash` is set, a partition if `partition` is set, and otherwise commits.
+    It measures crashes if `crash` is set, a partition if `partition` is set, objects if `objects` is set, and otherwise
+    commits.
     """
 
     options: ComparisonOptions
@@ -48,13 +52,15 @@ class BenchmarkTask:
     crash: CrashType | None = None
     partition: int | None = None
     """An index into the result of `applicable_scenarios`."""
+    objects: str | None = None
+    """The name of a scenario in `OBJECT_PARTITIONS`, or `NO_PARTITION`."""
 
 
 @dataclass(slots=True)
 class ComparisonResults:
     """All benchmark results of a consensus protocol comparison.
 
-    The innermost key of each mapping is the variant's name.
+    The innermost key of each mapping except `objects` is the variant's name.
 
     `steps` holds the commit benchmark on the artificial `STEPS` network, where latency counts round trips.
     """
@@ -66,6 +72,8 @@ class ComparisonResults:
     """By profile, crash type and variant."""
     partitions: dict[str, dict[str, PartitionResult]] = field(default_factory=dict)
     """By partition and variant."""
+    objects: dict[str, dict[str, ObjectsResult]] = field(default_factory=dict)
+    """By profile and partition. Strong objects use the first variant."""
 
 
 class TaskFailedError(Exception):
@@ -86,6 +94,12 @@ def plan_tasks(options: ComparisonOptions) -> list[BenchmarkTask]:
         BenchmarkTask(options, variant, PARTITION_PROFILE, partition=index)
         for index in range(len(applicable_scenarios(options)))
         for variant in options.variants
+    ]
+    # One variant is enough, because eventually consistent objects do not use consensus.
+    tasks += [
+        BenchmarkTask(options, options.variants[0], profile, objects=name)
+        for profile in options.profiles
+        for name in (NO_PARTITION, *(scenario.name for scenario in OBJECT_PARTITIONS))
     ]
     return tasks
 
@@ -120,6 +134,9 @@ def run_task(task: BenchmarkTask) -> BenchmarkResult:
         partition = applicable_scenarios(options)[task.partition]
         nodes = partition.nodes or options.nodes
         return measure_partition(BenchmarkConfig(config.variant, nodes, profile, config.seed), partition)
+    if task.objects is not None:
+        scenario = next((scenario for scenario in OBJECT_PARTITIONS if scenario.name == task.objects), None)
+        return measure_objects(config, scenario, options.object_writes)
     return measure_commits(config, options.commits)
 
 
@@ -159,6 +176,8 @@ def _describe_task(task: BenchmarkTask) -> str:
     benchmark = task.crash.value if task.crash is not None else "commits"
     if task.partition is not None:
         benchmark = applicable_scenarios(task.options)[task.partition].name
+    if task.objects is not None:
+        benchmark = f"objects (partition: {task.objects})"
     return f"{task.variant} on {task.profile}, {benchmark}"
 
 
@@ -173,6 +192,8 @@ def collect_results(
             by_kind[task.variant] = result
         elif isinstance(result, PartitionResult):
             comparison.partitions.setdefault(result.partition, {})[task.variant] = result
+        elif isinstance(result, ObjectsResult):
+            comparison.objects.setdefault(task.profile, {})[result.partition] = result
         elif task.profile == STEPS.name:
             comparison.steps[task.variant] = result
         else:

@@ -1,4 +1,4 @@
-"""A simulated etcd cluster for protocol benchmarks, with traffic counters, leader placement and client helpers.
+"""A simulated cluster for protocol benchmarks, with traffic counters, leader placement and client helpers.
 
 All times are the simulator's true time, in seconds.
 """
@@ -23,6 +23,7 @@ from quorate.net.grpc.client.channel import Channel
 from quorate.node.config.config import LimitsConfig, StorageConfig
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.service import create_service
+from quorate.services.sharded import AnyService
 from quorate.simulation.harness.cluster import (
     CLIENT_PORT,
     PEER_PORT,
@@ -66,12 +67,12 @@ class BenchmarkConfig:
 
 
 class ClusterTestbed:
-    """A simulated etcd cluster for one benchmark run, which counts the traffic between its nodes.
+    """A simulated cluster for one benchmark run, which counts the traffic between its nodes.
 
     Create it with `running_testbed`.
     """
 
-    def __init__(self, config: BenchmarkConfig) -> None:
+    def __init__(self, config: BenchmarkConfig, services: Sequence[AnyService] = ()) -> None:
         self.config = config
         self.simulation = Simulation(config.seed)
         self.recorder = ConsensusRecorder()
@@ -82,7 +83,7 @@ class ClusterTestbed:
             self.simulation,
             ClusterSettings(
                 config.nodes,
-                [create_service(EtcdConfig())],
+                services or [create_service(EtcdConfig())],
                 config.variant.protocol,
                 limits=LimitsConfig(),
                 storage=StorageConfig(segment_bytes=1 << 20),
@@ -216,9 +217,12 @@ class ClusterTestbed:
 
 
 @contextmanager
-def running_testbed(config: BenchmarkConfig) -> Iterator[ClusterTestbed]:
-    """Start a cluster with node 0 as the leader, and kill all its machines when the context exits."""
-    testbed = ClusterTestbed(config)
+def running_testbed(config: BenchmarkConfig, services: Sequence[AnyService] = ()) -> Iterator[ClusterTestbed]:
+    """Start a cluster with node 0 as the leader, and kill all its machines when the context exits.
+
+    The nodes run `services`, or etcd by default. The testbed places and observes the leader of the first service.
+    """
+    testbed = ClusterTestbed(config, services)
     try:
         testbed.start()
         yield testbed

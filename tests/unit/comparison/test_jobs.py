@@ -29,7 +29,8 @@ def test_plan_covers_every_profile_crash_and_partition_for_each_variant() -> Non
     tasks = plan_tasks(options)
     assert len(set(tasks)) == len(tasks)
     expected = 1 + len(PROFILES) * (1 + len(CrashType)) + len(scenarios_for(5))
-    assert Counter(task.variant for task in tasks) == dict.fromkeys(VARIANTS, expected)
+    assert Counter(task.variant for task in tasks if task.objects is None) == dict.fromkeys(VARIANTS, expected)
+    assert Counter(task.profile for task in tasks if task.objects is not None) == dict.fromkeys(PROFILES, 3)
 
 
 @pytest.mark.thorough

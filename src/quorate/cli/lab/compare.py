@@ -17,7 +17,7 @@ from quorate.node.config.protocols import quorum_sizes
 PROFILE_NAMES = ("rack", "zones", "continents", "slow-node", "lossy")
 VARIANT_NAMES = ("raft", "paxos", "zab", "flexible")
 MIN_NODES = 3
-QUICK_REQUESTS, QUICK_LOADED_REQUESTS, QUICK_CRASHES = 30, 500, 5
+QUICK_REQUESTS, QUICK_LOADED_REQUESTS, QUICK_CRASHES, QUICK_OBJECT_WRITES = 30, 500, 5, 10
 QUICK_ROUNDS, QUICK_KILLS = 2, 2
 
 EPILOG = """\b
@@ -42,7 +42,8 @@ Paxos with a write quorum of one less than a majority, and a correspondingly lar
 Simulated results come from complete nodes on a simulated network, and the same seed always gives the same results.
 Real results come from a three-node cluster per protocol on this machine. The clusters are loaded one at a time and
 keep their data in a temporary directory. Custom quorums such as paxos:4+2 run on real nodes only with --nodes 3.
-Without custom quorums, the simulation also splits four nodes into two halves.
+Without custom quorums, the simulation also splits four nodes into two halves. Objects are only simulated, with
+the first of the selected protocols in the order of the tables.
 
 \b
 Exit codes:
@@ -124,6 +125,7 @@ def compare(
 
     Measures latency, message counts, failover time and availability during partitions. The same workload runs on each
     protocol, including Paxos with flexible quorums, both on simulated networks and with real nodes on this machine.
+    The simulation also compares strong and eventually consistent objects under the same partitions and delays.
     """
     # Imported lazily, because `quorate --help` imports every command and should not load the server code.
     from quorate.cli.lab.compare_processes import (
@@ -156,7 +158,7 @@ def compare(
         nodes=nodes,
         seed=seed,
         commits=CommitWorkload(QUICK_REQUESTS, QUICK_LOADED_REQUESTS) if quick else CommitWorkload(),
-        **({"crashes": QUICK_CRASHES} if quick else {}),
+        **({"crashes": QUICK_CRASHES, "object_writes": QUICK_OBJECT_WRITES} if quick else {}),
     )
     progress = ProgressDisplay(sys.stderr)
     try:

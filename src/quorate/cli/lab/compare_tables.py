@@ -11,6 +11,7 @@ from quorate.cli.lab.compare_processes import RealBenchmarkResults
 from quorate.comparison.commits import CommitBenchmarkResult, Latencies
 from quorate.comparison.crashes import MAX_FAILOVER_S, CrashType, FailoverResult, mean
 from quorate.comparison.jobs import ComparisonOptions, ComparisonResults
+from quorate.comparison.objects import LEVELS, WRITE_DURATION_S, WRITE_TIMEOUT_S, LevelResult, ObjectsResult
 from quorate.comparison.partitions import PartitionResult, SideResult
 from quorate.comparison.profiles import PROFILES, STEPS, parse_variant
 
@@ -46,6 +47,7 @@ def build_sections(
         _failed_elections_section(simulated.crashes, title),
     ]
     sections.append(_partitions_section(simulated.partitions, title))
+    sections.append(_objects_section(simulated.objects, title(options.variants[0])))
     if real:
         sections += [_real_load_section(real), _real_failover_section(real)]
     return sections
@@ -278,6 +280,42 @@ def _partitions_section(
         tuple(headers),
         rows,
         left_aligned=frozenset(headers),
+    )
+
+
+# --- Strong and eventually consistent objects ------------------------------------------------------
+
+
+def _format_level(result: LevelResult) -> str:
+    latency = "-" if result.latency is None else _format_ms(result.latency.p50_ms)
+    return f"{result.acknowledged / result.sent:.0%} {latency:>5}"
+
+
+def _objects_section(objects: Mapping[str, Mapping[str, ObjectsResult]], protocol: str) -> ReportSection:
+    rows = [
+        (
+            PROFILES[profile].title if number == 0 else "",
+            result.partition if number == 0 else "",
+            side.side,
+            *(_format_level(side.levels[level]) for level in LEVELS),
+            *(
+                "" if number or seconds is None else f"{seconds:.2f}"
+                for seconds in (result.strong_converged_s, result.eventual_converged_s)
+            ),
+        )
+        for profile, by_partition in objects.items()
+        for result in by_partition.values()
+        for number, side in enumerate(result.sides)
+    ]
+    return ReportSection(
+        "Objects: writes that succeed, and their median latency in milliseconds",
+        f"One node on each side writes for {WRITE_DURATION_S:g} s from the moment the links are cut, with a timeout of "
+        f"{WRITE_TIMEOUT_S:g} s. strong: an Object, replicated by {protocol}. one, quorum, all: an EventualObject at "
+        "that level. Quorum and all take two round trips, because they read the replicas before they write. converge: "
+        "seconds from healing until all replicas agree, for strong and for eventual objects.",
+        ("network", "partition", "at", *LEVELS, "converge: strong", "eventual"),
+        rows,
+        left_aligned=frozenset({"network", "partition", "at"}),
     )
 
 

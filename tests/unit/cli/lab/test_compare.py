@@ -31,6 +31,7 @@ from quorate.comparison.jobs import (
     plan_tasks,
     run_task,
 )
+from quorate.comparison.objects import LEVELS, LevelResult, ObjectsResult, ObjectsSideResult
 from quorate.comparison.partitions import SideResult
 from quorate.comparison.profiles import PROFILES, VARIANTS
 
@@ -53,13 +54,16 @@ def compare(*arguments: object) -> Result:
 def results() -> ComparisonResults:
     """A small comparison with one partition scenario.
 
-    Crash results are made up, and one commit trial is reused for all variants.
+    Crash and object results are made up, and one commit trial is reused for all variants.
     """
     task_results: list[tuple[BenchmarkTask, BenchmarkResult]] = []
     commits = run_task(BenchmarkTask(OPTIONS, "flexible", "rack"))
     for task in plan_tasks(OPTIONS):
         if task.crash is not None:
             task_results.append((task, FailoverResult(task.crash.value, (0.2, MAX_FAILOVER_S), (0, 12), (14, 120))))
+        elif task.objects is not None:
+            levels = {**dict.fromkeys(LEVELS, LevelResult(4, 0, None)), "one": LevelResult(4, 3, Latencies(0.2, 0.3))}
+            task_results.append((task, ObjectsResult(task.objects, (ObjectsSideResult("minority", 2, levels),), 1, 2)))
         elif task.partition is None:
             task_results.append((task, commits))
         elif task.partition == 0:
@@ -115,12 +119,13 @@ def test_custom_quorum_sizes_run_on_real_nodes_only_if_node_count_matches() -> N
 
 def test_every_measurement_appears_in_table(results: ComparisonResults) -> None:
     tables = _tables(results)
-    steps, latency, losses, duels, partitions, load, kills = tables
+    steps, latency, losses, duels, partitions, objects, load, kills = tables
     assert "raft" in steps and "paxos:3+1" in steps
     assert latency.splitlines()[-1].split()[:3] == ["one", "rack", "paxos:3+1"]
     assert f"> {MAX_FAILOVER_S:.0f}" in losses
     assert "12" in duels
     assert "leader cut off" in partitions
+    assert " ".join(objects.split()).endswith("one rack minority cut off minority 0% - 75% 0.20 0% - 0% - 1.00 2.00")
     assert "4,500  0.90 (0.80-1.00)" in load
     assert kills.splitlines()[-1].split() == ["zab", "2", "0.250", "0.400"]
     assert all(len(line) <= 160 for table in tables for line in table.splitlines())
@@ -153,7 +158,7 @@ def test_report_is_complete_and_self_contained(results: ComparisonResults, tmp_p
     page = (directory / REPORT_FILE).read_text()
     assert page.startswith("<!DOCTYPE html>")
     assert page.count("<svg") == 4
-    assert page.count("<table>") == 7
+    assert page.count("<table>") == 8
     assert '<td class="stale">stale</td>' in page
     assert all(word not in page for word in ("<script", "src=", "<link"))
     for name in ("latency", "messages", "without-leader", "duels"):
@@ -166,6 +171,7 @@ def test_results_serialize_to_json(results: ComparisonResults) -> None:
     document = json.loads(results_to_json(OPTIONS, results, []))
     assert document["options"]["seed"] == 0
     assert set(document["simulated"]["commits"]["rack"]) == {"raft", "flexible"}
+    assert document["simulated"]["objects"]["rack"]["leader cut off"]["sides"][0]["levels"]["one"]["acknowledged"] == 3
     assert document["real"] == []
 
 
