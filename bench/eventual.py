@@ -47,6 +47,7 @@ MAX_REPAIR_BYTES = 1_000_000
 BASKET_ITEMS = 100
 MAX_SIZE_GROWTH = 1.5
 """Dots and elements are integers, whose encoding grows by a few bytes during the run."""
+OUTAGE_OBJECTS = 20
 MAX_CONVERGENCE_S = 2.0
 WAIT_TIMEOUT_S = 120.0
 
@@ -240,8 +241,11 @@ def measure_size(options: argparse.Namespace, results: Results) -> None:
 
 
 def measure_outage(options: argparse.Namespace, results: Results) -> None:
-    """Kill two nodes, write to the third before and after its own crash, and let the others return."""
-    keys = [f"a{number}" for number in range(DIFFERING_OBJECTS)]
+    """Kill two nodes, write to the third before and after its own crash, and let the others return.
+
+    The time includes reading each object from both nodes, so it is an upper bound, and the objects must be few.
+    """
+    keys = [f"a{number}" for number in range(OUTAGE_OBJECTS)]
     durations_s = []
     with start_cluster() as (nodes, _):
         for round_number in range(1, options.rounds + 1):
