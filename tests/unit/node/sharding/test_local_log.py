@@ -147,6 +147,24 @@ def test_power_loss_keeps_a_prefix_with_every_acknowledged_record(seed: int) -> 
     assert SnapshotStore(cluster.disks[0]).newest(cluster.local_group)
 
 
+def test_record_that_is_unwritten_when_a_snapshot_starts_is_replayed_once(cluster: LocalLogCluster) -> None:
+    router, log = cluster.router, cluster.nodes[0].routers()[0].local_log
+    large = bytes(cluster.settings.storage.snapshot_threshold_bytes)
+
+    def start_snapshot_and_write() -> None:
+        log.tick(router.host.now_ms())
+        router.write(b"unwritten")
+
+    def write() -> None:
+        router.write(large)
+        log.when_durable(start_snapshot_and_write)
+
+    cluster.call(write)
+    cluster.pass_time(0.5)
+    cluster.restart()
+    assert cluster.router.local_state.items == [large, b"unwritten"]
+
+
 def test_log_is_full_while_its_backlog_is_large(cluster: LocalLogCluster) -> None:
     router, log = cluster.router, cluster.router.host.local_log
 
