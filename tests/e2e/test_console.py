@@ -20,6 +20,7 @@ import pytest
 import quorate
 from quorate.node.config.config import render_config
 from quorate.services.common.shard_map import MoveObstacle
+from tests.e2e.test_eventual_objects import call, start_cluster, start_nodes
 from tests.support.e2e import bank
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually, running, succeed
 from tests.support.e2e.up_command import UpCommand
@@ -119,6 +120,7 @@ def test_all_views_render_and_escape_html_in_both_languages(
             operator.get_by_role("button", name=translations["form.json"]).click()
             operator.get_by_placeholder(translations["data.search"]).fill("")
     assert operator.locator("img[src=x]").count() == 0
+    assert operator.get_by_role("link", name="Eventual").count() == 0
     assert not errors
 
 
@@ -330,6 +332,35 @@ def test_observer_follows_a_reshard_and_a_failure(make_cluster: MakeCluster, bro
     for node in stopped:
         cluster.start_node(node)
     page.get_by_role("progressbar").wait_for(state="detached", timeout=180_000)
+    assert not errors
+    page.context.close()
+
+
+@pytest.mark.thorough
+def test_eventual_view_works_without_a_quorum(make_cluster: MakeCluster, browser: Browser) -> None:
+    cluster, expect = start_cluster(make_cluster), playwright.expect
+    expect.set_options(timeout=30_000)
+    first, *others = cluster.nodes
+    call(first, "ann/add", "all", item="tea")
+    page, errors = browser.new_context(locale="en-GB").new_page(), list[object]()
+    page.on("pageerror", lambda error: errors.append(error))
+    page.goto(f"http://{first.config.listen.admin}/")
+    page.get_by_role("link", name="Eventual").click()
+    page.get_by_role("heading", name="All replicas have converged").wait_for()
+    rows = page.get_by_role("region", name="Eventually consistent objects").locator("tbody tr")
+    expect(rows.locator("td:nth-of-type(1)")).to_have_text(["1", "1", "1"])
+
+    for node in cluster.nodes:
+        node.kill()
+    start_nodes(cluster, first)
+    call(first, "bob/add", item="milk")
+    page.get_by_role("heading", name="Nodes 1 and 2 are unreachable").wait_for()
+    expect(rows.first.locator("td").first).to_have_text("2")
+    expect(rows.first.locator("td").nth(2)).to_have_class("figure warn")
+
+    start_nodes(cluster, *others)
+    page.get_by_role("heading", name="All replicas have converged").wait_for()
+    expect(rows.locator("td:nth-of-type(1)")).to_have_text(["2", "2", "2"])
     assert not errors
     page.context.close()
 

@@ -1,0 +1,96 @@
+"""Tests backups, member removal and monitoring of eventually consistent objects on real processes."""
+
+from __future__ import annotations
+
+import json
+import urllib.request
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.e2e.operations.test_sharding import change, wait_until_healthy
+from tests.e2e.test_eventual_objects import (
+    CODE,
+    EMPTY,
+    assert_no_tracebacks,
+    call,
+    delete,
+    start_cluster,
+    start_nodes,
+    wait_for_carts,
+)
+from tests.support.e2e.cluster import Node, eventually, fail, quorate, succeed
+from tests.support.fixtures.process_cluster import MakeCluster
+
+pytestmark = [pytest.mark.processes, pytest.mark.thorough]
+
+KEYS = [f"c{number}" for number in range(40)]
+
+
+def get_text(node: Node, path: str) -> str:
+    with urllib.request.urlopen(f"http://{node.config.listen.admin}{path}", timeout=10) as response:
+        return str(response.read().decode())
+
+
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_restored_cluster_has_all_objects_and_keeps_counting(
+    make_cluster: MakeCluster, tmp_path: Path, is_sharded: bool
+) -> None:
+    original, backup = start_cluster(make_cluster), str(tmp_path / "backup")
+    assert "eventual" not in succeed(original.command("snapshot", "save", backup)).replace(backup, "")
+    if is_sharded:
+        # With one replica per shard, the node that saves the backup holds only a third of the objects.
+        change(original, "shard", "reshard", "--shards", "3", "--replicas", "1")
+        wait_until_healthy(original)
+    for key in KEYS:
+        for node in original.nodes:
+            call(node, f"{key}/view", "all")
+        call(original.nodes[1], f"{key}/add", "all", item=key)
+    for key in KEYS[:10]:
+        delete(original.nodes[2], key, "all")
+    assert "eventual objects" in succeed(original.command("snapshot", "save", backup, "--force"))
+    assert json.loads(succeed(quorate("snapshot", "inspect", backup, "--json")))["eventual_bytes"] > 0
+    assert_no_tracebacks(original)
+    original.close()
+
+    restored = make_cluster(1, {"objects": {"code": str(CODE)}}, services=["objects"], name=original.name)
+    [first] = restored.nodes
+    succeed(quorate("snapshot", "restore", backup, "--data", str(first.data), "--node", "0", "--peer", first.peer))
+    start_nodes(restored, first)
+    expected: dict[str, Any] = {key: {"items": [key], "views": 3} for key in KEYS} | dict.fromkeys(KEYS[:10], EMPTY)
+    wait_for_carts([first], expected)
+    for key in KEYS[5:15]:
+        expected[key] = {**expected[key], "views": expected[key]["views"] + 1}
+        assert call(first, f"{key}/view").body == expected[key]["views"]
+
+    second = restored.new_node(1)
+    change(restored, "member", "add", "1", second.peer)
+    restored.start_node(second)
+    restored.wait_until_joined(1)
+    change(restored, "member", "promote", "1")
+    if is_sharded:
+        change(restored, "shard", "drain", "0")
+        assert 'quorate_eventual_objects{service="objects"} 0.0' in get_text(first, "/metrics")
+    change(restored, "member", "remove", "0")
+    first.exit_code()
+    wait_for_carts([second], expected)
+    assert_no_tracebacks(restored)
+
+
+def test_removal_waits_for_writes_and_an_isolated_node_stays_ready(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster = start_cluster(make_cluster)
+    first, second, third = cluster.nodes
+    third.kill()
+    call(second, "ann/add", item="tea")
+    assert "may hold the only copy of writes" in fail(cluster.command("member", "remove", "1"))
+    assert "Its removal loses any writes" in succeed(cluster.command("member", "remove", "2", "--dry-run"))
+    assert "node 2 cannot be reached" in cluster.command("snapshot", "save", str(tmp_path / "backup")).stderr
+    assert "eventual objects" in succeed(cluster.command("status"))
+    assert 'quorate_eventual_writes_total{service="objects"} 1.0' in get_text(second, "/metrics")
+
+    second.kill()
+    first.kill()
+    start_nodes(cluster, first)
+    eventually(lambda: first.get_json("/readyz/eventual"), "the isolated node is ready for eventual traffic")
+    assert first.get_json("/readyz") is None
