@@ -380,7 +380,8 @@ class AdminOperations:
     async def _stream_backup(self, snapshots: list[SnapshotInfo], cut: Cut | None) -> AsyncIterator[bytes]:
         node = self._node
         local = node.local_identity()
-        routers = [hosted for hosted in node.routers() if hosted.eventual_report() is not None]
+        routers = node.routers() if local.format >= EVENTUAL_FORMAT else []
+        routers = [hosted for hosted in routers if hosted.eventual_report() is not None]
         encoder = BackupEncoder(local.format)
         members = (node.members if cut is None else cut.members).serialize()
         header = BackupHeader(node.wall_ms(), __version__, local.cluster, local.cluster_id, local.protocol, members)

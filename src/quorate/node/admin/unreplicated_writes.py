@@ -62,7 +62,7 @@ async def assess_write_loss(
             obstacle: str | None = "it does not report its state"
         else:
             is_drained = not is_replaced and not needs_drain
-            obstacle = report.eventual and _find_obstacle(report.eventual, waited_s, is_drained)
+            obstacle = None if report.eventual is None else _find_obstacle(report.eventual, waited_s, is_drained)
         if obstacle is None:
             return WriteLossRisk()
         if waited_s >= timeout_s:

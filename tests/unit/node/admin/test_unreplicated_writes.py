@@ -17,6 +17,7 @@ from quorate import crdt
 from quorate.net.http1.messages import StreamingResponse
 from quorate.node.admin.cluster_api import ClusterApi
 from quorate.node.admin.operations import MembershipChangeResult
+from quorate.node.admin.shards import ShardRoutes
 from quorate.node.disaster_recovery import inspect_backup
 from quorate.node.replication.snapshotter import SnapshotError
 from quorate.objects.protocol.messages import Call, ObjectName
@@ -79,6 +80,12 @@ class PageCluster(Cluster):
     def change(self, change: Add | Remove, **options: Any) -> MembershipChangeResult:
         return self.run(0, self.nodes.nodes[0].operations.change_membership(change, **options))
 
+    def nodes_in_handoff(self) -> list[int]:
+        """Return the nodes for which `quorate shard drain` would still wait."""
+        node = self.nodes.nodes[0]
+        listing = json.loads(self.run(0, ShardRoutes(node, node.shard_operations)._list(None)).body)
+        return [member["node"] for member in listing["nodes"] if member["is_handing_off"]]
+
     def save(self, path: Path) -> None:
         async def download() -> bytes:
             response = await self.nodes.nodes[0].operations.backup(None)
@@ -128,7 +135,10 @@ def test_only_replica_is_not_replaced_and_is_removed_after_its_handoff() -> None
     assert cluster.change(Remove(0, 3)).replicas_to_drain
     cluster.wait_until(lambda: not cluster.nodes.nodes[0].members.shards_to_drain(3))
     assert "has not handed off" in str(cluster.change(Remove(0, 3)).rejection)
+    assert cluster.nodes_in_handoff() == [3]
     cluster.muted = set()
+    cluster.sleep(1)
+    assert cluster.nodes_in_handoff() == []
     assert cluster.change(Remove(0, 3)).rejection is None
     assert all(cluster.call(0, key, "") == {"views": 1} for key in keys)
 
@@ -148,6 +158,7 @@ def test_backups_during_a_reshard_are_complete(tmp_path: Path) -> None:
         assert len(table.keys) == 50 and not table.replica_id
 
 
+@pytest.mark.thorough
 def test_backup_fails_instead_of_omitting_objects(tmp_path: Path) -> None:
     cluster, path = PageCluster(), tmp_path / "backup"
     cluster.muted = {2}
