@@ -7,7 +7,7 @@ heartbeats. `ScriptedCluster.shown` selects among the remaining messages between
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Final
@@ -30,6 +30,7 @@ from quorate.consensus.registry import PROTOCOLS
 from quorate.net.grpc.client.channel import Channel
 from quorate.net.grpc.status import GrpcError
 from quorate.node.replication.messages import frame_decoder
+from quorate.services.sharded import AnyService
 from quorate.simulation.harness.cluster import PEER_PORT, SERVICE_GROUP, node_host
 from quorate.simulation.runtime.gc_control import isolated_run
 from quorate.simulation.runtime.machine import Machine
@@ -236,7 +237,10 @@ def _links_of(node: int) -> list[tuple[str, str]]:
 
 
 @contextmanager
-def scripted_cluster(network: NetworkProfile = NETWORK) -> Iterator[ScriptedCluster]:
-    """Start a cluster, and kill its machines when the context exits."""
-    with isolated_run(), running_testbed(BenchmarkConfig(VARIANTS["raft"], len(NODES), network, "demo")) as testbed:
+def scripted_cluster(
+    network: NetworkProfile = NETWORK, services: Sequence[AnyService] = ()
+) -> Iterator[ScriptedCluster]:
+    """Start a cluster that runs `services`, or etcd by default, and kill its machines when the context exits."""
+    config = BenchmarkConfig(VARIANTS["raft"], len(NODES), network, "demo")
+    with isolated_run(), running_testbed(config, services) as testbed:
         yield ScriptedCluster(testbed)
