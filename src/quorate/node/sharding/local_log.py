@@ -131,7 +131,9 @@ class HostedLocalLog:
         self._last_index = self._durable_index = _end_of(recovered)
         self._waiters: deque[tuple[int, Callable[[], None]]] = deque()
         """The callbacks, in order, each with the index that must be durable first."""
-        self._unsynced_bytes = 0
+        self._appended_bytes = self._durable_bytes = 0
+        self._entry_ends: deque[int] = deque()
+        """The value of `_appended_bytes` at the end of each entry that is not durable yet."""
         self._bytes_since_snapshot = sum([len(entry.payload) for entry in recovered.entries])
         self._snapshot_index = recovered.compacted.index
         self._snapshot_bytes = 0
@@ -183,7 +185,7 @@ class HostedLocalLog:
             self._driver.persist_lazily(self.group_id, self._take_batch)
             self._driver.when_durable(partial(self._on_durable, self._last_index + 1))
         self._batch.append(record)
-        self._unsynced_bytes += len(record)
+        self._appended_bytes += len(record)
 
     def when_durable(self, callback: Callable[[], None]) -> None:
         if self._is_stopped:
@@ -196,7 +198,7 @@ class HostedLocalLog:
 
     def is_full(self) -> bool:
         storage = self._storage
-        if self._is_stopped or not self.is_loaded or self._unsynced_bytes > MAX_UNSYNCED_BYTES:
+        if self._is_stopped or not self.is_loaded or self._appended_bytes - self._durable_bytes > MAX_UNSYNCED_BYTES:
             return True
         return storage.wal.is_full or storage.host.format() < EVENTUAL_FORMAT
 
@@ -209,14 +211,15 @@ class HostedLocalLog:
         batch, self._batch = self._batch, []
         payload = encode_records(batch)
         self._last_index += 1
+        self._entry_ends.append(self._appended_bytes)
         self._bytes_since_snapshot += len(payload)
         # The applied index keeps the WAL from holding the entry in memory.
         return [SaveEntry(Entry(self._last_index, 0, payload)), AppliedThrough(self._last_index)]
 
     def _on_durable(self, index: int) -> None:
         self._durable_index = index
-        if index == self._last_index:
-            self._unsynced_bytes = sum([len(record) for record in self._batch])
+        while len(self._entry_ends) > self._last_index - index:
+            self._durable_bytes = self._entry_ends.popleft()
         waiters = self._waiters
         while waiters and waiters[0][0] <= index and not self._driver.is_halted():
             waiters.popleft()[1]()
