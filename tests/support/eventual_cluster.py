@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
@@ -68,10 +68,10 @@ class EventualCluster(Cluster):
         """Call a method of a cart. An empty name reads the fields, and `DELETE` deletes the cart."""
         eventual, target = self.frontend(node).eventual, ObjectName("cart", key)
         options = EventualOptions(replicas, tuple(token))
-        if method == "DELETE":
-            return self.run(node, await_result(partial(eventual.submit_delete, target, options)))
-        call = Call(method, json.dumps(arguments).encode())
-        return self.run(node, await_result(partial(eventual.submit_call, target, call, options)))
+        submit: Callable[[Callable[[EventualResult], None]], None] = partial(eventual.submit_delete, target, options)
+        if method != "DELETE":
+            submit = partial(eventual.submit_call, target, Call(method, json.dumps(arguments).encode()), options)
+        return self.run(node, await_result(submit))
 
     def write(self, node: int, key: str, method: str, **arguments: Any) -> EventualResult:
         result = self.call(node, key, method, **arguments)

@@ -162,8 +162,9 @@ class GroupManager:
         """The routers of the sharded services, by the group ID of the first shard."""
         self.local_logs: dict[int, HostedLocalLog] = {}
         """The local logs of the routers, and of the services that cannot run here, by their own group IDs."""
+        threshold_bytes, had_torn_tail = node.config.storage.snapshot_threshold_bytes, data_dir.torn_tail is not None
         self._local_storage = LocalStorage(
-            data_dir.wal, data_dir.snapshots, driver, host, scheduler, node.config.storage.snapshot_threshold_bytes
+            data_dir.wal, data_dir.snapshots, driver, host, scheduler, threshold_bytes, had_torn_tail
         )
         self._router_environment = RouterEnvironment(
             self._node_id,

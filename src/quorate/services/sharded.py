@@ -21,6 +21,11 @@ from quorate.services.common.shard_map import ShardId, ShardMap, SlotMove
 class LocalLog(Protocol):
     """The interface of a router's durable log on its own node, for state that is replicated without consensus."""
 
+    @property
+    def had_torn_tail(self) -> bool:
+        """Whether startup discarded a partial write. It could also have been a durable one that was later corrupted."""
+        ...
+
     def append(self, record: bytes) -> None:
         """Log a record that the router has just applied to its `LocalState`. It becomes durable soon."""
         ...

@@ -112,6 +112,7 @@ class LocalStorage:
     host: GroupHost
     scheduler: Scheduler
     snapshot_threshold_bytes: int
+    had_torn_tail: bool
 
 
 class HostedLocalLog:
@@ -121,6 +122,7 @@ class HostedLocalLog:
         self.group_id = group_id
         self.is_loaded = False
         """Whether the router's state holds all records, so that the router may run."""
+        self.had_torn_tail = storage.had_torn_tail
         self._storage = storage
         self._driver = storage.driver
         self._recovered = recovered

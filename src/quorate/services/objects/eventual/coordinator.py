@@ -83,6 +83,7 @@ class Coordinator:
 
     def start(self) -> None:
         self._is_running = True
+        self._writer.start()
         self.on_topology_change()
 
     def stop(self) -> None:

@@ -55,7 +55,7 @@ class ObjectTable:
         self.used_bytes = 0
         """The approximate memory of the rows, which counts toward the quota."""
         self.replica_id = ""
-        """Empty until this node's first write."""
+        """If this is empty, the next write chooses a new ID."""
         self.last_dot = 0
         self.sealed: tuple[tuple[int, int], ...] = ()
         """See `SetIdentity.sealed`."""

@@ -51,6 +51,11 @@ class Writer:
         self._outbox: dict[NodeId, list[bytes]] = {}
         """The durable deltas that have not been pushed yet."""
 
+    def start(self) -> None:
+        """Give up the replica ID if the log may have lost dots that other nodes know. It must not be sealed then."""
+        if self._host.local_log.had_torn_tail and self._table.replica_id:
+            self.log(SetIdentity(""))
+
     def log(self, record: Record) -> bytes:
         """Apply a record to the table and append it to the log. Return its encoding."""
         self._table.apply(record)

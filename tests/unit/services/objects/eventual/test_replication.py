@@ -172,3 +172,20 @@ def test_anti_entropy_transfers_only_the_differences() -> None:
     cluster.converge()
     assert cluster.frontend(2).stats()["eventual_repaired_objects"] == 2
     assert sum(cluster.frontend(node).stats()["eventual_sync_bytes"] for node in range(3)) - before < 10_000
+
+
+def test_corrupt_last_wal_block_does_not_make_a_node_reuse_its_dots() -> None:
+    cluster = EventualCluster()
+    cluster.write(0, "ann", "add", item="tea")
+    cluster.sleep(2)
+    cluster.write(0, "ann", "add", item="last block", replicas=Replicas.ALL)
+    cluster.nodes.kill(0)
+    disk, path = cluster.nodes.disks[0], f"log/{cluster.nodes.disks[0].list('log')[0]}"
+    disk.flip_bit(path, 8 * disk.read(path).index(b"last block"))
+    cluster.isolate(0)
+    cluster.restart(0)
+    assert cluster.read(0, "ann")["items"] == ["tea"]
+    cluster.write(0, "ann", "add", item="jam")
+    cluster.heal()
+    cluster.converge()
+    assert cluster.read(0, "ann")["items"] == ["jam", "last block", "tea"]
