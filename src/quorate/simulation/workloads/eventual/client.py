@@ -1,7 +1,8 @@
 """Sends random writes, reads, deletions and listings of boards at all consistency levels, and records the responses.
 
 A client is connected to several nodes and sends each request to any of them, so its session token crosses partitions.
-It never resends a request, because nothing would deduplicate it.
+It never resends a request, because nothing would deduplicate it. It does not wait long for a response before the next
+request either. Otherwise, all clients would wait for quorums during a partition, which is when writes conflict.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ from quorate.objects.protocol.slots import key_slot
 from quorate.services.objects.eventual.requests import EventualOptions, EventualResult, Replicas
 from quorate.simulation.harness.state_machine_client import StateMachineClient
 from quorate.simulation.harness.workload import ClientWorld
-from quorate.simulation.workloads.eventual.fixtures import PLACES, REMOVABLE_PLACES, Receipt, View, decode_view
+from quorate.simulation.workloads.eventual.fixtures import PLACES, Receipt, View, decode_view
 from quorate.simulation.workloads.eventual.frontend import EventualRequest
 from quorate.simulation.workloads.eventual.history import ALL_PLACES, EventualHistory, Outcome, RequestRecord
 from quorate.simulation.workloads.objects.client import CALL_TIMEOUT_S
 from quorate.simulation.workloads.objects.frontend import DEADLINE_S, DELETE, LIST
 
 CONNECTION_COUNT: Final = 3
-KEY_PREFIXES: Final = (*"aaaaabbbccdefg", "{t}h", "{t}i")
+KEY_PREFIXES: Final = (*"aaaaaaabbbcde", "{t}f", "{t}g")
 """Each prefix has one board in use. The rare ones live through many faults, and the last two share a slot."""
 SESSION_END_PROBABILITY: Final = 0.005
 NOT_EXECUTED_CODES: Final = frozenset({"unavailable", "session_lost", "object_error"})
@@ -49,38 +50,42 @@ class EventualClient:
         self._token: tuple[SlotContext, ...] = ()
 
     async def step(self) -> None:
-        """Send one request, or a burst for one board, which its replica may run as one batch."""
+        """Send one request, or several at once for the same place of a board."""
         random, history = self._world.random, self._history
         if random.random() < SESSION_END_PROBABILITY:
             self._start_session()
-        prefix, connection, roll = random.choice(KEY_PREFIXES), random.choice(self._connections), random.random()
+        prefix, place = random.choice(KEY_PREFIXES), random.choice(PLACES)
+        connection, roll = random.choice(self._connections), random.random()
         if roll < 0.02:
             await self._list(connection)
-        elif roll < 0.08:
-            await asyncio.gather(*[self._use(prefix, connection) for _ in range(random.randrange(2, 5))])
-        elif roll < 0.25:
+        elif roll < 0.06:  # The replica may run these as one batch.
+            await asyncio.gather(*[self._use(prefix, place, connection) for _ in range(random.randrange(2, 5))])
+        elif roll < 0.2:  # These conflict even without a partition.
+            await asyncio.gather(*[self._use(prefix, place, each) for each in self._connections])
+        elif roll < 0.4:
             await self._read(self._last_key, connection)
-        elif roll < 0.3:
-            await self._remove(random.choice([*history.boards]), connection)
+        elif roll < 0.48:
+            await self._remove(random.choice([*history.boards]), place, connection)
         else:
-            await self._use(prefix, connection)
+            await self._use(prefix, place, connection)
 
-    async def _use(self, prefix: str, connection: StateMachineClient) -> None:
-        random, key = self._world.random, self._history.current_key(prefix)
-        self._last_key, roll = key, random.random()
+    async def _use(self, prefix: str, place: str, connection: StateMachineClient) -> None:
+        key, roll = self._history.current_key(prefix), self._world.random.random()
+        self._last_key = key
         if roll < 0.65:
             places = self._history.boards[key].places
-            places.append(random.choice(PLACES))
-            await self._call(self._new_record(key, places[-1], len(places) - 1), connection)
+            places.append(place)
+            await self._call(self._new_record(key, place, len(places) - 1), connection)
         elif roll < 0.9:
-            await self._remove(key, connection)
+            await self._remove(key, place, connection)
         else:
             await self._read(key, connection)
 
-    async def _remove(self, key: str, connection: StateMachineClient) -> None:
-        self._last_key = key
-        if self._world.random.random() < 0.7:
-            await self._call(self._new_record(key, self._world.random.choice(REMOVABLE_PLACES)), connection)
+    async def _remove(self, key: str, place: str, connection: StateMachineClient) -> None:
+        """Clear a place, remove the outer key of a nested map, or delete the board."""
+        self._last_key, roll = key, self._world.random.random()
+        if roll < 0.7:
+            await self._call(self._new_record(key, "/".join(place.split("/")[: 2 if roll < 0.35 else 3])), connection)
             return
         record = self._new_record(key, ALL_PLACES)
         if (result := await self._send(record, DELETE, b"", connection)) is not None:
@@ -175,7 +180,8 @@ async def run_client(history: EventualHistory, pause_s: float, world: ClientWorl
             for _ in range(CONNECTION_COUNT)
         ]
         client = EventualClient(history, world, connections)
+        steps = await stack.enter_async_context(asyncio.TaskGroup())
         while not world.stopping:
-            await client.step()
+            await asyncio.wait([steps.create_task(client.step())], timeout=pause_s / 4)
             if world.random.random() < 0.5:  # Otherwise, the next request races the delta of this one.
                 await asyncio.sleep(world.random.uniform(0, 4 * pause_s))

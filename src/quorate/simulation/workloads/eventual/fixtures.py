@@ -30,9 +30,8 @@ MARK_COUNT: Final = 56
 _DECREMENTS: Final = sum(1 << mark for mark in range(0, MARK_COUNT, 3))
 """The marks that a counter subtracts."""
 
-PLACES: Final = ("items", "count", "count", "note", "note", "tags/a", "tags/b", "groups/a", "scores/a/x", "scores/a/y")
+PLACES: Final = (*3 * ["count", "note"], "items", "tags/a", "tags/b", "groups/a", "scores/a/x", "scores/a/y")
 """The parts of a board that a write can change. Maps are followed by their keys."""
-REMOVABLE_PLACES: Final = (*PLACES, "scores/a")
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,9 @@ It tells `history` where each request ran, and when replicas moved or lost their
 - a node drops slots only after every current replica has them;
 - a healthy replica accepts writes at level `one`, whatever happens to the network and to the other nodes;
 - in the end, the replicas are identical, former replicas hold nothing, and no needless metadata is left.
+
+TCP loses or reorders messages only when a connection breaks, which is too rare to keep anti-entropy busy. If the faults
+`message-loss` and `reordering` are enabled, most runs therefore also lose and delay the replicas' messages.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import cache, partial
+from random import Random
 from typing import Any, Final, cast
 
 from quorate.consensus.api.replica import NodeId
@@ -25,14 +29,17 @@ from quorate.objects.protocol.slot_contexts import SlotContext, SlotContexts
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.config import ObjectsConfig
+from quorate.services.objects.eventual.peers import MESSAGE_PREFIX
 from quorate.services.objects.eventual.records import DropSlots, ObjectDelta, SetIdentity, Update, decode_record
 from quorate.services.objects.eventual.requests import EventualResult, Replicas
 from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.store.commands import object_slot, parse_object_key
 from quorate.services.sharded import RouterHost
+from quorate.simulation.faults.network import MessageLoss, MessageReordering
 from quorate.simulation.harness.operator import members_of
 from quorate.simulation.harness.world import World
 from quorate.simulation.runtime.disk import SYNC_LATENCY_S
+from quorate.simulation.runtime.plan import Plan
 from quorate.simulation.runtime.violation import Violation
 from quorate.simulation.workloads.eventual.fixtures import Board, Receipt, View, marks_of
 from quorate.simulation.workloads.eventual.frontend import EventualRequest, EventualServer
@@ -42,6 +49,9 @@ from quorate.simulation.workloads.objects.frontend import LIST
 from quorate.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
 
 POLL_INTERVAL_S: Final = 0.1
+LOSS_RATES: Final = (0.0, 0.02, 0.1)
+DELAY_RATES: Final = (0.0, 0.1, 0.4)
+MAX_DELAYS_S: Final = (0.03, 0.5, 1.5)
 COUNTED_STATS: Final = {"eventual_repaired_objects": "anti-entropy repairs", "eventual_read_repairs": "read repairs"}
 
 
@@ -53,14 +63,25 @@ def _load_code() -> UserCode:
 class ClusterObserver:
     """Creates the routers of a run's nodes, and compares their tables."""
 
-    def __init__(self, world: World, history: EventualHistory) -> None:
+    def __init__(self, world: World, plan: Plan, history: EventualHistory) -> None:
         self.world: Final = world
         self.history: Final = history
         self.replicas: Final[dict[NodeId, ObservedReplica]] = {}
         """For each node, the latest process that has loaded its table. It may be dead."""
         self._placement: object = None
         self._dots: dict[Dot, object] = {}
+        random = self._random = Random(f"{plan.seed}/eventual messages")
+        self._loss_rate = random.choice(LOSS_RATES) if MessageLoss.name in plan.faults else 0.0
+        self._delay_rate = random.choice(DELAY_RATES) if MessageReordering.name in plan.faults else 0.0
+        self._max_delay_s, self._healed_s = random.choice(MAX_DELAYS_S), plan.duration_s
         world.simulation.after(POLL_INTERVAL_S, self._poll)
+
+    def choose_delay_s(self) -> float | None:
+        """Return how long a message is held back, or None if it is lost."""
+        roll = self._random.random() if self.world.simulation.now_s < self._healed_s else 1.0
+        if roll < self._loss_rate:
+            return None
+        return self._random.uniform(0, self._max_delay_s) if roll < self._loss_rate + self._delay_rate else 0.0
 
     def create_router(self, host: RouterHost, config: FrontendConfig) -> ObjectsRouter:
         assert isinstance(host, HostedRouter)
@@ -158,7 +179,7 @@ class ClusterObserver:
 
 
 class ObservedReplica:
-    """The `RouterHost` and `LocalLog` of one start of a node. It passes all calls on to the real ones."""
+    """The `RouterHost` and `LocalLog` of one start of a node. It passes the calls on to the real ones."""
 
     def __init__(self, observer: ClusterObserver, host: HostedRouter, config: FrontendConfig) -> None:
         self._observer: Final = observer
@@ -166,6 +187,7 @@ class ObservedReplica:
         self._coverage: Final = observer.world.coverage
         self.node_id: Final = host.node_id
         self.local_log: Final = self
+        self.had_torn_tail: Final = host.local_log.had_torn_tail
         self.machine: Final = observer.world.cluster.machine(host.node_id)
         self.directory = DataDirectory(host.node_id)
         self._impaired_s = 0.0
@@ -257,6 +279,16 @@ class ObservedReplica:
         request = self._observer.history.requests[event[0]]
         request.executions.append(self._execution(request.key, event[1]))
         self._coverage["calls run again"] += len(request.executions) > 1
+
+    # --- services.sharded.RouterHost ---------------------------------------------------------
+
+    def send_message(self, node: NodeId, message: bytes) -> None:
+        is_between_replicas = node != self.node_id and message.startswith(MESSAGE_PREFIX)
+        delay_s = self._observer.choose_delay_s() if is_between_replicas else 0.0
+        if delay_s:
+            self.machine.loop.call_later(delay_s, self._host.send_message, node, message)
+        elif delay_s is not None:
+            self._host.send_message(node, message)
 
     # --- services.sharded.LocalLog -----------------------------------------------------------
 

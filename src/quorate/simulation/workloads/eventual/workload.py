@@ -35,7 +35,7 @@ def _make_service(node: NodeId, checker: StateHashChecker) -> ShardedService:
 def _create_scenario(workload: Workload) -> Scenario:
     assert workload.world is not None
     history, numbers = EventualHistory(workload.coverage), workload.assigned_numbers
-    observer = ClusterObserver(workload.world, history)
+    observer = ClusterObserver(workload.world, workload.plan, history)
     workload.checker.create_router = observer.create_router
     pause_s = workload.plan.clients / workload.plan.operations_per_s
 
