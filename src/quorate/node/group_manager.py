@@ -174,6 +174,7 @@ class GroupManager:
             outbox,
             admission.addresses,
             admission.known_members,
+            admission.is_leaving,
             lambda: node.cluster_frontend,
         )
         self._version = 0

@@ -79,6 +79,10 @@ class RouterHost(Protocol):
         """Return the other members of the cluster, as far as this node knows."""
         ...
 
+    def is_leaving(self) -> bool:
+        """Return whether this node is being removed or replaced, so that its local state may vanish at any time."""
+        ...
+
     def is_dropped(self, shard: ShardId) -> bool:
         """Return whether the shard is gone for good, as opposed to existing or being created by a newer map."""
         ...

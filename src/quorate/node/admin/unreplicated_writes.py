@@ -3,7 +3,8 @@
 Such a write is acknowledged as soon as one replica has logged it, so a quorum of the other members may lack it. Before
 a member leaves, the node that received the request polls the member's `ServiceReport`. The member may keep serving
 writes, so its lag need not reach zero. It is enough that the lag is shorter than the time since the request arrived,
-because all earlier writes are then confirmed.
+because all earlier writes are then confirmed. Once the member knows that it is leaving, it acknowledges only writes
+that a quorum of the replicas has logged (see `RouterHost.is_leaving`).
 
 An unreachable member cannot be asked. Its removal is routine after a failure, so it only gets a warning.
 """

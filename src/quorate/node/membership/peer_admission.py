@@ -189,6 +189,13 @@ class PeerAdmission:
         recovered = self.recovered_members
         return recovered if recovered is not None and recovered.version > self._store.version else self._store
 
+    def is_leaving(self) -> bool:
+        """Return whether this node knows that it was removed, or that its replacement has joined."""
+        store = self._newest_store()
+        if self.node not in store.members:
+            return self.node in store.leaving or self.local_identity().incarnation in store.removed
+        return any(member.replaces == self.node and member.incarnation for member in store.members.values())
+
     def known_members(self) -> list[NodeId]:
         """Return this node and the current and leaving members in order, as far as they are known without a quorum."""
         store = self._newest_store()

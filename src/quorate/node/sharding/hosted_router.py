@@ -53,6 +53,7 @@ class RouterEnvironment:
     """Returns the other members, as far as they are known without the cluster group."""
     members: Callable[[], Sequence[NodeId]]
     """Returns all members in order, without the former members and other nodes that `peers` may include."""
+    is_leaving: Callable[[], bool]
     cluster_frontend: Callable[[], ClusterFrontend | None]
 
 
@@ -199,6 +200,9 @@ class HostedRouter:
 
     def peers(self) -> Collection[NodeId]:
         return self._environment.peers()
+
+    def is_leaving(self) -> bool:
+        return self._environment.is_leaving()
 
     def is_dropped(self, shard: ShardId) -> bool:
         return shard not in self._shard_map.groups and shard < self._next_shard

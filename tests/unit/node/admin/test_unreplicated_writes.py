@@ -19,6 +19,7 @@ from quorate.node.admin.cluster_api import ClusterApi
 from quorate.node.admin.operations import MembershipChangeResult
 from quorate.node.admin.shards import ShardRoutes
 from quorate.node.disaster_recovery import inspect_backup
+from quorate.node.membership.peer_admission import RemovedFromClusterError
 from quorate.node.replication.snapshotter import SnapshotError
 from quorate.objects.protocol.messages import Call, ObjectName
 from quorate.runtime.format_version import UnknownFormatError
@@ -108,6 +109,24 @@ def test_removal_is_refused_until_the_writes_are_replicated() -> None:
     cluster.muted = set()
     assert cluster.change(Remove(0, 3)).rejection is None
     assert cluster.call(0, "home", "") == {"views": 1}
+
+
+@pytest.mark.thorough
+def test_leaving_member_does_not_acknowledge_a_write_that_only_it_holds() -> None:
+    cluster = PageCluster(4)
+    operations = cluster.nodes.nodes[0].operations
+    cluster.simulation.start(cluster.nodes.machine(0), operations.change_membership(Remove(0, 3)))
+    cluster.simulation.step_while(lambda: 3 in cluster.nodes.nodes[3].members.members)
+    cluster.muted, results = {3}, list[EventualResult]()
+
+    async def write() -> None:
+        target, options = ObjectName("page", "home"), EventualOptions(timeout_s=0.2)
+        cluster.frontend(3).eventual.submit_call(target, Call("view", b"{}"), options, results.append)
+
+    cluster.run(3, write())
+    with pytest.raises(RemovedFromClusterError):
+        cluster.sleep(2)
+    assert all(result.problem is not None for result in results)
 
 
 @pytest.mark.thorough

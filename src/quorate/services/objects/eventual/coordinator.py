@@ -137,7 +137,7 @@ class Coordinator:
             and self.anti_entropy.initial_source(slot) is None
             and (not options.required or self._quorums.satisfies_session(object_key(request.target), options))
         ):
-            on_local_result = partial(self._on_local_result, request, deadline_s, on_result)
+            on_local_result = partial(self._on_local_result, request, self.table.version, deadline_s, on_result)
             operation = BuiltIn.DELETE if request.call is None else request.call
             self._queues.submit(request.target, QueuedCall(operation, deadline_s, self.table.version, on_local_result))
         else:
@@ -146,14 +146,28 @@ class Coordinator:
     def _on_local_result(
         self,
         request: Forward,
+        version: int,
         deadline_s: float,
         on_result: Callable[[EventualResult], None],
         result: EventualResult | None,
     ) -> None:
         if result is None:
             self._tasks.spawn(self._route(request, deadline_s, on_result))
+        elif self._host.is_leaving():
+            self._tasks.spawn(self._respond_once_replicated(request, result, version, deadline_s, on_result))
         else:
             on_result(result)
+
+    async def _respond_once_replicated(
+        self,
+        request: Forward,
+        result: EventualResult,
+        version: int,
+        deadline_s: float,
+        on_result: Callable[[EventualResult], None],
+    ) -> None:
+        slots = self._placement.range_of(key_slot(request.target.key))
+        on_result(await self._replicate(request, result, slots, version, deadline_s))
 
     async def _route(self, request: Forward, deadline_s: float, on_result: Callable[[EventualResult], None]) -> None:
         """Run a request on this node if it is a replica, and otherwise on another one."""
@@ -182,12 +196,21 @@ class Coordinator:
         operation = BuiltIn.DELETE if request.call is None else request.call
         self._queues.submit(request.target, QueuedCall(operation, deadline_s, version, done.put_nowait))
         result = await done.get()
-        if result is None or result.problem or _is_read(request) or options.replicas.count(slots.replica_count) == 1:
+        return None if result is None else await self._replicate(request, result, slots, version, deadline_s)
+
+    async def _replicate(
+        self, request: Forward, result: EventualResult, slots: ReplicatedRange, version: int, deadline_s: float
+    ) -> EventualResult:
+        """Wait until enough replicas have logged a write that ran here when the table had at least this `version`."""
+        key, level = object_key(request.target), request.options.replicas
+        if level is Replicas.ONE and self._host.is_leaving():
+            level = Replicas.QUORUM  # The other members may cut this node off before its push arrives.
+        if result.problem or _is_read(request) or level.count(slots.replica_count) == 1:
             return result
         if self.table.was_dropped(object_slot(key), object_slot(key) + 1, version):
             return result  # Every current replica has pulled the write.
         push = Push([encode_record(Update((self.table.full_state(key),)))])
-        problem = await self._quorums.replicate(push, slots, options.replicas, deadline_s)
+        problem = await self._quorums.replicate(push, slots, level, deadline_s)
         return result if problem is None else EventualResult(problem=problem, observed=result.observed)
 
     async def _forward(
