@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from functools import cache, partial
 from random import Random
+from types import MappingProxyType
 from typing import Any, Final, cast
 
 from quorate.consensus.api.replica import NodeId
@@ -52,7 +53,9 @@ POLL_INTERVAL_S: Final = 0.1
 LOSS_RATES: Final = (0.0, 0.02, 0.1)
 DELAY_RATES: Final = (0.0, 0.1, 0.4)
 MAX_DELAYS_S: Final = (0.03, 0.5, 1.5)
-COUNTED_STATS: Final = {"eventual_repaired_objects": "anti-entropy repairs", "eventual_read_repairs": "read repairs"}
+COUNTED_STATS: Final = MappingProxyType(
+    {"eventual_repaired_objects": "anti-entropy repairs", "eventual_read_repairs": "read repairs"}
+)
 
 
 @cache
