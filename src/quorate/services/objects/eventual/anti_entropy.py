@@ -17,7 +17,7 @@ from functools import partial
 from typing import Final
 
 from quorate.consensus.api.replica import NodeId
-from quorate.objects.protocol.slot_contexts import SlotContext, SlotContexts
+from quorate.objects.protocol.slot_contexts import SlotContexts
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.services.objects.eventual.handoff import Handoffs, has_data, summarize
@@ -171,11 +171,11 @@ class AntiEntropy:
         self._monitor.repaired_count += sum([old != new for old, new in zip(before, after, strict=True)])
         return is_merged
 
-    def _adopt(self, contexts: tuple[SlotContext, ...]) -> None:
-        if not self._table.contexts.covers(contexts):
+    def _adopt(self, update: Update) -> None:
+        if not self._table.contexts.covers(update.contexts):
             if self._host.local_log.is_full():
                 raise PullError("this node's disk is full or too slow")
-            self._writer.log(Update((), contexts))
+            self._writer.log(update)
 
     def initial_source(self, slot: int) -> NodeId | None:
         """Return the peer from which this node is receiving the first data of a slot, if it is a new replica."""
@@ -217,7 +217,7 @@ class AntiEntropy:
         for node in (*others, *replicas):
             pull = Pull(table, partial(_merge_unlogged, table), self._peers, self._scheduler, node, start, end)
             try:
-                await pull.run(lambda contexts: table.apply(Update((), contexts)))
+                await pull.run(table.apply)
                 has_replica = has_replica or node in replicas
             except PullError as error:
                 if self._host.is_connected(node):

@@ -109,6 +109,8 @@ class SpanDescriptions(msgspec.Struct, frozen=True, array_like=True, gc=False, t
     contexts: list[SlotContext]
     spans: list[list[int] | dict[bytes, int]]
     """For a large span, the hashes of its parts (`split_span`). For a small one, the hash of each row by its key."""
+    removals: list[ObjectDelta] = []
+    """If the request named the whole range, its `ObjectTable.early_removals`, as deltas."""
 
 
 class FetchObjects(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):

@@ -14,6 +14,8 @@ object reflects all dots of the target, although both nodes keep writing during 
   They do not if the peer has been wiped or has dropped the range, and the pull then fails.
 - A late delta can add an entry that the peer has already removed, to an object that was equal before. The puller
   notices entries whose dots are in the target, and fetches their objects too.
+- An update in the target may have removed an entry that the puller has yet to receive. The rows are then equal, so the
+  first response lists the removed dots that the target lacks, and the puller merges them together with the target.
 
 The peer keeps no state for a pull. An interrupted pull is not wasted, because the fetched objects are equal next time.
 """
@@ -25,13 +27,13 @@ from typing import Final
 
 from quorate.consensus.api.replica import NodeId
 from quorate.crdt.context import Dot
-from quorate.objects.protocol.eventual import decode_entries
-from quorate.objects.protocol.slot_contexts import SlotContext, SlotContexts
+from quorate.objects.protocol.eventual import NO_ENTRIES, decode_entries
+from quorate.objects.protocol.slot_contexts import SlotContexts
 from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.services.objects.eventual.merkle import MerkleTree, Span, slot_at, span_of, split_span
 from quorate.services.objects.eventual.messages import DescribeSpans, FetchedObjects, FetchObjects, SpanDescriptions
 from quorate.services.objects.eventual.peers import PeerChannel
-from quorate.services.objects.eventual.records import ObjectDelta
+from quorate.services.objects.eventual.records import ObjectDelta, Update
 from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.store.commands import object_slot
 
@@ -54,7 +56,14 @@ def describe_spans(table: ObjectTable, request: DescribeSpans) -> SpanDescriptio
             descriptions.append({key: row[2] for key, row in table.tree.rows(span)})
         else:
             descriptions.append([table.tree.summarize(part)[0] for part in split_span(span)])
-    return SpanDescriptions(table.contexts.ranges(request.start, request.end), descriptions)
+    removals = []
+    if request.spans == [span_of(request.start, request.end)]:
+        removals = [
+            ObjectDelta(key, NO_ENTRIES, dots)
+            for key, dots in table.early_removals.items()
+            if request.start <= object_slot(key) < request.end
+        ]
+    return SpanDescriptions(table.contexts.ranges(request.start, request.end), descriptions, removals)
 
 
 def fetch_objects(table: ObjectTable, request: FetchObjects) -> FetchedObjects:
@@ -89,9 +98,10 @@ class Pull:
         self._peers: Final = peers
         self._scheduler: Final = scheduler
         self._target: SlotContexts | None = None
+        self._removals: list[ObjectDelta] = []
         self._wanted: dict[bytes, None] = {}
 
-    async def run(self, adopt: Callable[[tuple[SlotContext, ...]], None]) -> None:
+    async def run(self, adopt: Callable[[Update], None]) -> None:
         """Merge the objects that differ, and then pass the peer's contexts to `adopt`. Raises `PullError`."""
         table = self._table
         first_version, observer = table.version, self._on_entries_added
@@ -109,7 +119,12 @@ class Pull:
         if table.was_dropped(self.start, self.end, first_version):
             raise PullError("this node has handed the slots off in the meantime")
         assert self._target is not None
-        adopt(tuple(self._target.ranges(self.start, self.end)))
+        removals = [
+            delta
+            for delta in self._removals
+            if not (table.contexts.at(object_slot(delta.key)).covers(delta.context) and table.includes(delta))
+        ]
+        adopt(Update(tuple(removals), tuple(self._target.ranges(self.start, self.end))))
 
     def _on_entries_added(self, key: bytes, slot: int, dots: list[Dot]) -> None:
         if self._target is not None and any(dot in self._target.at(slot) for dot in dots):
@@ -122,7 +137,7 @@ class Pull:
             raise PullError(f"node {self.node} did not respond")
         contexts = SlotContexts(response.contexts)
         if self._target is None:
-            self._target = contexts
+            self._target, self._removals = contexts, response.removals
         elif not contexts.covers(self._target.ranges(self.start, self.end)):
             raise PullError(f"node {self.node} no longer has the slots")
         tree, differing = self._table.tree.copy(), []

@@ -24,6 +24,7 @@ class Update(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
     objects: tuple[ObjectDelta, ...] = ()
     contexts: tuple[SlotContext, ...] = ()
+    """If there are any, `objects` holds only deltas and no full states."""
 
 
 class DropSlots(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
@@ -50,6 +51,7 @@ class LoadRows(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     extra_contexts: dict[bytes, CausalContext]
     reset_keys: list[bytes]
     """See `ObjectTable.reset_keys`."""
+    early_removals: dict[bytes, CausalContext] = {}
 
 
 Record: TypeAlias = Update | DropSlots | SetIdentity | LoadRows

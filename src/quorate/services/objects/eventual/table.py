@@ -5,6 +5,9 @@ ahead of its range, for example after read repair has merged a peer's state. It 
 *extra context* until the range has caught up, and a deleted object keeps an empty row for that long. This follows
 R. Gonçalves et al., "DottedDB: Anti-Entropy without Merkle Trees, Deletes without Tombstones", SRDS 2017.
 
+A delta can also remove an entry whose dot the range context lacks. The range then has the removal's dot, but only the
+extra context says what it removed. Such an *early removal* must go to every node that copies the range context.
+
 The table changes only by applying records, so replaying the log restores it.
 """
 
@@ -15,7 +18,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from quorate.crdt.context import EMPTY_CONTEXT, CausalContext, Dot
+from quorate.crdt.context import EMPTY_CONTEXT, CausalContext, Dot, context_of
 from quorate.crdt.entries import Entries, Tally, join
 from quorate.objects.protocol.eventual import NO_ENTRIES, decode_entries, encode_entries
 from quorate.objects.protocol.slot_contexts import SEALED, SlotContexts
@@ -48,6 +51,8 @@ class ObjectTable:
         self.tree: Final = MerkleTree()
         self.contexts: Final = SlotContexts()
         self.extra_contexts: Final[dict[bytes, CausalContext]] = {}
+        self.early_removals: Final[dict[bytes, CausalContext]] = {}
+        """The part of each extra context that deltas have removed."""
         self.reset_keys: Final[dict[bytes, None]] = {}
         """The objects with a tally that has been reset, and that waits for its removal."""
         self.keys: Final = SortedKeys()
@@ -124,6 +129,7 @@ class ObjectTable:
             for key, state in record.rows:
                 self._store(key, position_of(key), None, state)
             self.extra_contexts.update(record.extra_contexts)
+            self.early_removals.update(record.early_removals)
             self.reset_keys.update(dict.fromkeys(record.reset_keys))
 
     def _update(self, update: Update) -> None:
@@ -141,7 +147,14 @@ class ObjectTable:
                 shared = shared if shared == delta.context else delta.context
                 extra = self.extra_contexts.get(key)
                 self.extra_contexts[key] = shared if extra is None else extra.union(shared)
+                if update.contexts:
+                    self._note_early_removals(delta, self.contexts.at(slot_at(position)))
             self._store(key, position, old, None if state == NO_ENTRIES and key not in self.extra_contexts else state)
+
+    def _note_early_removals(self, delta: ObjectDelta, known: CausalContext) -> None:
+        entries = decode_entries(delta.state)
+        if dots := [dot for dot in delta.context.dots() if dot not in known and dot not in entries]:
+            self.early_removals[delta.key] = self.early_removals.get(delta.key, EMPTY_CONTEXT).union(context_of(dots))
 
     def _join(self, delta: ObjectDelta) -> tuple[int, bytes | None, bytes]:
         """Return the object's position, its stored state if it has a row, and its state after the merge."""
@@ -179,6 +192,7 @@ class ObjectTable:
         for key, (state, position, _) in [*self.tree.rows(span_of(start, end))]:
             self._store(key, position, state, None)
             self.extra_contexts.pop(key, None)
+            self.early_removals.pop(key, None)
             self.reset_keys.pop(key, None)
         self.contexts.clear(start, end)
         self._drop_versions.update(dict.fromkeys(range(start, end), self.version))
@@ -188,6 +202,7 @@ class ObjectTable:
         extra, position = self.extra_contexts.get(key), position_of(key)
         if extra is not None and self.contexts.at(slot_at(position)).covers(extra):
             del self.extra_contexts[key]
+            self.early_removals.pop(key, None)
             if self.get(key) == NO_ENTRIES:
                 self._store(key, position, NO_ENTRIES, None)
 
@@ -203,7 +218,9 @@ class ObjectTable:
         header: list[Record] = [Update((), tuple([slots for slots in self.contexts.ranges() if slots.context.bounds]))]
         if self.replica_id:
             header.append(SetIdentity(self.replica_id, self.last_dot, self.sealed))
-        return _encode_snapshot(header, self.rows(), self.extra_contexts.copy(), self.reset_keys.copy())
+        return _encode_snapshot(
+            header, self.rows(), self.extra_contexts.copy(), self.reset_keys.copy(), self.early_removals.copy()
+        )
 
 
 def _encode_snapshot(
@@ -211,6 +228,7 @@ def _encode_snapshot(
     rows: Iterator[tuple[bytes, bytes]],
     extra_contexts: dict[bytes, CausalContext],
     reset_keys: dict[bytes, None],
+    early_removals: dict[bytes, CausalContext],
 ) -> Iterator[bytes]:
     yield from map(encode_record, header)
     record, size_bytes = LoadRows([], {}, []), 0
@@ -218,6 +236,8 @@ def _encode_snapshot(
         record.rows.append((key, state))
         if key in extra_contexts:
             record.extra_contexts[key] = extra_contexts[key]
+        if key in early_removals:
+            record.early_removals[key] = early_removals[key]
         if key in reset_keys:
             record.reset_keys.append(key)
         size_bytes += _row_bytes(key, state)
