@@ -4,7 +4,8 @@ Twice a second, each node sends the other replicas a summary of every range that
 causal contexts. Under load the summaries always differ, because deltas are in flight. So the receiver pulls only if
 
 - it still lacks dots of the *previous* summary, or this is the first summary of a connection;
-- the contexts are equal but the hashes are not, as when an update has spread only through read repair; or
+- the contexts are equal but the hashes are not, as when an update has spread only through read repair;
+- the hashes have differed for 30 seconds, because under steady load the contexts may never be equal; or
 - the sender is handing the range off.
 """
 
@@ -35,6 +36,7 @@ from quorate.services.sharded import RouterHost
 _log = logging.getLogger(__name__)
 
 SUMMARY_INTERVAL_MS: Final = 500
+MAX_DIFFERENCE_MS: Final = 30_000
 MAX_CONCURRENT_PULLS: Final = 16
 EXPORT_SLOTS: Final = 1_024
 """A backup copies this many slots at a time, which bounds its memory."""
@@ -70,6 +72,8 @@ class AntiEntropy:
         self._previous: dict[NodeId, SlotContexts] = {}
         """The contexts in each connected peer's last summary."""
         self._queued: dict[tuple[NodeId, int, int], RangeSummary] = {}
+        self._compared_ms: dict[tuple[NodeId, int, int], int] = {}
+        """For each peer and range, when the hashes were last equal or a pull last started."""
         self._pulls: dict[Pull, bool] = {}
         """The running pulls, and whether each brings the first data of its range."""
 
@@ -82,6 +86,7 @@ class AntiEntropy:
         if has_moved:
             self.handoffs.on_placement_change()
             self._previous.clear()
+            self._compared_ms.clear()
         if is_due:
             self._send_summaries()
 
@@ -117,20 +122,26 @@ class AntiEntropy:
             self._monitor.on_summary(node, summary)
             for start, end in self._placement.local_parts(summary.start, summary.end):
                 has_missed_deltas = previous is None or not self._table.contexts.covers(previous.ranges(start, end))
-                if summary.handoff_id or has_missed_deltas or self._differs_in_rows_only(summary):
+                if self._has_different_rows(node, summary) or summary.handoff_id or has_missed_deltas:
                     self._queued[node, start, end] = summary
         self._start_pulls()
 
-    def _differs_in_rows_only(self, summary: RangeSummary) -> bool:
-        ours = summarize(self._table, summary.start, summary.end)
-        return ours.contexts == summary.contexts and ours.hash != summary.hash
+    def _has_different_rows(self, node: NodeId, summary: RangeSummary) -> bool:
+        """Return whether the hashes differ for a reason that may not be deltas in flight."""
+        ours, now_ms = summarize(self._table, summary.start, summary.end), self._host.now_ms()
+        key = node, summary.start, summary.end
+        if ours.hash == summary.hash:
+            self._compared_ms[key] = now_ms
+            return False
+        since_ms = self._compared_ms.setdefault(key, now_ms)
+        return ours.contexts == summary.contexts or now_ms - since_ms >= MAX_DIFFERENCE_MS
 
-    def _is_needed(self, summary: RangeSummary, start: int, end: int) -> bool:
+    def _is_needed(self, node: NodeId, summary: RangeSummary, start: int, end: int) -> bool:
         """Return whether a queued pull is still needed. A pull from another peer may have brought the same updates."""
         if (start, end) not in self._placement.local_parts(start, end) or self._host.local_log.is_full():
             return False
         is_behind = not self._table.contexts.covers(SlotContexts(summary.contexts).ranges(start, end))
-        return bool(summary.handoff_id) or is_behind or self._differs_in_rows_only(summary)
+        return bool(summary.handoff_id) or is_behind or self._has_different_rows(node, summary)
 
     def _start_pulls(self) -> None:
         for (node, start, end), summary in [*self._queued.items()]:
@@ -139,7 +150,8 @@ class AntiEntropy:
             if any(pull.start < end and start < pull.end for pull in self._pulls):
                 continue
             del self._queued[node, start, end]
-            if self._is_needed(summary, start, end):
+            if self._is_needed(node, summary, start, end):
+                self._compared_ms[node, summary.start, summary.end] = self._host.now_ms()
                 pull = Pull(self._table, self._merge, self._peers, self._scheduler, node, start, end)
                 self._pulls[pull] = self._is_new_replica(summary, start, end)
                 is_whole = (start, end) == (summary.start, summary.end)

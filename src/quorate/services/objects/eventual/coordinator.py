@@ -54,6 +54,11 @@ from quorate.services.sharded import RouterHost
 FORWARDED_TIME_FRACTION: Final = 0.9
 """The part of the remaining time that a replica gets for a forwarded request, so that its error can arrive in time."""
 SWEPT_KEYS_PER_TICK: Final = 500
+SWEPT_BYTES_PER_KEY: Final = 500
+"""Decoding this much of an object's state counts as one more key."""
+SWEEP_PAUSE_MS_PER_KEY: Final = 0.3
+"""The pause after a pass, for each key that it could not free. The keys of a lost replica ID stay forever."""
+MAX_SWEEP_PAUSE_MS: Final = 10_000
 CLEANUP_TIMEOUT_S: Final = 10.0
 
 
@@ -80,6 +85,8 @@ class Coordinator:
         self._is_running = False
         self._unswept: list[bytes] = []
         self._swept_version = 0
+        self._sweep_pause_ms = 0.0
+        self._last_sweep_ms = 0
 
     def start(self) -> None:
         self._is_running = True
@@ -281,21 +288,30 @@ class Coordinator:
     def tick(self, now_ms: int) -> None:
         if self._is_running and self.table.version:
             self.anti_entropy.tick(now_ms)
-            self._sweep()
+            self._sweep(now_ms)
 
-    def _sweep(self) -> None:
+    def _sweep(self, now_ms: int) -> None:
         """Free the extra contexts and reset tallies that are no longer needed. A pass starts after every change."""
         table = self.table
-        if not self._unswept and self._swept_version != table.version:
+        if not self._unswept:
+            pause_ms = min(self._sweep_pause_ms, MAX_SWEEP_PAUSE_MS)
+            if self._swept_version == table.version or now_ms < self._last_sweep_ms + pause_ms:
+                return
+            self._sweep_pause_ms = 0.0
             self._unswept, self._swept_version = [*table.extra_contexts, *table.reset_keys], table.version
-        for _ in range(min(len(self._unswept), SWEPT_KEYS_PER_TICK)):
+        self._last_sweep_ms, budget = now_ms, float(SWEPT_KEYS_PER_TICK)
+        while self._unswept and budget > 0:
             key = self._unswept.pop()
+            cost = 1 + len(table.get(key)) / SWEPT_BYTES_PER_KEY if key in table.reset_keys else 1
+            budget -= cost
             table.discard_extra_context(key)
             slots = self._placement.range_of(object_slot(key))
             if key in table.reset_keys and slots.is_local and self._writer.cleanup(key, slots).removed:
                 deadline_s = asyncio.get_running_loop().time() + CLEANUP_TIMEOUT_S
                 cleanup = QueuedCall(BuiltIn.CLEANUP, deadline_s, table.version, self._on_cleanup_result)
                 self._queues.submit(parse_object_key(key), cleanup)
+            elif key in table.reset_keys or key in table.extra_contexts:
+                self._sweep_pause_ms += cost * SWEEP_PAUSE_MS_PER_KEY
 
     def _on_cleanup_result(self, result: EventualResult | None) -> None:
         if result is not None and result.problem is not None:

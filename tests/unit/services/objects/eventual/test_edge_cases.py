@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
-from quorate.services.objects.eventual.requests import Replicas
+from quorate.crdt.entries import Tally
+from quorate.objects.protocol.eventual import Changes, encode_entries
+from quorate.objects.protocol.messages import Call, ObjectName
+from quorate.services.objects.eventual.records import LoadRows
+from quorate.services.objects.eventual.requests import EventualOptions, Replicas
 from quorate.services.objects.eventual.table import ObjectTable
+from quorate.services.objects.eventual.writer import Writer
+from quorate.simulation.harness.cluster import node_host
 from tests.support.eventual_cluster import EventualCluster
 
 
@@ -36,3 +44,47 @@ def test_removal_spreads_with_its_dot_although_the_rows_are_equal() -> None:
     cluster.heal()
     cluster.converge()
     assert not any(cluster.table(node).early_removals for node in range(3))
+
+
+def keep_writing(cluster: EventualCluster, node: int, interval_s: float) -> None:
+    def write() -> None:
+        eventual, target = cluster.frontend(node).eventual, ObjectName("cart", "busy")
+        eventual.submit_call(target, Call("view", b"{}"), EventualOptions(), lambda result: None)
+        asyncio.get_running_loop().call_later(interval_s, write)
+
+    async def start() -> None:
+        write()
+
+    cluster.run(node, start())
+
+
+@pytest.mark.thorough
+def test_update_of_a_dead_writer_spreads_under_steady_load() -> None:
+    cluster = EventualCluster()
+    for source, target in (1, 2), (2, 1):
+        cluster.simulation.network.link(node_host(source), node_host(target)).delay_s = (0.1, 0.1)
+    for node in 1, 2:
+        keep_writing(cluster, node, 0.08)
+    cluster.sleep(2)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cluster.frontend(0).eventual.peers, "send_durable", lambda node, body: None)
+        cluster.write(0, "ann", "add", item="jam")
+        cluster.read(1, "ann", replicas=Replicas.QUORUM)
+        cluster.nodes.kill(0)
+    assert cluster.read(2, "ann")["items"] == []
+    cluster.wait_until(lambda: cluster.table(2).exists(b"cart\0ann"), timeout_s=40)
+
+
+@pytest.mark.thorough
+def test_tallies_of_a_dead_writer_are_not_examined_all_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = EventualCluster()
+    cluster.nodes.kill(2)
+    state = encode_entries({("dead", 1): Tally(("views",), 1, 0, 1, 0)})
+    keys = [f"cart\0{number}".encode() for number in range(5_000)]
+    cluster.isolate(0)
+    cluster.table(0).apply(LoadRows([(key, state) for key in keys], {}, keys))
+    examined = []
+    monkeypatch.setattr(Writer, "cleanup", lambda self, key, slots: examined.append(key) or Changes({}, []))
+    keep_writing(cluster, 0, 0.01)
+    cluster.sleep(3)
+    assert len(examined) <= 3 * len(keys)
