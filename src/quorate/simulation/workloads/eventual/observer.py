@@ -71,6 +71,8 @@ class ClusterObserver:
         self.history: Final = history
         self.replicas: Final[dict[NodeId, ObservedReplica]] = {}
         """For each node, the latest process that has loaded its table. It may be dead."""
+        self.abandoned_ids: Final[set[str]] = set()
+        """The replica IDs that were given up after a torn write. They are never sealed, so their tallies stay."""
         self._placement: object = None
         self._dots: dict[Dot, object] = {}
         random = self._random = Random(f"{plan.seed}/eventual messages")
@@ -165,7 +167,8 @@ class ClusterObserver:
         """Yield the metadata of an object that should have been freed. That of lost writers stays."""
         table, name = member.table, parse_object_key(key).key
         for dot, entry in decode_entries(state).items():
-            if isinstance(entry, Tally) and entry.is_reset() and not self.history.may_have_lost({dot[0]}, name):
+            is_needless = isinstance(entry, Tally) and entry.is_reset() and dot[0] not in self.abandoned_ids
+            if is_needless and not self.history.may_have_lost({dot[0]}, name):
                 yield f"node {member.node_id} has not removed the reset tally {dot} of {name}"
         if (extra := table.extra_contexts.get(key)) is not None:
             if table.contexts.at(object_slot(key)).covers(extra) or not self.history.may_have_lost(
@@ -312,6 +315,9 @@ class ObservedReplica:
         self.directory.last_seen_s = now_s
         if isinstance(decoded, Update):
             self._on_update(decoded)
+        elif isinstance(decoded, SetIdentity) and not decoded.replica_id:
+            self._observer.abandoned_ids.update(self.directory.replica_ids)
+            self._coverage["replica IDs abandoned"] += 1
         elif isinstance(decoded, SetIdentity) and decoded.replica_id not in self.directory.replica_ids:
             self._coverage["replica IDs renewed"] += bool(self.directory.replica_ids)
             self.directory.replica_ids.add(decoded.replica_id)
