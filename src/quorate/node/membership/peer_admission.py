@@ -107,6 +107,8 @@ class PeerAdmission:
         """The admin addresses that peers sent in their handshakes."""
         self.unknown_peers: dict[NodeId, str] = {}
         """The addresses of peers that are known only from their own handshakes."""
+        self._unknown_incarnations: dict[NodeId, str] = {}
+        """The last incarnation of each member that was admitted although the membership records another one."""
         self.recovered_members: ClusterStore | None = None
         """The membership at the end of the recovered log, until the cluster group has caught up after a restart.
 
@@ -482,13 +484,20 @@ class PeerAdmission:
         records = [members[peer.node] for members in (store.members, store.leaving) if peer.node in members]
         if any(member.incarnation == peer.incarnation for member in records):
             return
-        if not self._may_have_newer_membership(peer.node):
+        # The leader may have been resynced since this node's membership. Its first connection preceded the election,
+        # but this node also needs the opposite one, to acknowledge the entries that would tell it so.
+        is_leader = (
+            peer.node == self._cluster_leader() and self._unknown_incarnations.get(peer.node) == peer.incarnation
+        )
+        if not is_leader and not self._may_have_newer_membership(peer.node):
             raise HandshakeError(
                 f"node {peer.node} is not a member of cluster {self._config.cluster} with its current data directory "
                 f"(incarnation {peer.incarnation[:8]})",
                 RejectionCode.UNKNOWN,
             )
-        if not records:
+        if records:
+            self._unknown_incarnations[peer.node] = peer.incarnation
+        else:
             self.unknown_peers[peer.node] = peer.address
 
     def _admit_joining_peer(self, peer: PeerIdentity) -> None:

@@ -106,3 +106,18 @@ def test_writes_forwarded_by_a_non_member_are_ignored() -> None:
     assert last_index_after_forward(NON_MEMBER) == before
     assert last_index_after_forward((leader + 1) % 3) == before + 1
     cluster.close()
+
+
+def test_resynced_leader_is_admitted_again_until_its_incarnation_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stale node that follows the leader over one connection needs the other one to acknowledge its entries."""
+    cluster = ProbedCluster()
+    admission = cluster.nodes[0]._admission
+    for leader, incarnation, expected in [
+        (None, UNKNOWN_INCARNATION, HelloAck),
+        (1, UNKNOWN_INCARNATION, HelloAck),
+        (1, "e" * 32, HelloReject),
+        (2, UNKNOWN_INCARNATION, HelloReject),
+    ]:
+        monkeypatch.setattr(admission, "_cluster_leader", lambda leader=leader: leader)
+        assert isinstance(cluster.handshake(node=1, incarnation=incarnation), expected)
+    cluster.close()
