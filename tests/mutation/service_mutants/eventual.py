@@ -156,10 +156,10 @@ MUTANTS: Final = (
         "if True:",
     ),
     _mutant(
-        "isolated_replica_refuses_writes",
-        "Availability: a replica that reaches no other one refuses writes",
+        "replica_refuses_writes_while_peer_is_down",
+        "Availability: a replica accepts writes only while it reaches all the others",
         _CALLS,
         "if self._host.local_log.is_full():",
-        "if self._host.local_log.is_full() or not any(map(self._host.is_connected, slots.peers)):",
+        "if self._host.local_log.is_full() or not all(map(self._host.is_connected, slots.peers)):",
     ),
 )

@@ -62,7 +62,11 @@ class EventualClient:
             await asyncio.gather(*[self._use(prefix, place, connection) for _ in range(random.randrange(2, 5))])
         elif roll < 0.2:  # These conflict even without a partition.
             await asyncio.gather(*[self._use(prefix, place, each) for each in self._connections])
-        elif roll < 0.4:
+        elif roll < 0.26:  # A replica that misses both deltas seems to be up to date.
+            key = history.current_key(random.choice(sorted({*KEY_PREFIXES})))
+            await self._write(key, "items", connection)
+            await self._call(self._new_record(key, "items"), connection)
+        elif roll < 0.42:
             await self._read(self._last_key, connection)
         elif roll < 0.48:
             await self._remove(random.choice([*history.boards]), place, connection)
@@ -73,13 +77,16 @@ class EventualClient:
         key, roll = self._history.current_key(prefix), self._world.random.random()
         self._last_key = key
         if roll < 0.65:
-            places = self._history.boards[key].places
-            places.append(place)
-            await self._call(self._new_record(key, place, len(places) - 1), connection)
+            await self._write(key, place, connection)
         elif roll < 0.9:
             await self._remove(key, place, connection)
         else:
             await self._read(key, connection)
+
+    async def _write(self, key: str, place: str, connection: StateMachineClient) -> None:
+        places = self._history.boards[key].places
+        places.append(place)
+        await self._call(self._new_record(key, place, len(places) - 1), connection)
 
     async def _remove(self, key: str, place: str, connection: StateMachineClient) -> None:
         """Clear a place, remove the outer key of a nested map, or delete the board."""

@@ -3,6 +3,8 @@
 It tells `history` where each request ran, and when replicas moved or lost their data. It also checks that:
 
 - no write leaves its node before it is durable, and no dot is used for two different entries;
+- a context never includes a removal whose entry is still there, and a snapshot recreates its table;
+- a write to a register has a later timestamp than those that it replaces;
 - a node drops slots only after every current replica has them;
 - a healthy replica accepts writes at level `one`, whatever happens to the network and to the other nodes;
 - in the end, the replicas are identical, former replicas hold nothing, and no needless metadata is left.
@@ -22,7 +24,7 @@ from typing import Any, Final, cast
 
 from quorate.consensus.api.replica import NodeId
 from quorate.crdt.context import Dot
-from quorate.crdt.entries import Tally
+from quorate.crdt.entries import Assignment, Tally
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.eventual import NO_ENTRIES, decode_entries
@@ -33,6 +35,7 @@ from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.eventual.peers import MESSAGE_PREFIX
 from quorate.services.objects.eventual.records import DropSlots, ObjectDelta, SetIdentity, Update, decode_record
 from quorate.services.objects.eventual.requests import EventualResult, Replicas
+from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.store.commands import object_slot, parse_object_key
 from quorate.services.sharded import RouterHost
@@ -50,6 +53,7 @@ from quorate.simulation.workloads.objects.frontend import LIST
 from quorate.simulation.workloads.objects.worker_process import ProcessBehavior, simulated_worker
 
 POLL_INTERVAL_S: Final = 0.1
+SNAPSHOT_CHECK_PROBABILITY: Final = 0.05
 LOSS_RATES: Final = (0.0, 0.02, 0.1)
 DELAY_RATES: Final = (0.0, 0.1, 0.4)
 MAX_DELAYS_S: Final = (0.03, 0.5, 1.5)
@@ -63,6 +67,11 @@ def _load_code() -> UserCode:
     return UserCode((*DEFINITIONS, Board))
 
 
+def _contents(table: ObjectTable) -> object:
+    identity = (table.replica_id, table.last_dot, table.sealed) if table.replica_id else None
+    return dict(table.rows()), table.contexts.ranges(), table.extra_contexts, table.reset_keys, identity
+
+
 class ClusterObserver:
     """Creates the routers of a run's nodes, and compares their tables."""
 
@@ -74,7 +83,10 @@ class ClusterObserver:
         self.abandoned_ids: Final[set[str]] = set()
         """The replica IDs that were given up after a torn write. They are never sealed, so their tallies stay."""
         self._placement: object = None
-        self._dots: dict[Dot, object] = {}
+        self._dots: dict[Dot, tuple[bytes, object]] = {}
+        """The object and the entry for which each dot stands. For a tally, which changes, only its path is kept."""
+        self._removals: dict[Dot, list[Dot]] = {}
+        """For each removed entry, the last dot of each write that has removed it."""
         random = self._random = Random(f"{plan.seed}/eventual messages")
         self._loss_rate = random.choice(LOSS_RATES) if MessageLoss.name in plan.faults else 0.0
         self._delay_rate = random.choice(DELAY_RATES) if MessageReordering.name in plan.faults else 0.0
@@ -96,6 +108,8 @@ class ClusterObserver:
         for replica in self.replicas.values():
             if replica.machine.alive:
                 replica.sample()
+                if self._random.random() < SNAPSHOT_CHECK_PROBABILITY:
+                    self._check_snapshot(replica)
         self.world.simulation.after(POLL_INTERVAL_S, self._poll)
 
     def fail(self, check: str, text: str, node: NodeId) -> None:
@@ -115,6 +129,34 @@ class ClusterObserver:
                 self.fail("durability", f"node {node} received the dot {dot} before its writer had synced it", node)
             if (first := self._dots.setdefault(dot, meaning)) != meaning:
                 self.fail("unique dots", f"the dot {dot} stands for both {first} and {meaning}", node)
+
+    def record_removals(self, node: NodeId, delta: ObjectDelta, last_dot: Dot) -> None:
+        """Note the entries that a durable write has removed, and check that it beats the assignments among them."""
+        entries = decode_entries(delta.state)
+        written = [entry.timestamp for entry in entries.values() if isinstance(entry, Assignment)]
+        for dot in delta.context.dots():
+            if dot not in entries:
+                self._removals.setdefault(dot, []).append(last_dot)
+                old = self._dots[dot][1]
+                if isinstance(old, Assignment) and written and written[0] <= old.timestamp:
+                    self.fail("register order", f"a write at time {written[0]} has replaced {old}", node)
+
+    def check_removals(self, replica: ObservedReplica) -> None:
+        """Check that a node has no entry whose removal it claims to have seen."""
+        for key, state in replica.table.rows():
+            context = replica.table.context_of(key)
+            for dot in decode_entries(state):
+                if any(removal in context for removal in self._removals.get(dot, ())):
+                    text = f"node {replica.node_id} has the entry {dot} of {key!r}, and the dot of its removal"
+                    self.fail("deleted data", text, replica.node_id)
+
+    def _check_snapshot(self, replica: ObservedReplica) -> None:
+        """Check that a snapshot would recreate the table. Few of the real ones are ever loaded."""
+        copy = ObjectTable()
+        for record in replica.table.snapshot():
+            copy.replay(record)
+        if _contents(copy) != _contents(replica.table):
+            self.fail("snapshot", f"a snapshot of node {replica.node_id} does not recreate its table", replica.node_id)
 
     def check_handoff(self, former: ObservedReplica, slots: range, contexts: list[SlotContext]) -> None:
         """Check that the current replicas have the contexts of dropped slots, unless they have lost them since."""
@@ -197,7 +239,7 @@ class ObservedReplica:
         self.machine: Final = observer.world.cluster.machine(host.node_id)
         self.directory = DataDirectory(host.node_id)
         self._impaired_s = 0.0
-        """The last time at which this node had a reason to refuse writes."""
+        """The last time at which this node had a reason to fail writes. A leaving member waits for a quorum."""
         self._placement: object = None
         self._counted = dict.fromkeys(COUNTED_STATS, 0)
         self._contexts: list[SlotContext] = []
@@ -244,7 +286,8 @@ class ObservedReplica:
         placement = [(slots, sorted(host.replicas(slots.shard))) for slots in host.shard_map().ranges]
         self._observer.note_placement(placement, now_s)
         is_disk_faulty = disk.sync_s != SYNC_LATENCY_S or disk.capacity_bytes is not None or disk.failing_syncs
-        if is_disk_faulty or placement != self._placement or host.local_log.is_full() or not host.is_open:
+        is_serving = host.is_open and not host.is_leaving() and not host.local_log.is_full()
+        if is_disk_faulty or placement != self._placement or not is_serving:
             self._impaired_s = now_s
         self._placement = placement
 
@@ -339,17 +382,20 @@ class ObservedReplica:
         if not (update.objects and update.contexts and self.table.replica_id in update.contexts[0].context.bounds):
             for delta in update.objects:
                 self._observer.check_dots(self.node_id, delta.key, delta.state, is_durable=False)
+            if not update.objects:
+                self._observer.check_removals(self)
             return
         delta = update.objects[0]
         key, before = parse_object_key(delta.key).key, marks_of(decode_entries(old_state).values())
         after = marks_of(decode_entries(self.table.get(delta.key)).values())
         self._unsynced.append((key, after & ~before))
-        self.when_durable(partial(self._on_durable, delta))
+        self.when_durable(partial(self._on_durable, delta, (self.table.replica_id, self.table.last_dot)))
         # A deletion runs no method that could report it. It is among the local writes that leave no marks.
         for request in self._observer.history.boards[key].requests if before and not after else ():
             if request.place == ALL_PLACES and request.outcome is Outcome.UNKNOWN:
                 request.executions.append(self._execution(key, Receipt(View(before), 0)))
 
-    def _on_durable(self, delta: ObjectDelta) -> None:
+    def _on_durable(self, delta: ObjectDelta, last_dot: Dot) -> None:
         self._unsynced.popleft()
         self._observer.check_dots(self.node_id, delta.key, delta.state, is_durable=True)
+        self._observer.record_removals(self.node_id, delta, last_dot)
