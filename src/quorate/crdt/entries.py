@@ -98,6 +98,10 @@ def join(ours: Entries, our_context: CausalContext, theirs: Entries, their_conte
         if existing is None:
             if dot not in our_context:
                 joined[dot] = entry
-        elif isinstance(existing, Tally) and isinstance(entry, Tally):
+        elif isinstance(existing, Tally) and isinstance(entry, Tally) and existing.path == entry.path:
             joined[dot] = existing.merge(entry)
+        elif existing != entry:
+            # A replica that was started from an old copy of its state has used the dot twice. One write is lost, but
+            # all replicas must choose the same one, or anti-entropy would try to repair the object forever.
+            joined[dot] = entry if msgspec.msgpack.encode(entry) > msgspec.msgpack.encode(existing) else existing
     return joined

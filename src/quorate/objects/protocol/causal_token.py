@@ -1,4 +1,4 @@
-"""The part of the session token that covers eventually consistent objects, and the text of the whole token.
+"""Parses and formats the `quorate-token` header, and merges its part for eventually consistent objects.
 
     17                                        a `SessionToken` alone
     17~k3.p9~0-8192.0-41.1-7~8192-16384.1-r   the same, then the replica IDs, then a version vector per range of slots

@@ -1,4 +1,4 @@
-"""Decides when a node pulls a slot range from a peer, which repairs whatever the pushed deltas have missed.
+"""Schedules the pulls that repair a replica after lost deltas, and uses pulls to export the objects for a backup.
 
 Twice a second, each node sends the other replicas a summary of every range that they share: its Merkle hash and its
 causal contexts. Under load the summaries always differ, because deltas are in flight. So the receiver pulls only if

@@ -24,7 +24,7 @@ class Logged(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 
 
 class ReadReplica(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
-    """Asks for one object, for a quorum or a session."""
+    """Requests a replica's state of one object, for a quorum read or a session."""
 
     key: bytes
 
@@ -56,7 +56,7 @@ class Forwarded(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
 
 
 class ListKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
-    """Asks for the first keys of a class that follow `after_key`."""
+    """Requests the first keys of a class that follow `after_key`."""
 
     type_name: str
     after_key: str
@@ -96,7 +96,7 @@ class HandedOff(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
 
 
 class DescribeSpans(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
-    """Asks for the next level of the Merkle tree in some spans of a slot range."""
+    """Requests the next level of the Merkle tree in some spans of a slot range."""
 
     start: int
     end: int
@@ -114,7 +114,7 @@ class SpanDescriptions(msgspec.Struct, frozen=True, array_like=True, gc=False, t
 
 
 class FetchObjects(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
-    """Asks for the full states of objects that differ."""
+    """Requests the full states of objects that differ."""
 
     keys: list[bytes]
 

@@ -1,4 +1,4 @@
-"""Says which nodes hold each slot's eventually consistent objects, according to the last known slot map.
+"""Maps each slot to the nodes that hold its eventually consistent objects, according to the last known slot map.
 
 Nodes may disagree about that for any length of time. A write on a former replica is not lost, because of `handoff`.
 """

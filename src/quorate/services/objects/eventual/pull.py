@@ -1,4 +1,4 @@
-"""Makes a table include a peer's state of a slot range, by comparing Merkle trees and fetching what differs.
+"""Repairs a slot range from one peer, by comparing Merkle trees and fetching the objects that differ.
 
     puller                              peer
     DescribeSpans(whole range)    ->
@@ -153,7 +153,7 @@ class Pull:
         for count, (key, (state, position, our_hash)) in enumerate(tree.rows(span), 1):
             their_hash = theirs.pop(key, None)
             if their_hash is None:
-                # The peer has either deleted the object or not heard of it. Only a deletion is news.
+                # The peer has either deleted the object or never received it. Only a deletion must be fetched.
                 context = target.at(slot_at(position))
                 if any(dot in context for dot in decode_entries(state)):
                     self._wanted[key] = None

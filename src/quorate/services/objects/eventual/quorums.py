@@ -1,4 +1,4 @@
-"""Involves other replicas in a request that asks for a quorum, for all replicas or for session guarantees.
+"""Implements the consistency levels `quorum`, `all` and `session`, with read repair, and the listing of keys.
 
 Before the request runs, `gather` merges the object's state from enough replicas, and repairs those that are stale.
 After a write, `replicate` sends the object's state until enough replicas have logged it. It sends the full state and

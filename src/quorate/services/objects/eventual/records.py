@@ -28,7 +28,7 @@ class Update(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class DropSlots(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
-    """Forgets the objects and contexts of a slot range that other nodes have taken over."""
+    """Discards the objects and contexts of a slot range that other nodes have taken over."""
 
     start: int
     end: int

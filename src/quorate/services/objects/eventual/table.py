@@ -56,7 +56,7 @@ class ObjectTable:
         self.reset_keys: Final[dict[bytes, None]] = {}
         """The objects with a tally that has been reset, and that waits for its removal."""
         self.keys: Final = SortedKeys()
-        """The objects that have entries."""
+        """The objects that exist. A deleted object may still have a row, for its reset tallies or extra context."""
         self.used_bytes = 0
         """The approximate memory of the rows, which counts toward the quota."""
         self.replica_id = ""
@@ -78,9 +78,7 @@ class ObjectTable:
 
     def exists(self, key: bytes) -> bool:
         """Return whether an object has an entry that contributes to its value."""
-        if key in self.reset_keys:
-            return not all(_is_reset(entry) for entry in decode_entries(self.get(key)).values())
-        return self.get(key) != NO_ENTRIES
+        return bool(self.keys.take(key, key + b"\0", 1))
 
     def rows(self) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the keys and states, including the empty states of objects with an extra context."""
@@ -126,11 +124,11 @@ class ObjectTable:
         elif isinstance(record, DropSlots):
             self._drop(record.start, record.end)
         else:
-            for key, state in record.rows:
-                self._store(key, position_of(key), None, state)
             self.extra_contexts.update(record.extra_contexts)
             self.early_removals.update(record.early_removals)
             self.reset_keys.update(dict.fromkeys(record.reset_keys))
+            for key, state in record.rows:
+                self._store(key, position_of(key), None, state)
 
     def _update(self, update: Update) -> None:
         # Join under the old contexts. The new ones include the dots of the new entries, which would look removed.
@@ -177,15 +175,17 @@ class ObjectTable:
         return position, old, encode_entries(entries)
 
     def _store(self, key: bytes, position: int, old: bytes | None, new: bytes | None) -> None:
-        """Replace a row, where None means that there is none."""
+        """Replace a row, where None means that there is none. `reset_keys` must already reflect the new state."""
         if old == new:
             return
         self.tree.set(key, position, new)
         self.used_bytes += _row_bytes(key, new) - _row_bytes(key, old)
-        had_entries, has_entries = old is not None and old != NO_ENTRIES, new is not None and new != NO_ENTRIES
-        if has_entries and not had_entries:
+        existed, exists = old is not None and self.exists(key), new is not None and new != NO_ENTRIES
+        if new is not None and key in self.reset_keys:
+            exists = not all(_is_reset(entry) for entry in decode_entries(new).values())
+        if exists and not existed:
             self.keys.add(key)
-        elif had_entries and not has_entries:
+        elif existed and not exists:
             self.keys.remove(key)
 
     def _drop(self, start: int, end: int) -> None:

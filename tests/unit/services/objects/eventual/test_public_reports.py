@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from itertools import permutations
 
 import pytest
 
 from quorate import crdt
 from quorate.services.objects.eventual import pull
+from quorate.services.objects.eventual.anti_entropy import AntiEntropy
 from quorate.services.objects.eventual.requests import EventualOptions, Replicas
 from quorate.services.objects.eventual.table import ObjectTable
 from tests.support.eventual_cluster import EventualCluster
@@ -22,7 +24,7 @@ def listed_keys(cluster: EventualCluster, node: int) -> tuple[str, ...]:
     return cluster.run(node, cluster.frontend(node).eventual.list("cart", "", 100, EventualOptions())).keys
 
 
-def test_wiped_node_writes_before_it_has_heard_from_its_peers() -> None:
+def test_wiped_node_writes_before_it_is_repaired() -> None:
     """https://github.com/basho/riak_kv/issues/679: the node counted from 1 again, so its new write looked obsolete."""
     cluster = EventualCluster()
     cluster.write(0, "ann", "add", item="tea")
@@ -31,12 +33,33 @@ def test_wiped_node_writes_before_it_has_heard_from_its_peers() -> None:
     cluster.nodes.kill(0)
     cluster.nodes.wipe(0)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("quorate.services.objects.eventual.anti_entropy.AntiEntropy._start_pulls", lambda self: None)
+        patch.setattr(AntiEntropy, "_start_pulls", lambda self: None)
         cluster.restart(0)
         cluster.write(0, "ann", "add", item="jam")
         assert cluster.write(0, "ann", "view").value == b"1"
     cluster.converge()
     assert cluster.read(1, "ann") == {"items": ["jam", "tea"], "views": 2}
+
+
+def test_replicas_converge_after_a_node_starts_from_an_old_copy_of_its_disk() -> None:
+    """https://github.com/basho/riak_kv/pull/814: two values had the same dot.
+
+    Such a start is not supported and can lose a write, but the replicas must not differ forever.
+    """
+    cluster = EventualCluster()
+    cluster.write(0, "ann", "add", item="tea", replicas=Replicas.ALL)
+    cluster.nodes.kill(0)
+    disk = cluster.nodes.disks[0]
+    old_copy = deepcopy((disk._files, disk._durable_files))
+    cluster.restart(0)
+    cluster.write(0, "ann", "add", item="milk", replicas=Replicas.ALL)
+    cluster.nodes.kill(0)
+    disk._files, disk._durable_files = old_copy
+    cluster.isolate(0)
+    cluster.restart(0)
+    cluster.write(0, "ann", "add", item="jam")
+    cluster.heal()
+    cluster.converge()
 
 
 def test_old_deletion_arrives_after_the_key_was_created_again() -> None:
@@ -63,7 +86,12 @@ def test_former_replica_restarts_with_a_unique_write_and_deleted_objects() -> No
     for key in keys:
         cluster.write(0, key, "add", item="deleted", replicas=Replicas.ALL)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("quorate.services.objects.eventual.anti_entropy.AntiEntropy._start_pulls", lambda self: None)
+        patch.setattr(AntiEntropy, "_start_pulls", lambda self: None)
+        cluster.isolate(3)
+        for key in keys:
+            cluster.write(3, key, "add", item="unique")
+        cluster.sleep(0.1)
+        cluster.heal()
         cluster.reshard(4, 3)
         cluster.isolate(3)
         for key in keys:
@@ -71,8 +99,10 @@ def test_former_replica_restarts_with_a_unique_write_and_deleted_objects() -> No
         cluster.restart(3)
         assert cluster.frontend(3).stats()["eventual_handoff_slots"]
     cluster.heal()
-    cluster.wait_until(lambda: not any(cluster.table(node).used_bytes for node in range(4)))
     cluster.wait_until(lambda: not any(cluster.frontend(node).stats()["eventual_handoff_slots"] for node in range(4)))
+    assert len(cluster.table(3).keys) < len(keys)
+    for key in keys:
+        assert cluster.read(0, key, replicas=Replicas.ALL)["items"] == ["unique"]
 
 
 def test_deleted_object_is_not_listed_while_its_metadata_remains() -> None:
