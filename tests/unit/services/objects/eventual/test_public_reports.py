@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from copy import deepcopy
 from itertools import permutations
+from typing import Any
 
 import pytest
 
@@ -15,7 +16,7 @@ from quorate.services.objects.eventual.table import ObjectTable
 from tests.support.eventual_cluster import EventualCluster
 
 
-def exchange(left: crdt.Replica[crdt.CRDT], right: crdt.Replica[crdt.CRDT]) -> None:
+def exchange(left: crdt.Replica[Any], right: crdt.Replica[Any]) -> None:
     left.merge(right.state())
     right.merge(left.state())
 
