@@ -426,7 +426,7 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     ),
     eventual_messages.Forwarded(result=_EVENTUAL_RESULT),
     eventual_messages.ListKeys(type_name="s1", after_key="s2", limit=3),
-    eventual_messages.KeyList(keys=["s1"], contexts=[_SLOTS], held=[(2, 3)]),
+    eventual_messages.KeyList(keys=["s1"], contexts=[_SLOTS], held=[(2, 3)], peers=(1,)),
     eventual_messages.Summaries(ranges=[_RANGE_SUMMARY]),
     eventual_messages.HandedOff(handoff_id=1),
     eventual_messages.DescribeSpans(start=1, end=2, spans=[(3, 4)]),

@@ -5,13 +5,15 @@ hints of the objects' own classes.
 
 A request for a strongly consistent object carries an idempotency key, and is retried until its outcome is known.
 Replicas of an eventually consistent object cannot recognize a retry, so a write to one moves to another node only if it
-was certainly not executed.
+was certainly not executed. A frozen or powered-off machine does not close its connections, and a write that is sent to
+it has an unknown outcome. The client therefore pings a node before such a write, unless the node has just responded.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import ssl
 import time
@@ -86,6 +88,8 @@ MAX_BACKOFF_S: Final = 0.5
 MAX_DISCOVERY_INTERVAL_S: Final = 60.0
 PROBE_INTERVAL_S: Final = 1.0
 """After this long without a response, the client probes the node. The probe has the same timeout."""
+MAX_SILENCE_S: Final = 1.0
+"""A write that cannot be resent is preceded by a ping if the node's last response is older than this."""
 MIN_DEADLINE_MARGIN_S: Final = 0.1
 """The timeout that is sent to a node is at least this much shorter than the client's own, so that the node's definite
 response arrives in time. A node checks its deadlines every 50 ms, and the response needs time to travel. The margin is
@@ -219,8 +223,8 @@ class AsyncObjects:
         self._eventual_level: str = options.get("eventual_consistency", "one")
         if self._eventual_level not in get_args(EventualConsistency):
             raise ValueError(f"eventual_consistency={self._eventual_level!r}: expected one, session, quorum or all")
-        self._eventual_node = self._nodes[0]
-        """The node for eventually consistent objects. Unlike `_node_index`, it stays on a node that has no leader."""
+        self._eventual_nodes: dict[str, HttpClient] = dict.fromkeys(get_args(EventualConsistency), self._nodes[0])
+        """The node for eventually consistent objects, by level. Level `one` stays on a node that is cut off."""
         self._causal_session = CausalSession()
         self._slots = SlotCache(self._node_for_url, self._auth_headers)
         self._clock_offset_ms = 0
@@ -547,15 +551,20 @@ class AsyncObjects:
         if level == "session" or (self._eventual_level == "session" and level in ("quorum", "all")):
             headers["quorate-token"] = str(session.token(slot))
         replica = self._slots.replica_of(slot) if slot is not None and self._slots else None
-        node = replica or (self._eventual_node if self._eventual_node in self._nodes else self._nodes[0])
+        node = replica or self._eventual_nodes.get(level, self._nodes[0])
+        needs_ping = method != "GET" and self._timeout_s > PROBE_INTERVAL_S  # A shorter timeout leaves no time for one.
         attempts, backoff_s = 0, INITIAL_BACKOFF_S
         last_error: QuorateError = Unavailable("no node could be contacted in time")
         while (remaining_s := deadline_s - loop.time()) > (self._margin_s if attempts else 0):
             attempts += 1
-            # A node on the minority side may wait for replicas until its timeout, so leave time for the other nodes.
-            node_timeout_s = (remaining_s - self._margin_s) / (2 if attempts < len(self._nodes) else 1)
-            headers["quorate-timeout"] = f"{min(node_timeout_s, MAX_TIMEOUT_S):.3f}"
             try:
+                if needs_ping and not node.has_responded_within(MAX_SILENCE_S):
+                    # Each pass over the nodes waits longer, because they may all be slow.
+                    ping_timeout_s = PROBE_INTERVAL_S * math.ceil(attempts / len(self._nodes))
+                    await self._ping(node, min(ping_timeout_s, remaining_s / 2))
+                # A node on the minority side may wait for replicas until its timeout, so leave time for the others.
+                node_timeout_s = (deadline_s - loop.time() - self._margin_s) / (2 if attempts < len(self._nodes) else 1)
+                headers["quorate-timeout"] = f"{min(max(node_timeout_s, 0), MAX_TIMEOUT_S):.3f}"
                 response = await self._send(node, method, path, headers, body, deadline_s, session)
             except OSError as error:  # includes TimeoutError
                 self._avoid(node)
@@ -565,8 +574,8 @@ class AsyncObjects:
             else:
                 self._discover_if_due(node, loop.time())
                 if response.status == 200:
-                    if attempts > 1 and level == "one":
-                        self._eventual_node = node
+                    if attempts > 1 and node in self._nodes:
+                        self._eventual_nodes[level] = node
                     return response
                 problem = _parse_problem(response)
                 last_error = _error_from_problem(problem)
@@ -584,6 +593,14 @@ class AsyncObjects:
                 backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
         raise last_error
 
+    async def _ping(self, node: HttpClient, timeout_s: float) -> None:
+        """Raise `ConnectionRefusedError`, which means that the request was not sent, unless the node responds."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                await node.ping("/-/nodes", self._auth_headers)
+        except OSError as error:  # includes TimeoutError
+            raise ConnectionRefusedError(str(error)) from error
+
     def _node_after(self, node: HttpClient) -> HttpClient:
         return self._nodes[(self._nodes.index(node) + 1) % len(self._nodes) if node in self._nodes else 0]
 
@@ -599,8 +616,9 @@ class AsyncObjects:
         self._slots.avoid(node)
         if node in self._responsive:
             self._responsive.remove(node)
-        if node is self._eventual_node:
-            self._eventual_node = self._node_after(node)
+        for level, preferred in self._eventual_nodes.items():
+            if preferred is node:
+                self._eventual_nodes[level] = self._node_after(node)
 
     async def _send(
         self,

@@ -46,6 +46,8 @@ class HttpClient:
         self._tls = tls
         self._idle: list[HttpConnection] = []
         self._connection_slots = asyncio.Semaphore(MAX_CONNECTIONS)
+        self._last_response_s = float("-inf")
+        self._ping_lock = asyncio.Lock()
 
     async def request(self, method: str, path: str, headers: Mapping[str, str], body: bytes = b"") -> ClientResponse:
         """Send a request and return the complete response.
@@ -57,7 +59,9 @@ class HttpClient:
         async with self._connection_slots:
             connection = self._take_idle() or HttpConnection(*await self._connect())
             try:
-                return await connection.exchange(method, path, {"host": self.host, **headers}, body)
+                response = await connection.exchange(method, path, {"host": self.host, **headers}, body)
+                self._last_response_s = asyncio.get_running_loop().time()
+                return response
             except h11.RemoteProtocolError as error:
                 raise ConnectionError(f"{self.host}: {error}") from error
             finally:
@@ -65,6 +69,19 @@ class HttpClient:
                     self._idle.append(connection)
                 else:
                     connection.close()
+
+    def has_responded_within(self, seconds: float) -> bool:
+        return asyncio.get_running_loop().time() - self._last_response_s <= seconds
+
+    async def ping(self, path: str, headers: Mapping[str, str]) -> None:
+        """Wait for proof that the server is responding. Raises `OSError` like `request`.
+
+        This sends a GET on the pooled connection that the next request will use. Concurrent callers share one response.
+        """
+        start_s = asyncio.get_running_loop().time()
+        async with self._ping_lock:
+            if self._last_response_s < start_s:
+                await self.request("GET", path, headers)
 
     async def probe(self, path: str, headers: Mapping[str, str], timeout_s: float) -> ClientResponse | None:
         """Send a GET on a new connection, ahead of any queued requests. Return None on failure or timeout."""
@@ -144,6 +161,8 @@ class HttpConnection:
         else:
             self.writer.write(encode_head(request_line, [*fields, ("expect", "100-continue")]))
             data = await self._send_body_after_continue(body)
+        if not data:
+            raise ConnectionError("the server closed the connection")
         parsed = parse_simple_response(data) if on_data is None else None
         if parsed is not None:
             self.is_reusable = True

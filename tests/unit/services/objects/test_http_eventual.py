@@ -210,6 +210,11 @@ def test_lost_session_returns_a_token_for_a_new_one(healthy: Site) -> None:
     assert body_of(healthy.send(0, "POST /cart/lost/view", token="1")) == 1
 
 
+def test_list_reports_a_lost_session(healthy: Site) -> None:
+    response = healthy.send(0, "GET /cart", token="1~wiped~0-16384.0-5")
+    assert (response.status, body_of(response)["code"], response.headers["quorate-token"]) == (410, "session_lost", "1")
+
+
 def test_isolated_node_serves_only_what_it_can_guarantee() -> None:
     site = Site()
     site.isolate(0)
@@ -253,6 +258,8 @@ def test_client_stays_on_an_isolated_node_unless_it_needs_more() -> None:
     assert site.receivers() == [0, 0]
     assert site.run(client.call_with("quorum", Cart.view, "b")) == 1
     assert site.receivers() == [0, 1]
+    assert site.run(client.get(Cart, "b", consistency="quorum")).views.value == 1
+    assert site.receivers() == [1]
     assert site.run(client.get(Cart, "b")).views.value == 0
     with pytest.raises(quorate.Unavailable, match="not executed"):
         site.run(client.call_with("all", Cart.view, "b"))
@@ -261,6 +268,20 @@ def test_client_stays_on_an_isolated_node_unless_it_needs_more() -> None:
     assert site.run(client.call(Cart.view, "b")) == 2
     with pytest.raises(quorate.Unavailable):  # The only replica of the first write is down.
         site.run(client.get(Cart, "a", consistency="session"))
+
+
+def test_client_sends_no_write_to_a_node_that_has_stopped_responding() -> None:
+    site = Site()
+    idle, busy, new = (quorate.AsyncObjects([*site.urls.values()]) for _ in range(3))
+    site.run(idle.call(Cart.view, "a"))
+    site.cluster.sleep(1.5)
+    site.run(busy.call(Cart.view, "a"))
+    site.cluster.sleep(0.2)
+    for node in (0, 1):
+        site.cluster.simulation.machines[node_host(node)].pause()
+    with pytest.raises(quorate.OutcomeUnknown):  # This client cannot know yet that node 0 is frozen.
+        site.run(busy.call(Cart.view, "a"))
+    assert [site.run(client.call(Cart.view, "a")) for client in (idle, busy, new)] == [3, 4, 5]
 
 
 def test_client_resends_a_read_but_never_a_write(healthy: Site, monkeypatch: pytest.MonkeyPatch) -> None:

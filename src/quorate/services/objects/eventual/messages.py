@@ -70,6 +70,8 @@ class KeyList(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):
     contexts: list[SlotContext]
     held: list[tuple[int, int]]
     """The slot ranges of which the sender is a replica."""
+    peers: tuple[NodeId, ...]
+    """The other members that the sender knows."""
 
 
 class RangeSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):

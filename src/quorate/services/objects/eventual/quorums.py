@@ -162,30 +162,35 @@ class Quorums:
         first = prefix + request.after_key.encode() + b"\0" * bool(request.after_key)
         keys = self._table.keys.take(first, prefix[:-1] + b"\1", request.limit)
         contexts = [part for part in self._table.contexts.ranges() if part.context.bounds]
-        return KeyList(
-            [key[len(prefix) :].decode() for key in keys], contexts, self._placement.local_parts(0, SLOT_COUNT)
-        )
+        held = self._placement.local_parts(0, SLOT_COUNT)
+        return KeyList([key[len(prefix) :].decode() for key in keys], contexts, held, tuple(self._host.peers()))
 
     async def list_keys(self, type_name: str, after_key: str, limit: int, options: EventualOptions) -> EventualPage:
         """Return the first keys that any of the required replicas of each shard has."""
         request, node_id = ListKeys(type_name, after_key, limit + 1), self._host.node_id
         ranges, lists = self._placement.ranges, {}
         problem: Problem | None = None
-        nodes = [node_id]
+        nodes, complete_rounds = [node_id], 0
         async for timeout_s in Rounds(asyncio.get_running_loop().time() + options.timeout_s):
             if options.required or _find_list_problem(ranges, {node_id: self.local_keys(request)}, options):
                 nodes = [node_id, *sorted(self._host.peers())]
             responses = self._peers.ask_all(nodes, request, timeout_s)
+            members = dict.fromkeys(nodes, False)
             for _ in nodes:
                 node, response = await responses.get()
                 if isinstance(response, KeyList):
                     lists[node] = response
+                    members = dict.fromkeys(response.peers, False) | members | {node: True}
                 if (problem := _find_list_problem(ranges, lists, options)) is None:
                     keys = sorted({key for listed in lists.values() for key in listed.keys})
                     observed = merge_contexts(
                         [limit_gaps(part) for listed in lists.values() for part in listed.contexts]
                     )
                     return EventualPage(tuple(keys[:limit]), len(keys) > limit, None, observed)
+            # As in `gather`, one round can miss the updates that move during a handoff.
+            complete_rounds = complete_rounds + 1 if all(members.values()) else 0
+            if complete_rounds == 2 and problem == _session_unavailable():
+                return EventualPage(problem=session_lost())
         return EventualPage(problem=problem)
 
 
