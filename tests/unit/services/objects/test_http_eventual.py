@@ -268,6 +268,8 @@ def test_client_stays_on_an_isolated_node_unless_it_needs_more() -> None:
     assert site.run(client.call(Cart.view, "b")) == 2
     with pytest.raises(quorate.Unavailable):  # The only replica of the first write is down.
         site.run(client.get(Cart, "a", consistency="session"))
+    with pytest.raises(quorate.Unavailable):  # The token covers the whole shard.
+        site.run(client.get(Cart, "unrelated", consistency="session"))
 
 
 def test_client_sends_no_write_to_a_node_that_has_stopped_responding() -> None:

@@ -188,8 +188,9 @@ class Quorums:
                     )
                     return EventualPage(tuple(keys[:limit]), len(keys) > limit, None, observed)
             # As in `gather`, one round can miss the updates that move during a handoff.
-            complete_rounds = complete_rounds + 1 if all(members.values()) else 0
-            if complete_rounds == 2 and problem == _session_unavailable():
+            is_missing_everywhere = all(members.values()) and problem == _session_unavailable()
+            complete_rounds = complete_rounds + 1 if is_missing_everywhere else 0
+            if complete_rounds == 2:
                 return EventualPage(problem=session_lost())
         return EventualPage(problem=problem)
 
