@@ -109,6 +109,8 @@ class CallQueues:
         self._deadlines.add(call, call.deadline_s)
         queue = self._queues.get(key)
         if queue is not None:
+            while queue.calls and queue.calls[0].is_done:  # They have expired, perhaps because the worker is down.
+                queue.calls.popleft()
             queue.calls.append(call)
             return
         queue = self._queues[key] = _ObjectQueue(target, key)

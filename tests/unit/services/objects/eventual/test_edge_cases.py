@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,6 +15,8 @@ from quorate.services.objects.eventual.records import LoadRows
 from quorate.services.objects.eventual.requests import EventualOptions, Replicas
 from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.eventual.writer import Writer
+from quorate.services.objects.execution.result import await_result
+from quorate.services.objects.workers.client import WorkerClient
 from quorate.simulation.harness.cluster import node_host
 from tests.support.eventual_cluster import EventualCluster
 
@@ -83,8 +87,18 @@ def test_tallies_of_a_dead_writer_are_not_examined_all_the_time(monkeypatch: pyt
     keys = [f"cart\0{number}".encode() for number in range(5_000)]
     cluster.isolate(0)
     cluster.table(0).apply(LoadRows([(key, state) for key in keys], {}, keys))
-    examined = []
-    monkeypatch.setattr(Writer, "cleanup", lambda self, key, slots: examined.append(key) or Changes({}, []))
+    cleanup = Mock(return_value=Changes({}, []))
+    monkeypatch.setattr(Writer, "cleanup", cleanup)
     keep_writing(cluster, 0, 0.01)
     cluster.sleep(3)
-    assert len(examined) <= 3 * len(keys)
+    assert len(keys) <= cleanup.call_count <= 3 * len(keys)
+
+
+def test_expired_calls_do_not_pile_up_while_the_worker_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = EventualCluster()
+    monkeypatch.setattr(WorkerClient, "send", lambda self, message: None)
+    eventual, target = cluster.frontend(0).eventual, ObjectName("cart", "ann")
+    for _ in range(10):
+        submit = partial(eventual.submit_call, target, Call("view", b"{}"), EventualOptions(timeout_s=0.01))
+        assert cluster.run(0, await_result(submit)).problem is not None
+    assert len(eventual._queues._queues[b"cart\0ann"].calls) <= 1
