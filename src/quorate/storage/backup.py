@@ -22,6 +22,7 @@ day it is needed. docs/internals/storage.md describes the layout.
 
 The snapshots may be followed by *local records*, which recreate the state that a service replicates without consensus.
 They are streamed, because their total size is not known in advance. A release without them refuses their frames.
+A node that cannot finish a backup ends it with a failure frame, because it has already sent the HTTP status.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from __future__ import annotations
 import errno
 import os
 import struct
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, TypeVar
@@ -63,7 +64,7 @@ _CRC: Final = struct.Struct("<I")
 _LOCAL_HEADER: Final = struct.Struct("<I?")
 """Starts the body of a local frame: the service's first group, and whether this frame ends a record."""
 _FRAME_OVERHEAD_BYTES: Final = _FRAME_HEADER.size + _CRC.size
-_HEADER_FRAME, _GROUP_FRAME, _CHUNK_FRAME, _END_FRAME, _LOCAL_FRAME = 1, 2, 3, 4, 5
+_HEADER_FRAME, _GROUP_FRAME, _CHUNK_FRAME, _END_FRAME, _LOCAL_FRAME, _SKIPPED_FRAME, _FAILURE_FRAME = range(1, 8)
 _MAX_BODY_BYTES: Final = 16 << 20
 _PARTIAL_SUFFIX: Final = ".partial"
 
@@ -78,6 +79,10 @@ class CorruptBackupError(Exception):
         self.file = file
         self.offset = offset
         self.reason = reason
+
+
+class AbortedBackupError(CorruptBackupError):
+    """A backup file is incomplete because the node could not finish it. `reason` is the node's explanation."""
 
 
 class DataDirNotEmptyError(Exception):
@@ -116,6 +121,8 @@ class BackupInfo(msgspec.Struct, frozen=True):
     """The size of the whole backup file."""
     local_bytes: dict[int, int] = {}
     """The size of the local records of each service that has some, by the service's first group."""
+    skipped_nodes: tuple[int, ...] = ()
+    """The members whose local records could not be read, so that writes that only they held are missing."""
 
 
 class _BackupTrailer(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -186,6 +193,14 @@ class BackupEncoder:
             body = _LOCAL_HEADER.pack(first_group, end >= len(record)) + record[offset:end]
             yield self._encode_frame(_LOCAL_FRAME, body)
 
+    def skipped_nodes(self, nodes: Iterable[int]) -> bytes:
+        """Return the optional frame for `BackupInfo.skipped_nodes`, which follows the local records."""
+        return self._encode_frame(_SKIPPED_FRAME, msgspec.msgpack.encode(sorted(nodes)))
+
+    def failure(self, reason: str) -> bytes:
+        """Return a frame that ends an incomplete backup. It may follow any frame."""
+        return self._encode_frame(_FAILURE_FRAME, msgspec.msgpack.encode(reason))
+
     def finish(self) -> bytes:
         """Return the end frame, which holds the totals of the backup."""
         trailer = _BackupTrailer(len(self._groups), self._snapshot_bytes, self._file_bytes)
@@ -243,6 +258,15 @@ class BackupReceiver:
             self.abort()
             raise
         return info
+
+    def failure_reason(self) -> str | None:
+        """Return why the node could not finish the backup, if the received data says so. Raises `OSError`."""
+        self._file.flush()
+        try:
+            inspect(self._partial_path)
+        except (CorruptBackupError, format_version.UnknownFormatError) as error:
+            return error.reason if isinstance(error, AbortedBackupError) else None
+        return None
 
     def abort(self) -> None:
         """Delete the temporary file. This has no effect after `finish`."""
@@ -361,6 +385,10 @@ class _BackupFile:
             first_group, record = self._read_local_record(body)
             local_bytes[first_group] = local_bytes.get(first_group, 0) + len(record)
             kind, body = self._read_frame()
+        skipped_nodes: tuple[int, ...] = ()
+        if kind == _SKIPPED_FRAME:
+            skipped_nodes = self._decode(body, tuple[int, ...])
+            kind, body = self._read_frame()
         if kind not in (_HEADER_FRAME, _GROUP_FRAME, _CHUNK_FRAME, _END_FRAME):
             raise format_version.undecodable_error(
                 str(self._path), f"unknown frame kind {kind} at offset {self._frame_offset}"
@@ -375,7 +403,7 @@ class _BackupFile:
         for group in groups.values():
             for _ in self.slices(group):
                 pass
-        return BackupInfo(header, tuple(groups.values()), self._offset, local_bytes)
+        return BackupInfo(header, tuple(groups.values()), self._offset, local_bytes, skipped_nodes)
 
     def local_records(self, first_group: int) -> Iterator[bytes]:
         """Yield a service's local records, verifying their checksums again. No other read may be interleaved."""
@@ -461,6 +489,8 @@ class _BackupFile:
         self._crc = extend(extend(self._crc, frame_header), body)
         if stored_crc != _CRC.pack(self._crc):
             raise self._corruption_error(start, "checksum mismatch")
+        if kind == _FAILURE_FRAME:
+            raise AbortedBackupError(str(self._path), start, self._decode(body, str))
         return kind, body
 
     def _read_exactly(self, size: int) -> bytes:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import urllib.request
 from pathlib import Path
 from typing import Any
@@ -20,7 +21,7 @@ from tests.e2e.test_eventual_objects import (
     start_nodes,
     wait_for_carts,
 )
-from tests.support.e2e.cluster import Node, eventually, fail, quorate, succeed
+from tests.support.e2e.cluster import Cluster, Node, eventually, fail, quorate, succeed
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.thorough]
@@ -85,7 +86,7 @@ def test_removal_waits_for_writes_and_an_isolated_node_stays_ready(make_cluster:
     call(second, "ann/add", item="tea")
     assert "may hold the only copy of writes" in fail(cluster.command("member", "remove", "1"))
     assert "Its removal loses any writes" in succeed(cluster.command("member", "remove", "2", "--dry-run"))
-    assert "node 2 cannot be reached" in cluster.command("snapshot", "save", str(tmp_path / "backup")).stderr
+    assert "node 2 was unreachable" in cluster.command("snapshot", "save", str(tmp_path / "backup")).stderr
     assert "eventual objects" in succeed(cluster.command("status"))
     assert 'quorate_eventual_writes_total{service="objects"} 1.0' in get_text(second, "/metrics")
 
@@ -94,3 +95,36 @@ def test_removal_waits_for_writes_and_an_isolated_node_stays_ready(make_cluster:
     start_nodes(cluster, first)
     eventually(lambda: first.get_json("/readyz/eventual"), "the isolated node is ready for eventual traffic")
     assert first.get_json("/readyz") is None
+
+
+def restart_without_objects(cluster: Cluster, node: Node) -> None:
+    """Restart a node with a configuration that names no code, so that it has no router."""
+    node.kill()
+    config = re.sub(r"(?m)^(objects =|code =|\[objects).*", "", node.config_path.read_text())
+    node.config_path.write_text(config.replace('["objects"]', '["zookeeper"]'))
+    cluster.start_node(node)
+    node.wait_for_log("cannot serve objects")
+    eventually(lambda: all(m["connected"] for m in cluster.node(0).require_status().raw["members"]), "it has connected")
+
+
+def test_backup_and_removal_warn_about_a_node_that_is_frozen_or_cannot_serve(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    cluster, backup = start_cluster(make_cluster), str(tmp_path / "backup")
+    first, _, third = cluster.nodes
+    save = ("snapshot", "save", backup, "--force", "--endpoint", str(first.config.listen.admin))
+    call(third, "ann/add", "all", item="tea")
+    third.suspend()
+    assert "warning: node 2" in quorate(*save).stderr
+    assert "warning: node 2" in quorate("snapshot", "inspect", backup).stderr
+    restart_without_objects(cluster, third)
+    assert "warning: node 2" in quorate(*save).stderr
+    assert "node 2 cannot serve objects" in succeed(cluster.command("member", "remove", "2", "--dry-run", "--force"))
+
+
+def test_failed_export_tells_the_user_why(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster = start_cluster(make_cluster, 2)
+    change(cluster, "shard", "reshard", "--shards", "2", "--replicas", "1")
+    restart_without_objects(cluster, cluster.node(1))
+    result = cluster.command("snapshot", "save", str(tmp_path / "backup"))
+    assert "cannot be backed up: no replica of shard" in fail(result)

@@ -112,6 +112,16 @@ def save(file: Path, force: bool, endpoints: Endpoints) -> None:
     except OSError as error:
         raise CommandError(f"cannot write {error.filename or file}: {error.strerror}") from error
     click.echo(f"saved {file}: {format_bytes(info.size_bytes)}, all checksums are valid\n\n{describe_backup(info)}")
+    _warn_about_skipped_nodes(info)
+
+
+def _warn_about_skipped_nodes(info: BackupInfo) -> None:
+    for node in info.skipped_nodes:
+        click.echo(
+            f"warning: node {node} was unreachable or could not serve objects, so the backup lacks any writes to "
+            "eventually consistent objects that only it held",
+            err=True,
+        )
 
 
 async def _download_backup(endpoints: Endpoints, receiver: BackupReceiver) -> None:
@@ -131,19 +141,11 @@ async def _download_backup(endpoints: Endpoints, receiver: BackupReceiver) -> No
         raise CommandError(f"{admin}: {error}") from error
     except AdminRequestError as error:
         raise CommandError(
-            f"node {status.node} ({admin}) did not send a complete backup: {error}; nothing was saved. Check its log, "
-            "and try again or use another node with --endpoint."
+            f"node {status.node} ({admin}) did not send a complete backup: {receiver.failure_reason() or error}; "
+            "nothing was saved. Try again, or use another node with --endpoint."
         ) from error
     finally:
         progress.clear()
-    if status.eventual_stats() is not None:
-        for member in status.members:
-            if not member.connected and member.incarnation:
-                click.echo(
-                    f"warning: node {member.node} cannot be reached, so the backup lacks any writes to eventually "
-                    "consistent objects that only it holds",
-                    err=True,
-                )
 
 
 # --- inspect ---------------------------------------------------------------------------------
@@ -182,6 +184,7 @@ def inspect(file: Path, as_json: bool, skip_hash_check: bool, log_dir: Path | No
         if as_json
         else f"{file}: all checksums are valid\n\n{describe_backup(info)}"
     )
+    _warn_about_skipped_nodes(info)
 
 
 def is_zookeeper_dir(file: Path, log_dir: Path | None) -> bool:
@@ -236,6 +239,7 @@ def backup_to_dict(info: BackupInfo) -> dict[str, object]:
             for group in info.groups
         ],
         **({"eventual_bytes": sum(info.local_bytes.values())} if info.local_bytes else {}),
+        **({"skipped_nodes": info.skipped_nodes} if info.skipped_nodes else {}),
     }
 
 

@@ -22,7 +22,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from http import HTTPStatus
 from typing import Final, NamedTuple, TypeVar
 
@@ -35,15 +35,14 @@ from quorate.net.peer.handshake_messages import HandshakeError, NodeInfo
 from quorate.net.peer.probe import probe
 from quorate.node.admin.api import AdministeredNode
 from quorate.node.admin.server import Body, Handler, Route
-from quorate.node.admin.unreplicated_writes import WriteLossRisk, assess_write_loss
+from quorate.node.admin.unreplicated_writes import WriteLossRisk, assess_write_loss, collect_eventual_reports
 from quorate.node.backup.coordinator import Cut
-from quorate.node.backup.local_state import check_logs_loaded, check_no_member_has_state, stream_local_state
+from quorate.node.backup.local_state import LocalStateExport
 from quorate.node.config.address import parse_address, unreachable_reason
 from quorate.node.config.protocols import fixed_membership_reason
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.snapshotter import SnapshotError
-from quorate.node.sharding.operations import SHARDED_SERVICE
-from quorate.runtime.format_version import EVENTUAL_FORMAT, SHARDING_FORMAT
+from quorate.runtime.format_version import SHARDING_FORMAT
 from quorate.services.api import ClusterChangeError, OutboundResumer
 from quorate.services.membership.commands import NO_NODE, Add, Promote, Remove
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
@@ -313,32 +312,50 @@ class AdminOperations:
         if not self._node.groups():
             return _rejection_response("this node is not a member of a cluster yet", HTTPStatus.SERVICE_UNAVAILABLE)
         try:
-            await self._check_local_state()
             if not self._needs_cut():
                 snapshots = await self._snapshot_local_groups(None)
                 if self._node.local_identity().format >= SHARDING_FORMAT:
                     # If the first reshard has begun meanwhile, slots may have left before their snapshot was taken.
                     await _catch_up(self._node.groups()[-1])
                 if not self._needs_cut():
-                    return StreamingResponse("application/octet-stream", self._stream_backup(snapshots, None))
+                    export = await self._prepare_export()
+                    return StreamingResponse("application/octet-stream", self._stream_backup(snapshots, None, export))
             cut = await self._node.backup_coordinator.take_cut()
             try:
                 snapshots = await self._snapshot_local_groups(cut)
+                export = await self._prepare_export()
             except BaseException:
                 cut.close()
                 raise
         except SnapshotError as error:
             return _rejection_response(str(error), HTTPStatus.SERVICE_UNAVAILABLE)
-        return StreamingResponse("application/octet-stream", self._stream_backup(snapshots, cut), on_close=cut.close)
+        frames = self._stream_backup(snapshots, cut, export)
+        return StreamingResponse("application/octet-stream", frames, on_close=cut.close)
 
-    async def _check_local_state(self) -> None:
-        """Raise `SnapshotError` if there are eventually consistent objects that this node cannot export."""
+    async def _prepare_export(self) -> LocalStateExport | None:
+        """Return None if the cluster has no eventually consistent objects. Raises `SnapshotError`.
+
+        The cluster group must have caught up, because a stale membership could hide the members that have such objects.
+        """
         node = self._node
-        check_logs_loaded(node.local_logs())
-        if node.local_identity().format < EVENTUAL_FORMAT or not node.members.directory.groups_of(SHARDED_SERVICE):
-            return
-        if all(hosted.eventual_report() is None for hosted in node.routers()):
-            check_no_member_has_state(await node.collect_reports())
+        connected = node.peer_status.connected_nodes()
+        reports = await collect_eventual_reports(node)
+        is_loaded = all(log.is_loaded or log.is_empty() for log in node.local_logs())
+        if not is_loaded or (reports and not node.routers()):
+            raise SnapshotError(
+                "this node is still starting or cannot serve objects, so the backup would lack the eventually "
+                "consistent objects; check `quorate status`"
+            )
+        if not reports:
+            return None
+        joined = [member.node for member in node.members.members.values() if member.incarnation]
+        # A member that connects later may have no router either. One that is only slow to report is still asked.
+        excluded = [
+            member
+            for member, report in reports.items()
+            if member not in connected or (report is not None and not report.has_router)
+        ]
+        return LocalStateExport(node.routers()[0], joined, excluded)
 
     def _needs_cut(self) -> bool:
         """Return whether the cluster has shards, or other groups that do not run on all members."""
@@ -377,29 +394,31 @@ class AdminOperations:
             has_started |= snapshotter.start(group)
             await asyncio.sleep(0.02)
 
-    async def _stream_backup(self, snapshots: list[SnapshotInfo], cut: Cut | None) -> AsyncIterator[bytes]:
+    async def _stream_backup(
+        self, snapshots: list[SnapshotInfo], cut: Cut | None, export: LocalStateExport | None
+    ) -> AsyncIterator[bytes]:
         node = self._node
         local = node.local_identity()
-        routers = node.routers() if local.format >= EVENTUAL_FORMAT else []
-        routers = [hosted for hosted in routers if hosted.eventual_report() is not None]
         encoder = BackupEncoder(local.format)
         members = (node.members if cut is None else cut.members).serialize()
         header = BackupHeader(node.wall_ms(), __version__, local.cluster, local.cluster_id, local.protocol, members)
         yield encoder.begin(header)
-        for info in snapshots:
-            file = node.snapshotter.open(info)
-            try:
-                for chunk in encoder.snapshot(info, file):
-                    yield chunk
-            finally:
-                file.close()
-        if cut is not None:
-            async for chunk in cut.stream(encoder):
-                yield chunk
-            cut.close()
-        async with aclosing(stream_local_state(routers, encoder)) as frames:
-            async for frame in frames:
-                yield frame
+        try:
+            for info in snapshots:
+                with closing(node.snapshotter.open(info)) as file:
+                    for frame in encoder.snapshot(info, file):
+                        yield frame
+            if cut is not None:
+                async for frame in cut.stream(encoder):
+                    yield frame
+                cut.close()
+            if export is not None:
+                async with aclosing(export.stream(encoder)) as frames:
+                    async for frame in frames:
+                        yield frame
+        except SnapshotError as error:
+            yield encoder.failure(str(error))
+            raise  # Abort the response, so that a client that does not read the frames notices the failure too.
         yield encoder.finish()
 
 

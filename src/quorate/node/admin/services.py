@@ -291,6 +291,7 @@ class ServiceOperations:
                 if group.shard is not None and group.is_ready_leader()
             ),
             next(filter(None, (router.eventual_report() for router in node.routers())), None),
+            bool(node.routers()),
         )
 
     def _send(self, peer: NodeId, message: ServiceQuery | ServiceReport) -> None:

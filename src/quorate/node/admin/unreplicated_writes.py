@@ -6,7 +6,8 @@ writes, so its lag need not reach zero. It is enough that the lag is shorter tha
 because all earlier writes are then confirmed. Once the member knows that it is leaving, it acknowledges only writes
 that a quorum of the replicas has logged (see `RouterHost.is_leaving`).
 
-An unreachable member cannot be asked. Its removal is routine after a failure, so it only gets a warning.
+A member that is unreachable or has no router cannot replicate its writes. Its removal is routine after a failure, so it
+only gets a warning.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from typing import Final, NamedTuple
 
 from quorate.consensus.api.replica import NodeId
 from quorate.node.admin.api import AdministeredNode
-from quorate.node.replication.messages import EventualReport
+from quorate.node.replication.messages import EventualReport, ServiceReport
+from quorate.node.sharding.operations import SHARDED_SERVICE
+from quorate.runtime.format_version import EVENTUAL_FORMAT
 
 WAIT_TIMEOUT_S: Final = 5.0
 DRY_RUN_TIMEOUT_S: Final = 2.5
@@ -34,16 +37,26 @@ class WriteLossRisk(NamedTuple):
     """Nothing was checked, because the member must be drained first."""
 
 
+async def collect_eventual_reports(node: AdministeredNode) -> dict[NodeId, ServiceReport | None]:
+    """Return the members' reports, or an empty dictionary if none of them has eventually consistent classes or data.
+
+    This node alone cannot tell, because it may run older code and have received no such data.
+    """
+    if node.local_identity().format < EVENTUAL_FORMAT or not node.members.directory.groups_of(SHARDED_SERVICE):
+        return {}
+    reports = await node.collect_reports()
+    return reports if any(report is not None and report.eventual is not None for report in reports.values()) else {}
+
+
 async def assess_write_loss(
     node: AdministeredNode, leaving: NodeId, *, is_replaced: bool, dry_run: bool
 ) -> WriteLossRisk:
     """Wait briefly until the member's writes have reached the other replicas, and return the remaining risk."""
-    routers = [hosted for hosted in node.routers() if hosted.eventual_report() is not None]
     member = node.members.member(leaving)
-    if not routers or member is None or not member.incarnation:
+    if member is None or not member.incarnation or not await collect_eventual_reports(node):
         return WriteLossRisk()
     is_only_replica = any(
-        [*hosted.replicas(shard)] == [leaving] for hosted in routers for shard in hosted.shard_map().groups
+        [*hosted.replicas(shard)] == [leaving] for hosted in node.routers() for shard in hosted.shard_map().groups
     )
     if is_replaced and is_only_replica:
         # The replacement takes over once the consensus groups have caught up, whatever anti-entropy has copied.
@@ -53,6 +66,7 @@ async def assess_write_loss(
         )
     loop = asyncio.get_running_loop()
     started_s, timeout_s = loop.time(), DRY_RUN_TIMEOUT_S if dry_run else WAIT_TIMEOUT_S
+    condition = "cannot be reached"
     while leaving in node.peer_status.connected_nodes():
         needs_drain = not is_replaced and bool(node.members.shards_to_drain(leaving))
         if needs_drain and not dry_run:
@@ -61,6 +75,9 @@ async def assess_write_loss(
         report = (await node.collect_reports()).get(leaving)
         if report is None:
             obstacle: str | None = "it does not report its state"
+        elif not report.has_router:
+            condition = "cannot serve objects"
+            break
         else:
             is_drained = not is_replaced and not needs_drain
             obstacle = None if report.eventual is None else _find_obstacle(report.eventual, waited_s, is_drained)
@@ -69,12 +86,12 @@ async def assess_write_loss(
         if waited_s >= timeout_s:
             return WriteLossRisk(
                 f"node {leaving} may hold the only copy of writes to eventually consistent objects, which would be "
-                f"lost: {obstacle}. Check that all replicas are up with `quorate status`, and try again"
+                f"lost: {obstacle}. Check `quorate status`, start or replace any node that is down, and try again"
             )
         await asyncio.sleep(POLL_INTERVAL_S)
     lost = "the objects of which it is the only replica, and " if is_only_replica else ""
     return WriteLossRisk(
-        warning=f"warning: node {leaving} cannot be reached. Its removal loses {lost}any writes to eventually "
+        warning=f"warning: node {leaving} {condition}. Its removal loses {lost}any writes to eventually "
         "consistent objects that it has not replicated, such as those that it accepted while partitioned"
     )
 

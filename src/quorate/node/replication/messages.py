@@ -251,6 +251,8 @@ class ServiceReport(Message, frozen=True, array_like=True, tag="ServiceReport", 
     """Empty if the sender's release has no sharding."""
     eventual: EventualReport | None = None
     """None if the sender has no eventually consistent classes or data."""
+    has_router: bool = True
+    """False if the sender does not run the objects service, for example because its configuration names no code."""
 
 
 class ShardReport(Message, frozen=True, array_like=True, tag="ShardReport", gc=False):

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Collection
 from functools import partial
 from typing import Final, Protocol
 
@@ -359,8 +359,8 @@ class ObjectsRouter:
             quota.other_shards_bytes = total_bytes - quota.used_bytes()
         self.eventual.tick(now_ms)
 
-    def export_local_state(self) -> AsyncGenerator[bytes]:
-        return self.eventual.anti_entropy.export()
+    def export_local_state(self, excluded: Collection[NodeId], skipped: set[NodeId]) -> AsyncGenerator[bytes]:
+        return self.eventual.anti_entropy.export(excluded, skipped)
 
     async def enable_outbound(self) -> bool:
         """Resume outbound requests of all shards after a restore. See `quorate.services.api.OutboundResumer`.

@@ -185,7 +185,7 @@ def test_backup_fails_instead_of_omitting_objects(tmp_path: Path) -> None:
     with pytest.raises(SnapshotError, match=r"cannot be backed up.*node 2 did not respond"):
         cluster.save(path)
 
-    async def export_garbage() -> AsyncGenerator[bytes]:
+    async def export_garbage(*arguments: object) -> AsyncGenerator[bytes]:
         yield b"garbage"
 
     hosted: Any = cluster.nodes.nodes[0].routers()[0]
@@ -194,6 +194,14 @@ def test_backup_fails_instead_of_omitting_objects(tmp_path: Path) -> None:
     with pytest.raises(UnknownFormatError, match="local records"):
         inspect_backup(path)
 
+
+def test_node_without_the_classes_still_backs_up_and_checks_removals(tmp_path: Path) -> None:
+    cluster, path = PageCluster(4), tmp_path / "backup"
+    hosted: Any = cluster.nodes.nodes[0].routers()[0]
     hosted.eventual_report = lambda: None
-    with pytest.raises(SnapshotError, match="this node has not loaded their classes"):
-        cluster.save(path)
+    cluster.call(3, "home", "view")
+    cluster.save(path)
+    assert inspect_backup(path).local_groups
+    cluster.muted = {3}
+    cluster.call(3, "home", "view")
+    assert "may hold the only copy of writes" in str(cluster.change(Remove(0, 3)).rejection)

@@ -75,7 +75,7 @@ class RecordingRouter(NoFrontend):
 
     def on_topology_change(self) -> None: ...
 
-    async def export_local_state(self) -> AsyncGenerator[bytes]:
+    async def export_local_state(self, excluded: object, skipped: object) -> AsyncGenerator[bytes]:
         for record in self.local_state.snapshot():
             yield record
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Collection
 from functools import partial
 from typing import Final
 
@@ -196,18 +196,14 @@ class AntiEntropy:
                 return pull.node
         return None
 
-    async def export(self) -> AsyncGenerator[bytes]:
-        """Yield the records of a backup, which merges the states of all reachable members.
-
-        Raises:
-            ConnectionError: No replica of some shard is reachable.
-        """
+    async def export(self, excluded: Collection[NodeId], skipped: set[NodeId]) -> AsyncGenerator[bytes]:
+        """Merge the states of all reachable members for a backup. See `Router.export_local_state`."""
         start = failure_count = 0
         while start < SLOT_COUNT:
             # A reshard can change the ranges at any time, which fails the attempt that is running.
             end = min(start + EXPORT_SLOTS, self._placement.range_of(start).end)
             try:
-                table = await self._collect(start, end)
+                table = await self._collect(start, end, excluded, skipped)
             except ConnectionError:
                 failure_count += 1
                 if failure_count == EXPORT_ATTEMPTS:
@@ -220,20 +216,24 @@ class AntiEntropy:
                     await self._scheduler.turn(Priority.BACKGROUND)
             start, failure_count = end, 0
 
-    async def _collect(self, start: int, end: int) -> ObjectTable:
+    async def _collect(self, start: int, end: int, excluded: Collection[NodeId], skipped: set[NodeId]) -> ObjectTable:
         """Return a new table with the slots. Former replicas come first, so that a handoff cannot hide any data."""
         table, slots, node_id = ObjectTable(), self._placement.range_of(start), self._host.node_id
         replicas = [node_id] * slots.is_local + [*slots.peers]
         others = [node for node in (node_id, *self._host.peers()) if node not in replicas]
         has_replica = False
         for node in (*others, *replicas):
+            if node in excluded:
+                skipped.add(node)
+                continue
             pull = Pull(table, partial(_merge_unlogged, table), self._peers, self._scheduler, node, start, end)
             try:
                 await pull.run(table.apply)
                 has_replica = has_replica or node in replicas
-            except PullError as error:
+            except PullError:
                 if self._host.is_connected(node):
-                    raise ConnectionError(f"cannot copy the eventually consistent objects: {error}") from error
+                    raise
+                skipped.add(node)
         if not has_replica:
             raise ConnectionError(f"no replica of shard {slots.shard} is reachable")
         current = self._placement.range_of(start)

@@ -140,7 +140,7 @@ def test_objects_follow_their_slots_away_and_back() -> None:
     assert (page.keys, page.has_more) == (("k10", "k11", "k12", "k13", "k14"), True)
 
     async def export() -> list[bytes]:
-        return [record async for record in cluster.frontend(0).export_local_state()]
+        return [record async for record in cluster.frontend(0).export_local_state((), set())]
 
     restored = ObjectTable()
     for record in cluster.run(0, export()):
