@@ -9,7 +9,7 @@ Source: P. Almeida, A. Shoker and C. Baquero, "Delta State Replicated Data Types
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, MutableSet
+from collections.abc import ItemsView, Iterable, Iterator, Mapping, MutableSet, Sequence
 from typing import Annotated, Any, Final, Generic, Optional, Self, TypeVar, get_args, get_origin
 
 from quorate.crdt.context import Dot
@@ -30,7 +30,10 @@ class CounterOverflowError(OverflowError):
 
 
 class CRDT:
-    """The base class of the data types. Instances come from the fields of an `EventualObject`, or from a `Replica`."""
+    """The base class of the data types. Instances come from the fields of an `EventualObject`, or from a `Replica`.
+
+    `copy` and `pickle` produce an independent, unreplicated CRDT that has the same content.
+    """
 
     __slots__ = ("_declaration", "_path", "_store")
 
@@ -73,6 +76,9 @@ class CRDT:
         return bool(self.to_plain() == (other.to_plain() if isinstance(other, CRDT) else other))
 
     __hash__ = None  # type: ignore[assignment]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _local_copy, (self._declaration.hint, self._declaration.label, self.to_plain())
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.to_plain()!r})"
@@ -174,8 +180,10 @@ class Set(MutableSet[T], CRDT):
 
     def discard(self, value: T) -> None:
         """Remove an element if it is present. It returns if another replica has added it concurrently."""
-        for dot in self._index().pop(value, ()):
+        index = self._index()
+        for dot in index.get(value, ()):
             self._store.remove(dot)
+        index.pop(value, None)
 
     def update(self, values: Iterable[T]) -> None:
         """Add each of the values."""
@@ -194,14 +202,19 @@ class Set(MutableSet[T], CRDT):
     def _load(self, plain: Iterable[T]) -> None:
         self.update(plain)
 
-    def _index(self) -> dict[T, list[Dot]]:
+    def _index(self) -> dict[T, Sequence[Dot]]:
+        """Return the dots of each element. An element has several after concurrent additions."""
         # The keys are decoded values, because equal values can have different encodings, for example after a dataclass
         # has gained a field.
         index = self._store.set_indexes.get(self._path)
         if index is None:
-            index, decode = {}, self._declaration.codec.decode
-            for dot, entry in self._entries(Element).items():
-                index.setdefault(decode(entry.value), []).append(dot)
+            entries = self._entries(Element)
+            values = self._declaration.codec.decode_many([entry.value for entry in entries.values()])
+            index = dict(zip(values, zip(entries), strict=True))  # twice as fast as a loop
+            if len(index) < len(entries):
+                for value, dot in zip(values, entries, strict=True):
+                    if dot not in index[value]:
+                        index[value] = (*index[value], dot)
             if index:  # reading the absent keys of a `Map` must not use up memory
                 self._store.set_indexes[self._path] = index
         return index
@@ -335,6 +348,10 @@ class Map(Mapping[K, V], CRDT):
         """Return the value of a key that exists, and `default` otherwise."""
         return self[key] if key in self else default  # noqa: SIM401
 
+    def items(self) -> ItemsView[K, V]:
+        """Return a view of the keys that exist, with their values."""
+        return _MapItems(self)
+
     def discard(self, key: K) -> None:
         """Delete a key if it exists. Unlike `del`, this does not raise `KeyError`."""
         if key in self:
@@ -375,6 +392,29 @@ class Map(Mapping[K, V], CRDT):
         return len(self._keys())
 
 
+class _MapItems(ItemsView[K, V]):
+    """The items of a `Map`. The inherited `in` would find absent keys, because it expects a `KeyError` for them."""
+
+    __slots__ = ()
+
+    _mapping: Mapping[K, V]
+
+    def __contains__(self, item: Any) -> bool:
+        return item[0] in self._mapping and super().__contains__(item)
+
+
+def _local_copy(hint: Any, label: str, plain: Any) -> Any:
+    """Return an unreplicated CRDT whose `to_plain` returns `plain`."""
+    view = Declaration(hint, label).view(local_store(), ("",))
+    view._load(plain)
+    return view
+
+
+def local_store() -> EntryStore:
+    """Return an empty store whose entries are never sent to a replica."""
+    return EntryStore("local", 0, {}, lambda: 0)
+
+
 def is_same_view(value: object, view: CRDT) -> bool:
     """Return whether `value` presents the same entries as `view`, so that assigning it changes nothing."""
     return isinstance(value, CRDT) and value._store is view._store and value._path == view._path
@@ -397,6 +437,7 @@ class Declaration:
             example = "str, crdt.Counter" if cls is Map else "str"
             raise TypeError(f"{label}: give the type arguments, as in crdt.{cls.__name__}[{example}]")
         self._cls: type[CRDT] = cls
+        self.hint = hint
         self.label = label
         if arguments and is_crdt(arguments[0]):
             raise TypeError(f"{label}: only the values of a crdt.Map can be CRDTs")

@@ -9,7 +9,7 @@ this replica, the next write to the object removes it. A read never changes the 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from quorate.crdt.clocks import HybridClock
@@ -27,6 +27,7 @@ class EntryStore:
         self.clock = HybridClock(now_ms)
         self.journal: dict[Dot, Entry | None] = {}
         """For each dot that has changed since `take_journal`, its entry at that time, or None if it is new."""
+        self._is_frozen = False
         self.replace(entries)
 
     def replace(self, entries: Entries) -> None:
@@ -36,7 +37,7 @@ class EntryStore:
         """The entries at each path that has any."""
         self.keys: dict[Path, dict[Any, None]] = {}
         """For each proper prefix of such a path, the components that follow it."""
-        self.set_indexes: dict[Path, dict[Any, list[Dot]]] = {}
+        self.set_indexes: dict[Path, dict[Any, Sequence[Dot]]] = {}
         """The dots of each element, for the sets that have been used. `Set` maintains it, because it knows the type."""
         self._own_reset_tallies: list[Dot] = []
         by_path = self.by_path
@@ -92,12 +93,23 @@ class EntryStore:
         if self.journal:
             for dot, entry in self.take_journal().items():
                 if entry is None:
-                    del self.entries[dot]
+                    self.entries.pop(dot, None)  # it is absent if `add` was interrupted
                 else:
                     self.entries[dot] = entry
             self.replace(self.entries)
 
+    def freeze_and_copy(self) -> EntryStore:
+        """Make this store read-only, and return a writable copy, which the existing views cannot reach."""
+        self._is_frozen = True
+        entries, journal = {**self.entries}, {**self.journal}  # no calls, so that no other thread runs in between
+        store = EntryStore(self.replica, self.last_number, entries, self.clock.now_ms)
+        store.journal = journal
+        return store
+
     def _record(self, dot: Dot) -> None:
+        """Add a dot to the journal, before its entry changes."""
+        if self._is_frozen:
+            raise RuntimeError("this CRDT belongs to a method call that has ended, so a change would be lost")
         while self._own_reset_tallies:
             reset_dot = self._own_reset_tallies.pop()
             self.journal[reset_dot] = self.entries.pop(reset_dot)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, NoReturn, TypeVar
 
 import msgspec
 
@@ -141,6 +141,12 @@ class Replica(Generic[C]):
                 self._delta_dots.add(dot)
             else:
                 self._delta_dots.discard(dot)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "a Replica cannot be copied or pickled, because two replicas must not share an ID: merge its state() into "
+            "a new one"
+        )
 
     def __repr__(self) -> str:
         return f"Replica({self._store.replica!r}, {self.data!r})"

@@ -5,19 +5,22 @@ value is therefore a scalar: None, a boolean, a number or a string stands for it
 the bytes of its MessagePack encoding.
 
 Only immutable types are allowed. A change to a list that was read from a register could not be detected or replicated.
+Clients read values as JSON, so a value must also survive that conversion. Otherwise, one write could make every later
+read of its object fail, and every list that includes the object.
 """
 
 from __future__ import annotations
 
 import enum
-import math
-from collections.abc import Iterable
+from collections.abc import Collection
+from functools import cached_property
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, NewType, Union, get_args, get_origin
 
 import msgspec
 
-from quorate.serialization.schema import CodecBuilder
+from quorate.serialization.schema import CONSTRAINT_NAMES, CodecBuilder
+from quorate.serialization.type_codecs import MAX_INT, MIN_INT
 
 _SELF_ENCODING_TYPES: Final = frozenset({NoneType, bool, int, float, str})
 _KEY_CLASS_NAMES: Final = frozenset({"builtins.str", "builtins.int", "uuid.UUID", "datetime.date"})
@@ -50,6 +53,7 @@ class ValueCodec:
         self.schema_text = f"{hint} {builder.record_fields()}"
         """A description of all names and types, which is equal for equal declarations."""
         self._trusted_type = hint if hint in (str, int, bool) else None
+        """The declared type, if a stored value of exactly that type needs no conversion."""
 
     def is_key_type(self) -> bool:
         """Return whether equal values have the same stored form, and can be the keys of a JSON object."""
@@ -62,18 +66,18 @@ class ValueCodec:
 
     def encode(self, value: Any) -> Any:
         """Return the stored form of a value. Raises `TypeError` if the value does not match the type."""
-        if type(value) is str and self._trusted_type is str and value.isascii():
+        if type(value) is self._trusted_type and (
+            value.isascii() if type(value) is str else MIN_INT <= value <= MAX_INT
+        ):
             return value
         try:
             value = self._without_subclass(value)
             plain = self._codec.encode(value, None)
             packed = msgspec.msgpack.encode(plain)  # also rejects a string that is not valid Unicode
             stored = plain if type(plain) in _SELF_ENCODING_TYPES else packed
-            if type(value) is not self._trusted_type:
-                if not _is_finite(msgspec.to_builtins(value)):
-                    raise ValueError("JSON cannot represent infinity or NaN")
-                if self.decode(stored) not in {value}:
-                    raise ValueError("a copy of the value is not equal to it")
+            if self.decode(stored) not in {value}:  # the set also rejects a value that is not hashable
+                raise ValueError("a copy of the value is not equal to it")
+            self._check_json(value)
         except _CODEC_ERRORS as error:
             raise TypeError(f"{self._label} cannot store this {type(value).__name__}: {error}") from error
         return stored
@@ -89,16 +93,40 @@ class ValueCodec:
                 f"{self._label} holds a value that was not written as {format_type(self.hint)}"
             ) from error
 
-    def decode_sorted(self, stored_values: Iterable[Any]) -> list[Any]:
+    def decode_many(self, stored_values: Collection[Any]) -> Collection[Any]:
+        """Return the result of `decode` for each value, in the same order."""
+        if {*map(type, stored_values)} == {self._trusted_type}:
+            return stored_values
+        return [*map(self.decode, stored_values)]
+
+    def decode_sorted(self, stored_values: Collection[Any]) -> list[Any]:
         """Return the distinct values in ascending order, or in the order of their encodings if they have no order."""
         if self._trusted_type is not None:
-            return sorted({*map(self.decode, stored_values)})
+            # Unlike a set, a dict keeps the order of writing, which is often almost sorted.
+            return sorted(dict.fromkeys(self.decode_many(stored_values)))
         # Equal values can differ, as 1.0 and 1 do. Sorting the encodings makes every replica choose the same one.
         values = [*dict.fromkeys(map(self.decode, sorted(stored_values, key=msgspec.msgpack.encode)))]
         try:
             return sorted(values)
         except TypeError:
             return values
+
+    @cached_property
+    def _json_decoder(self) -> msgspec.json.Decoder[Any] | None:
+        try:
+            return msgspec.json.Decoder(self.hint)
+        except TypeError:
+            return None  # only a `Replica` can use a type that has no JSON form, such as `str | bytes`
+
+    def _check_json(self, value: Any) -> None:
+        """Raise `ValueError` if a client could not read this value, such as infinity, or a `datetime` in a `date`."""
+        if self._json_decoder is None:
+            return
+        try:
+            if self._json_decoder.decode(msgspec.json.encode(value)) != value:
+                raise ValueError("the result is another value")
+        except ValueError as error:
+            raise ValueError(f"it cannot be read back from JSON as {format_type(self.hint)}: {error}") from error
 
     def _without_subclass(self, value: Any) -> Any:
         """Convert a value such as `True` or a `StrEnum` member to the declared class, so that equal keys match."""
@@ -112,8 +140,19 @@ class ValueCodec:
 
 
 def format_type(hint: Any) -> str:
-    """Return an annotation as text that depends neither on module names nor on the spelling of a union."""
+    """Return an annotation as text that omits module names, documentation, and the order of a union's members."""
     origin, arguments = get_origin(hint), get_args(hint)
+    if origin is Annotated:
+        constraints = [
+            f"{name}={getattr(extra, name)!r}"
+            for extra in arguments[1:]
+            if isinstance(extra, msgspec.Meta)
+            for name in CONSTRAINT_NAMES
+            if getattr(extra, name) is not None
+        ]
+        return format_type(arguments[0]) + (f"({', '.join(constraints)})" if constraints else "")
+    if origin is Literal:
+        return f"Literal[{', '.join(sorted(map(repr, arguments)))}]"
     if origin is None:
         name = "None" if hint is NoneType else getattr(hint, "__qualname__", repr(hint))
         return f"{name}({format_type(hint.__supertype__)})" if isinstance(hint, NewType) else name
@@ -127,9 +166,3 @@ def _base_type(hint: Any) -> Any:
     if get_origin(hint) is Annotated:
         return _base_type(get_args(hint)[0])
     return _base_type(hint.__supertype__) if isinstance(hint, NewType) else hint
-
-
-def _is_finite(plain: Any) -> bool:
-    if isinstance(plain, dict | list | tuple):
-        return all(map(_is_finite, plain.values() if isinstance(plain, dict) else plain))
-    return not isinstance(plain, float) or math.isfinite(plain)

@@ -54,7 +54,7 @@ _DICT_TYPES: Final = types.MappingProxyType(
         collections.Counter: (collections.Counter,),
     }
 )
-_CONSTRAINT_NAMES: Final = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length")
+CONSTRAINT_NAMES: Final = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length")
 _UNSUPPORTED_BASES: Final = (int, float, str, bytes, list, tuple, dict, set, frozenset, BaseException)
 
 
@@ -206,7 +206,7 @@ class CodecBuilder:
         constraints = [
             extra
             for extra in extras
-            if isinstance(extra, msgspec.Meta) and any(getattr(extra, name) is not None for name in _CONSTRAINT_NAMES)
+            if isinstance(extra, msgspec.Meta) and any(getattr(extra, name) is not None for name in CONSTRAINT_NAMES)
         ]
         if not constraints:
             return codec

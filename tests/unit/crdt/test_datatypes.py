@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import copy
 import enum
 import math
+import pickle
 import uuid
 from collections.abc import MutableSet
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
-from typing import Annotated, Any, Literal, assert_type
+from typing import Annotated, Any, Literal, NewType, assert_type
 
 import msgspec
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from quorate import crdt
 from quorate.crdt import Replica, State
@@ -26,6 +30,11 @@ from quorate.objects.protocol.eventual import decode_entries, encode_entries
 class Point:
     x: float
     labels: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class HeavyPoint(Point):
+    mass: int = 1
 
 
 @dataclass
@@ -59,11 +68,39 @@ def test_set_behaves_like_a_builtin_set() -> None:
     assert not items
 
 
+@given(st.lists(st.tuples(st.sampled_from(["add", "discard", "merge"]), st.booleans(), st.sampled_from("abé"))))
+def test_fast_paths_for_strings_equal_the_general_code(steps: list[tuple[str, bool, str]]) -> None:
+    results = []
+    for hint in (str, NewType("Name", str)):
+        replicas: list[Replica[Any]] = [Replica(crdt.Set[hint], name) for name in "ab"]  # type: ignore[valid-type]
+        for operation, side, value in steps:
+            if operation == "merge":
+                replicas[side].merge(replicas[not side].state())
+            else:
+                getattr(replicas[side].data, operation)(value)
+                assert replicas[side].data.to_plain().count(value) == (operation == "add")
+        results.append([(replica.state(), [*replica.data], len(replica.data)) for replica in replicas])
+    assert results[0] == results[1]
+
+
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, lambda value: pickle.loads(pickle.dumps(value))])
+def test_copy_is_independent(duplicate: Any) -> None:
+    replica = Replica(crdt.Map[str, crdt.Set[int]], "a")
+    replica.data["a"].add(1)
+    whole, part = duplicate(replica.data), duplicate(replica.data["a"])
+    whole["a"].add(2)
+    part.add(3)
+    assert (replica.data, whole, part) == ({"a": {1}}, {"a": {1, 2}}, {1, 3})
+    with pytest.raises(TypeError, match="must not share an ID"):
+        duplicate(replica)
+
+
 def test_map_creates_keys_on_write_only() -> None:
     replica = Replica(crdt.Map[str, crdt.Map[int, crdt.Counter]], "a")
     votes = replica.data
     assert assert_type(votes["b"][1].value, int) == 0
     assert (len(votes), "b" in votes, votes.get("b"), bool(replica.take_delta())) == (0, False, None, False)
+    assert ("b", {}) not in votes.items()  # type: ignore[comparison-overlap]
     votes["b"][10] += 2
     votes["b"][9] -= 1
     votes["a"][1].increment()
@@ -103,6 +140,9 @@ def test_values_survive_an_untyped_round_trip(hint: Any, value: Any) -> None:
         *[(str, 1), (str, None), (str, "\ud800"), (int, 1.5), (float, math.nan), (float, math.inf), (Color, "red")],
         *[(Point, Point(math.inf)), (Point, {"x": 1}), (tuple[int, ...], [1]), (Decimal, Decimal("NaN"))],
         (Annotated[int, msgspec.Meta(ge=0)], -1),
+        *[(date, datetime(2020, 1, 2, 3, tzinfo=UTC)), (int | None, True), (tuple[int], (True,))],
+        *[(float | None, math.inf), (Point, HeavyPoint(1.0))],
+        pytest.param(int, 10**5000, id="too many digits for JSON"),
     ],
 )
 def test_invalid_value_is_refused_and_changes_nothing(hint: Any, value: Any) -> None:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import dataclasses
 import json
+import pickle
 import types
 from pathlib import Path
-from typing import Any, Optional
+from typing import Annotated, Any, Literal, NamedTuple, Optional
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -25,6 +28,8 @@ from quorate.objects.protocol.eventual import FIRST_PROVISIONAL_DOT, decode_chan
 from quorate.objects.protocol.messages import BatchResult, Call, CallBatch, ObjectName, RunTransaction
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.executor import UserCodeExecutor
+
+KEPT: list[crdt.Counter] = []
 
 
 class Cart(quorate.EventualObject, allow_delete=False):
@@ -55,6 +60,13 @@ class Cart(quorate.EventualObject, allow_delete=False):
 
     def copy(self) -> Cart:
         return self
+
+    def keep(self) -> None:
+        self.views += 1
+        KEPT[:] = [self.views]
+
+    def change_kept(self) -> None:
+        KEPT[0].increment()
 
     def assign(self) -> None:
         self.note = "x"  # type: ignore[assignment]
@@ -151,6 +163,22 @@ def test_batch_equals_its_successful_calls_run_singly(batch: list[Call]) -> None
     assert len(batched) == len(single)
 
 
+def test_kept_field_cannot_be_changed_by_a_later_call() -> None:
+    entries: Entries = {}
+    in_batch = run(entries, call("keep"), call("change_kept"), call("view")).results[1]
+    assert in_batch.problem is not None
+    assert run(entries, call("change_kept")).results == (in_batch,)
+    assert (KEPT[0].value, [*entries.values()]) == (1, [Tally(("views",), 2)])
+
+
+def test_instance_can_be_copied_and_pickled() -> None:
+    cart = object_type_of(Cart).from_json("ann", b'{"items": ["tea"], "counts": {"tea": 0}}')
+    for duplicate in (copy.copy(cart), copy.deepcopy(cart), pickle.loads(pickle.dumps(cart))):
+        assert repr(duplicate) == repr(cart)
+        duplicate.add("milk")
+        assert cart.items == {"tea"}
+
+
 def test_batch_without_a_net_change_has_no_state() -> None:
     assert run({("me", 1): Tally(("views",), 2, 0, 2, 0)}, call(""), call("remove", item="a")).state is None
 
@@ -243,6 +271,15 @@ def books(*fields: Any) -> dict[str, Any]:
     return {"books": crdt.Set[dataclasses.make_dataclass("Book", fields, frozen=True)]}  # type: ignore[misc]
 
 
+def tuples(*fields: Any) -> dict[str, Any]:
+    return {"rows": crdt.Set[NamedTuple("Row", fields)]}  # type: ignore[misc]
+
+
+def structs(*names: str, **options: Any) -> dict[str, Any]:
+    row = msgspec.defstruct("Row", [(name, int) for name in names], frozen=True, **options)
+    return {"rows": crdt.Set[row]}  # type: ignore[valid-type]
+
+
 @pytest.mark.parametrize(
     ("releases", "message"),
     [
@@ -253,6 +290,15 @@ def books(*fields: Any) -> dict[str, Any]:
         ([books(("title", str)), {}, books(("title", str), ("pages", int, 0))], ""),
         ([books(("title", str)), books(("title", str), ("pages", int))], "Book.pages: int is new and has no default"),
         ([books(("title", str)), books(("name", str, ""))], "Book.title: str was removed"),
+        ([books(("pages", int, 0)), {}, books(("pages", int))], "Book.pages has lost its default"),
+        ([tuples(("x", int)), tuples(("x", str))], "Row.x changed from int at position 0 to str"),
+        ([tuples(("x", int)), tuples(("x", int), ("y", int))], "Row.y: int at position 1 is new"),
+        ([structs("x", "y", array_like=True), structs("y", "x", array_like=True)], "Row.x changed"),
+        ([structs("x"), structs("x", rename="upper")], "Row.x changed from int to int named X"),
+        ([structs("x", tag="a"), structs("x", tag="b")], "Row.<tag> changed"),
+        ([structs("x", "y"), structs("y", "x")], ""),
+        ([{"a": crdt.Set[Literal[1, 2]]}, {"a": Annotated[crdt.Set[Literal[2, 1]], object()]}], ""),
+        ([{"a": crdt.Set[int]}, {"a": crdt.Set[Annotated[int, msgspec.Meta(ge=0)]]}], r"to Set\[int\(ge=0\)\]"),
         ([{}, None], "from a quorate.EventualObject to a quorate.Object"),
         ([None, {}], "from a quorate.Object to a quorate.EventualObject"),
     ],

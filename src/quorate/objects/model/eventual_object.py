@@ -8,17 +8,15 @@ migration, even while other nodes run other code. No migration could work: each 
 from __future__ import annotations
 
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
+from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 import msgspec
 
-from quorate.crdt.datatypes import Declaration, is_same_view
+from quorate.crdt.datatypes import Declaration, is_same_view, local_store
 from quorate.crdt.entry_store import EntryStore
 from quorate.objects.model.base import ObjectBase, UnsupportedOperation
 from quorate.objects.model.object import prepare_subclass
 from quorate.objects.model.reflection import ObjectType, object_type_of
-
-_LOCAL_REPLICA: Final = "local"
 
 
 class EventualType(ObjectType["EventualObject"]):
@@ -56,7 +54,7 @@ class EventualType(ObjectType["EventualObject"]):
             raise TypeError(
                 f"{self.cls.__name__} has no field `{min(unknown)}`; its fields are: {', '.join(self.hints) or 'none'}"
             )
-        self.bind(instance, key, EntryStore(_LOCAL_REPLICA, 0, {}, lambda: 0))
+        self.bind(instance, key, local_store())
         for name, plain in fields.items():
             vars(instance)[name]._load(plain)
         return instance
@@ -145,6 +143,9 @@ class EventualObject(ObjectBase):
         """The key that identifies this object within its class. It is empty for a local instance."""
         return self._key
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _local_copy, (type(self), self._key, {name: view.to_plain() for name, view in vars(self).items()})
+
     def __repr__(self) -> str:
         fields = "".join(f", {name}={value!r}" for name, value in vars(self).items())
         return f"{type(self).__name__}({self._key!r}{fields})"
@@ -176,3 +177,8 @@ class EventualObject(ObjectBase):
 
         def __delattr__(self, name):
             raise UnsupportedOperation(f"{type(self).__name__}.{name} cannot be deleted: call its clear() or reset()")
+
+
+def _local_copy(cls: type[EventualObject], key: str, fields: dict[str, Any]) -> EventualObject:
+    """Return the unreplicated instance that `copy` and `pickle` produce."""
+    return cast(EventualType, object_type_of(cls)).fill(object.__new__(cls), key, fields)

@@ -9,6 +9,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from quorate.crdt.datatypes import is_crdt
 from quorate.objects.model.reflection import DICT_SUBCLASSES, ObjectType, RemoteFunction
 
 _RESPONSE_HEADERS: Final = (
@@ -140,6 +141,8 @@ class _SchemaRegistry:
                     return {"$ref": f"#/components/schemas/{state_structs[name].__name__}"}
             if cls in DICT_SUBCLASSES:
                 return {"type": "object"}
+            if is_crdt(cls):
+                raise TypeError(f"declare a plain type, such as int or list[str], instead of crdt.{cls.__name__}")
             raise TypeError(f"{cls.__qualname__} is not a supported type")
 
         def generate(types: list[Any]) -> Any:

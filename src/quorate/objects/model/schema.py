@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import enum
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, Final, get_origin
 
@@ -57,7 +57,9 @@ class Schema(msgspec.Struct, frozen=True):
         for name, previous in old.classes.items():
             if previous.is_eventual:
                 fields = {**previous.fields, **classes[name].fields}
-                classes[name] = msgspec.structs.replace(classes[name], fields=fields)
+                removed = [field for field in previous.with_default if field not in classes[name].fields]
+                with_default = (*classes[name].with_default, *removed)
+                classes[name] = msgspec.structs.replace(classes[name], fields=fields, with_default=with_default)
         return msgspec.structs.replace(self, classes=classes)
 
     def to_json(self) -> str:
@@ -79,7 +81,7 @@ def schema_of(code: UserCode) -> Schema:
             {field: describe(hint) for field, hint in object_type.hints.items()},
             [*object_type.defaults],
         )
-        for nested_fields in _nested_fields(object_type.hints.values(), describe):
+        for nested_fields in _nested_fields(object_type.hints.values(), object_type.is_eventual):
             for field, type_, has_default in nested_fields:
                 types[field] = type_
                 with_default += [field] * has_default
@@ -102,7 +104,7 @@ def _format_type(hint: Any) -> str:
     return hint.__name__ if isinstance(hint, type) else str(hint)
 
 
-def _nested_fields(hints: Iterable[Any], describe: Callable[[Any], str]) -> Iterator[list[tuple[str, str, bool]]]:
+def _nested_fields(hints: Iterable[Any], is_eventual: bool) -> Iterator[list[tuple[str, str, bool]]]:
     """Yield the fields of each dataclass, Struct and enum in these types, as (qualified name, type, has default)."""
     for cls in {get_origin(hint) or hint: None for hint in walk_types(hints)}:
         if not isinstance(cls, type):
@@ -110,17 +112,39 @@ def _nested_fields(hints: Iterable[Any], describe: Callable[[Any], str]) -> Iter
         name = cls.__qualname__
         if issubclass(cls, enum.Enum):
             yield [(f"{name}.{member.name}", repr(member.value), True) for member in cls]
+        elif is_eventual:
+            yield [*_stored_fields(cls)]
         elif dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct):
             field_hints = resolve_hints(cls, name)
-            missing = (dataclasses.MISSING, msgspec.NODEFAULT)
             yield [
-                (
-                    f"{name}.{field.name}",
-                    describe(field_hints[field.name]),
-                    field.default not in missing or field.default_factory not in missing,
-                )
+                (f"{name}.{field.name}", _format_type(field_hints[field.name]), _has_default(field))
                 for field in fields_of(cls)
             ]
+
+
+def _stored_fields(cls: type) -> Iterator[tuple[str, str, bool]]:
+    """Yield the fields of a value in a CRDT, with every detail of their encoding, which no migration could change."""
+    name = cls.__qualname__
+    if issubclass(cls, tuple) and hasattr(cls, "_fields"):
+        hints = resolve_hints(cls, name)
+        for position, field_name in enumerate(cls._fields):  # a named tuple is decoded without its defaults
+            yield f"{name}.{field_name}", f"{format_type(hints[field_name])} at position {position}", False
+    elif dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct):
+        hints, config = resolve_hints(cls, name), getattr(cls, "__struct_config__", None)
+        if config is not None and config.tag is not None:
+            yield f"{name}.<tag>", f"{config.tag_field}={config.tag!r}", False
+        for position, field in enumerate(fields_of(cls)):
+            type_ = format_type(hints[field.name])
+            if config is not None and config.array_like:
+                type_ += f" at position {position}"
+            elif config is not None and field.encode_name != field.name:
+                type_ += f" named {field.encode_name}"
+            yield f"{name}.{field.name}", type_, _has_default(field)
+
+
+def _has_default(field: Any) -> bool:
+    missing = (dataclasses.MISSING, msgspec.NODEFAULT)
+    return field.default not in missing or field.default_factory not in missing
 
 
 def _example_calls(code: UserCode) -> Iterator[tuple[str, str]]:
@@ -206,6 +230,11 @@ def _eventual_incompatibility(old: StateSchema, new: StateSchema) -> str:
         for schema in (old, new)
     ]
     differences = [f"    {difference}\n" for difference in _differences(*compared)]
+    differences += [
+        f"    {name} has lost its default, which older values may need\n"
+        for name in old.with_default
+        if name in new.fields and name not in new.with_default
+    ]
     if not differences:
         return ""
     return (

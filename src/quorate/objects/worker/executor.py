@@ -5,7 +5,8 @@ fetches an object for it. The executor commits nothing. It returns new states to
 request the same work again.
 
 Recently used instances are cached, so the node need not send an object's state with every batch. After a failed call,
-the instance is decoded again from its last good state, which discards the call's changes.
+the instance is decoded again from its last good state, which discards the call's changes. Eventually consistent
+objects are not cached, and a failed call is undone with the journal of their `EntryStore`.
 """
 
 from __future__ import annotations
@@ -302,21 +303,28 @@ class UserCodeExecutor:
         environment.on_progress(batch.work_id, 0)
         entries = decode_entries(batch.state or NO_ENTRIES)
         store = EntryStore(batch.replica, FIRST_PROVISIONAL_DOT - 1, entries, environment.now_ms)
-        instance = object_type.bind(object.__new__(object_type.cls), batch.target.key, store)
         originals: dict[Dot, Entry | None] = {}
         results: list[CallResult] = []
         for index, call in enumerate(batch.calls):
             environment.on_progress(batch.work_id, index)
-            results.append(self._run_eventual_call(object_type, instance, store, call))
-            for dot, entry in store.take_journal().items():
+            reference_count = sys.getrefcount(store)
+            result = self._run_eventual_call(object_type, batch.target.key, store, call)
+            if sys.getrefcount(store) > reference_count:
+                # The method kept its object or a field, for example in a global or a thread. A later change through
+                # that reference must not become part of another call.
+                store = store.freeze_and_copy()
+            if result.problem is not None:
+                store.roll_back()
+            journal = store.take_journal()
+            results.append(CallResult(result.value, None, True) if journal else result)
+            for dot, entry in journal.items():
                 originals.setdefault(dot, entry)
         state = encode_changes(originals, store.entries)
         return BatchResult(batch.work_id, tuple(results), state, duration_s=environment.clock_s() - start_s)
 
-    def _run_eventual_call(
-        self, object_type: EventualType, instance: EventualObject, store: EntryStore, call: Call
-    ) -> CallResult:
-        """Run one call, and leave its changes in the store's journal unless it fails."""
+    def _run_eventual_call(self, object_type: EventualType, key: str, store: EntryStore, call: Call) -> CallResult:
+        """Run one call on a new instance, and leave its changes in the store's journal."""
+        instance = object_type.bind(object.__new__(object_type.cls), key, store)
         if not call.method:
             return self._read_fields(object_type, instance)
         decoded = self._decode_call(object_type, call)
@@ -324,13 +332,11 @@ class UserCodeExecutor:
             return CallResult(problem=decoded)
         method, args, kwargs = decoded
         try:
-            value = method.encode_result(method.run(instance, *args, **kwargs))
+            return CallResult(method.encode_result(method.run(instance, *args, **kwargs)))
         except BaseException as error:  # user code may raise anything, including SystemExit
             label = f"{object_type.cls.__name__}.{call.method}"
-            self._report_error(error, f"{label} of {instance.key!r}")
-            store.roll_back()
+            self._report_error(error, f"{label} of {key!r}")
             return CallResult(problem=problem_from_exception(error, label))
-        return CallResult(value, None, bool(store.journal))
 
     def _read_fields(self, object_type: ObjectType[Any], instance: Object | EventualObject) -> CallResult:
         name = object_type.cls.__name__
