@@ -90,7 +90,7 @@ def test_copy_is_independent(duplicate: Any) -> None:
     whole, part = duplicate(replica.data), duplicate(replica.data["a"])
     whole["a"].add(2)
     part.add(3)
-    assert (replica.data, whole, part) == ({"a": {1}}, {"a": {1, 2}}, {1, 3})
+    assert (replica.data.to_plain(), whole, part) == ({"a": [1]}, {"a": {1, 2}}, {1, 3})
     with pytest.raises(TypeError, match="must not share an ID"):
         duplicate(replica)
 
