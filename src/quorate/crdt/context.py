@@ -15,8 +15,6 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from quorate.crdt.clocks import VectorClock
-
 Dot: TypeAlias = tuple[str, int]
 """A replica ID, and the number of one of that replica's updates, starting from 1."""
 
@@ -70,14 +68,6 @@ class CausalContext(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Return the number of the replica's highest dot, or 0."""
         bounds = self.bounds.get(replica)
         return 0 if bounds is None else bounds[-1]
-
-    def prefix(self) -> VectorClock:
-        """Return the vector clock of the dots that precede the first gap of each replica."""
-        return VectorClock({replica: self.prefix_of(replica) for replica in self.bounds})
-
-    def highest(self) -> VectorClock:
-        """Return the smallest vector clock that includes all dots."""
-        return VectorClock({replica: bounds[-1] for replica, bounds in self.bounds.items()})
 
 
 EMPTY_CONTEXT: Final = CausalContext()
