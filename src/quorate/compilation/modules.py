@@ -79,6 +79,10 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "quorate_objects": (
             "quorate.objects.protocol.pipe",
             "quorate.services.common.sorted_keys",
+            "quorate.services.objects.eventual.call_queues",
+            "quorate.services.objects.eventual.merkle",
+            "quorate.services.objects.eventual.table",
+            "quorate.services.objects.eventual.writer",
             "quorate.services.objects.execution.call_queues",
             "quorate.services.objects.execution.quota",
             "quorate.services.objects.execution.read_gate",
