@@ -15,6 +15,8 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from quorate.crdt.clocks import VectorClock
+
 Dot: TypeAlias = tuple[str, int]
 """A replica ID, and the number of one of that replica's updates, starting from 1."""
 
@@ -63,6 +65,10 @@ class CausalContext(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Return the largest n for which the replica's dots 1 to n are all present."""
         bounds = self.bounds.get(replica)
         return bounds[1] if bounds is not None and bounds[0] == 0 else 0
+
+    def vector_clock(self) -> VectorClock:
+        """Return the dots that precede the first gap of each replica."""
+        return VectorClock({replica: self.prefix_of(replica) for replica in self.bounds})
 
     def highest_of(self, replica: str) -> int:
         """Return the number of the replica's highest dot, or 0."""

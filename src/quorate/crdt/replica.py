@@ -7,6 +7,7 @@ from typing import Final, Generic, NoReturn, TypeVar
 
 import msgspec
 
+from quorate.crdt.clocks import VectorClock
 from quorate.crdt.context import EMPTY_CONTEXT, CausalContext, Dot, context_of, interval
 from quorate.crdt.datatypes import CRDT, Declaration
 from quorate.crdt.entries import Assignment, Entries, join
@@ -108,6 +109,14 @@ class Replica(Generic[C]):
         """Return the full state, which includes the changes that were merged from other replicas."""
         self._read_journal()
         return State(self._store.entries.copy(), self._context)
+
+    def vector_clock(self) -> VectorClock:
+        """Return the changes that this replica has seen without gaps.
+
+        `VectorClock.compare` tells whether another replica is behind this one, ahead of it, or has diverged from it.
+        """
+        self._read_journal()
+        return self._context.vector_clock()
 
     def take_delta(self) -> State:
         """Return the changes that were made through `data` since the previous call."""

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from quorate import crdt
 from quorate.crdt.clocks import CausalOrder, LamportClock, LamportStamp, VectorClock
 
 PROCESSES = ("p", "q", "r", "s")
@@ -179,3 +180,13 @@ def test_vector_clock_is_formatted_in_process_name_order() -> None:
 def test_negative_count_is_rejected() -> None:
     with pytest.raises(ValueError, match="of p must not be negative, got -1"):
         VectorClock({"p": -1})
+
+
+def test_vector_clocks_of_replicas_show_concurrent_changes() -> None:
+    ann, bob = crdt.Replica(crdt.Set[str], "ann"), crdt.Replica(crdt.Set[str], "bob")
+    ann.data.add("tea")
+    assert bob.vector_clock().compare(ann.vector_clock()) is CausalOrder.BEFORE
+    bob.data.add("milk")
+    assert bob.vector_clock().compare(ann.vector_clock()) is CausalOrder.CONCURRENT
+    bob.merge(ann.take_delta())
+    assert bob.vector_clock().compare(ann.vector_clock()) is CausalOrder.AFTER

@@ -67,6 +67,9 @@ class SlotContexts:
 
     def add(self, slots: SlotContext) -> None:
         """Add dots to the context of each slot in a range."""
+        if len(self._contexts) == 1 and slots.end - slots.start == SLOT_COUNT:  # Every write of an unsharded cluster.
+            self._contexts[0] = self._contexts[0].union(slots.context)
+            return
         first, stop = self._split(slots.start), self._split(slots.end)
         for index in range(first, stop):
             self._contexts[index] = self._contexts[index].union(slots.context)

@@ -82,6 +82,8 @@ class EventualRoutes:
         self._host = host
         self._locator = host.locator
         self._list_semaphores = {level: asyncio.Semaphore(MAX_CONCURRENT_LISTS) for level in REPLICAS_BY_LEVEL}
+        self._last_token: tuple[ClientToken | None, object, str] = None, None, ""
+        """The inputs and the text of the last response's token, which the calls of one batch usually share."""
 
     def call(self, target: ObjectName, call: Call, options: CallOptions) -> DeferredResponse:
         """Call a method, or read the object's fields."""
@@ -116,7 +118,7 @@ class EventualRoutes:
     ) -> None:
         """Complete a pending response. This never raises, because the caller has other work to finish."""
         try:
-            response = _to_response(result, level, token)
+            response = self._to_response(result, level, token)
             if self._locator.is_sharded:
                 shard = self._locator.owner(key_slot(key))
                 node = self._locator.nearest_replica(shard)
@@ -127,6 +129,21 @@ class EventualRoutes:
             response = encoding_failure_response(result, error)
         pending.resolve(response)
 
+    def _to_response(self, result: EventualResult, level: str, token: ClientToken) -> Response:
+        """Return the response for a result, with a token that includes that of the request."""
+        problem = result.problem
+        if problem is not None and problem.code == "session_lost":
+            # This token starts a new session, so a client that sends its last token gets the error only once.
+            return replace(problem_response(problem), headers=(("quorate-token", str(token.strong)),))
+        if problem is not None:
+            return problem_response(problem, _extend_token(token, result))
+        if token is not self._last_token[0] or result.observed is not self._last_token[1]:
+            self._last_token = token, result.observed, str(_extend_token(token, result))
+        headers: tuple[tuple[str, str], ...] = (("quorate-token", self._last_token[2]), ("quorate-consistency", level))
+        if result.revision:
+            headers += (("etag", f'"{result.revision}"'),)
+        return Response(HTTPStatus.OK, "application/json", (result.value or b"null") + b"\n", headers)
+
     async def _list(self, query: ListQuery, level: str, options: CallOptions) -> Response:
         deadline_s = asyncio.get_running_loop().time() + options.timeout_s
         guarantees = EventualOptions(REPLICAS_BY_LEVEL[level], () if level == "one" else options.token.contexts)
@@ -135,7 +152,7 @@ class EventualRoutes:
                 result = await self._build_page(query, guarantees, deadline_s)
         except TimeoutError:
             result = EventualResult(problem=Problem("unavailable", "Unavailable", "not executed: the list timed out"))
-        return _to_response(result, level, options.token)
+        return self._to_response(result, level, options.token)
 
     async def _build_page(self, query: ListQuery, guarantees: EventualOptions, deadline_s: float) -> EventualResult:
         executor = self._host.eventual
@@ -196,16 +213,5 @@ def _no_deduplication(type_name: str) -> RequestError:
     )
 
 
-def _to_response(result: EventualResult, level: str, token: ClientToken) -> Response:
-    """Return the response for a result, with a token that includes that of the request."""
-    problem = result.problem
-    if problem is not None and problem.code == "session_lost":
-        # This token starts a new session, so a client that sends its last token gets the error only once.
-        return replace(problem_response(problem), headers=(("quorate-token", str(token.strong)),))
-    token = ClientToken(token.strong, merge_contexts([*token.contexts, *result.observed]))
-    if problem is not None:
-        return problem_response(problem, token)
-    headers: tuple[tuple[str, str], ...] = (("quorate-token", str(token)), ("quorate-consistency", level))
-    if result.revision:
-        headers += (("etag", f'"{result.revision}"'),)
-    return Response(HTTPStatus.OK, "application/json", (result.value or b"null") + b"\n", headers)
+def _extend_token(token: ClientToken, result: EventualResult) -> ClientToken:
+    return ClientToken(token.strong, merge_contexts([*token.contexts, *result.observed]))

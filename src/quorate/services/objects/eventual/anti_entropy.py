@@ -160,10 +160,10 @@ class AntiEntropy:
     def _is_new_replica(self, summary: RangeSummary, start: int, end: int) -> bool:
         """Return whether this node lacks even the first dots of some writer in these slots."""
         return any(
-            theirs.context.prefix_of(writer) and not ours.context.prefix_of(writer)
+            not ours.context.prefix_of(writer)
             for theirs in SlotContexts(summary.contexts).ranges(start, end)
             for ours in self._table.contexts.ranges(theirs.start, theirs.end)
-            for writer in theirs.context.bounds
+            for writer in theirs.context.vector_clock().counts()
         )
 
     async def _run(self, pull: Pull, handoff_id: int) -> None:

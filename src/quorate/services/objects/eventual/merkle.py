@@ -9,6 +9,7 @@ constant time per level, and the hash of a span does not depend on the shape of 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Final, TypeAlias
 from zlib import crc32
@@ -27,6 +28,7 @@ Row: TypeAlias = tuple[bytes, int, int]
 """An object's state, position and hash."""
 
 
+@lru_cache(maxsize=4_096)
 def position_of(key: bytes) -> int:
     return object_slot(key) << KEY_HASH_BITS | crc32(key) >> (32 - KEY_HASH_BITS)
 

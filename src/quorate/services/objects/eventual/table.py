@@ -67,6 +67,8 @@ class ObjectTable:
         self.version = 0
         """The number of records that this process has applied."""
         self.observers: Final[list[AdditionObserver]] = []
+        self._only_reset_keys: Final[set[bytes]] = set()
+        """The objects whose entries are all reset tallies. They are not in `keys`."""
         self._drop_versions: dict[int, int] = {}
 
     # --- reading -----------------------------------------------------------------------------
@@ -180,9 +182,12 @@ class ObjectTable:
             return
         self.tree.set(key, position, new)
         self.used_bytes += _row_bytes(key, new) - _row_bytes(key, old)
-        existed, exists = old is not None and self.exists(key), new is not None and new != NO_ENTRIES
-        if new is not None and key in self.reset_keys:
-            exists = not all(_is_reset(entry) for entry in decode_entries(new).values())
+        existed = old is not None and old != NO_ENTRIES and key not in self._only_reset_keys
+        exists = new is not None and new != NO_ENTRIES
+        self._only_reset_keys.discard(key)
+        if new is not None and key in self.reset_keys and all(map(_is_reset, decode_entries(new).values())):
+            self._only_reset_keys.add(key)
+            exists = False
         if exists and not existed:
             self.keys.add(key)
         elif existed and not exists:
