@@ -62,10 +62,11 @@ class EventualClient:
             await asyncio.gather(*[self._use(prefix, place, connection) for _ in range(random.randrange(2, 5))])
         elif roll < 0.2:  # These conflict even without a partition.
             await asyncio.gather(*[self._use(prefix, place, each) for each in self._connections])
-        elif roll < 0.26:  # A replica that misses both deltas seems to be up to date.
-            key = history.current_key(random.choice(sorted({*KEY_PREFIXES})))
+        elif roll < 0.28:  # A replica that misses both deltas of such a board seems to be up to date.
+            key = history.current_key(f"short{len(history.boards)}-")
             await self._write(key, "items", connection)
-            await self._call(self._new_record(key, "items"), connection)
+            if random.random() < 0.7:
+                await self._remove(key, "items", connection)
         elif roll < 0.42:
             await self._read(self._last_key, connection)
         elif roll < 0.48:
@@ -119,7 +120,7 @@ class EventualClient:
             record.receipt = msgspec.json.decode(result.value, type=Receipt)
 
     async def _list(self, connection: StateMachineClient) -> None:
-        record, limit = self._new_record(""), self._world.random.choice([b"7", b"1000"])
+        record, limit = self._new_record(""), self._world.random.choice([b"15", b"1000"])
         keys: list[str] = []
         has_more = True
         while has_more:

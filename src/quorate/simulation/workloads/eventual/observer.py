@@ -22,6 +22,8 @@ from random import Random
 from types import MappingProxyType
 from typing import Any, Final, cast
 
+import msgspec
+
 from quorate.consensus.api.replica import NodeId
 from quorate.crdt.context import Dot
 from quorate.crdt.entries import Assignment, Tally
@@ -32,6 +34,7 @@ from quorate.objects.protocol.slot_contexts import SlotContext, SlotContexts
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import FrontendConfig
 from quorate.services.objects.config import ObjectsConfig
+from quorate.services.objects.eventual.messages import Envelope, FetchedObjects
 from quorate.services.objects.eventual.peers import MESSAGE_PREFIX
 from quorate.services.objects.eventual.records import DropSlots, ObjectDelta, SetIdentity, Update, decode_record
 from quorate.services.objects.eventual.requests import EventualResult, Replicas
@@ -61,6 +64,8 @@ COUNTED_STATS: Final = MappingProxyType(
     {"eventual_repaired_objects": "anti-entropy repairs", "eventual_read_repairs": "read repairs"}
 )
 
+_decode_envelope: Final = msgspec.msgpack.Decoder(Envelope).decode
+
 
 @cache
 def _load_code() -> UserCode:
@@ -87,7 +92,7 @@ class ClusterObserver:
         """The object and the entry for which each dot stands. For a tally, which changes, only its path is kept."""
         self._removals: dict[Dot, list[Dot]] = {}
         """For each removed entry, the last dot of each write that has removed it."""
-        random = self._random = Random(f"{plan.seed}/eventual messages")
+        random = self.random = Random(f"{plan.seed}/eventual messages")
         self._loss_rate = random.choice(LOSS_RATES) if MessageLoss.name in plan.faults else 0.0
         self._delay_rate = random.choice(DELAY_RATES) if MessageReordering.name in plan.faults else 0.0
         self._max_delay_s, self._healed_s = random.choice(MAX_DELAYS_S), plan.duration_s
@@ -95,10 +100,10 @@ class ClusterObserver:
 
     def choose_delay_s(self) -> float | None:
         """Return how long a message is held back, or None if it is lost."""
-        roll = self._random.random() if self.world.simulation.now_s < self._healed_s else 1.0
+        roll = self.random.random() if self.world.simulation.now_s < self._healed_s else 1.0
         if roll < self._loss_rate:
             return None
-        return self._random.uniform(0, self._max_delay_s) if roll < self._loss_rate + self._delay_rate else 0.0
+        return self.random.uniform(0, self._max_delay_s) if roll < self._loss_rate + self._delay_rate else 0.0
 
     def create_router(self, host: RouterHost, config: FrontendConfig) -> ObjectsRouter:
         assert isinstance(host, HostedRouter)
@@ -108,7 +113,7 @@ class ClusterObserver:
         for replica in self.replicas.values():
             if replica.machine.alive:
                 replica.sample()
-                if self._random.random() < SNAPSHOT_CHECK_PROBABILITY:
+                if self.random.random() < SNAPSHOT_CHECK_PROBABILITY:
                     self._check_snapshot(replica)
         self.world.simulation.after(POLL_INTERVAL_S, self._poll)
 
@@ -130,16 +135,11 @@ class ClusterObserver:
             if (first := self._dots.setdefault(dot, meaning)) != meaning:
                 self.fail("unique dots", f"the dot {dot} stands for both {first} and {meaning}", node)
 
-    def record_removals(self, node: NodeId, delta: ObjectDelta, last_dot: Dot) -> None:
-        """Note the entries that a durable write has removed, and check that it beats the assignments among them."""
+    def record_removals(self, delta: ObjectDelta, last_dot: Dot) -> None:
         entries = decode_entries(delta.state)
-        written = [entry.timestamp for entry in entries.values() if isinstance(entry, Assignment)]
         for dot in delta.context.dots():
             if dot not in entries:
                 self._removals.setdefault(dot, []).append(last_dot)
-                old = self._dots[dot][1]
-                if isinstance(old, Assignment) and written and written[0] <= old.timestamp:
-                    self.fail("register order", f"a write at time {written[0]} has replaced {old}", node)
 
     def check_removals(self, replica: ObservedReplica) -> None:
         """Check that a node has no entry whose removal it claims to have seen."""
@@ -244,10 +244,14 @@ class ObservedReplica:
         self._counted = dict.fromkeys(COUNTED_STATS, 0)
         self._contexts: list[SlotContext] = []
         """The contexts before the latest record."""
+        self._last_dot = 0
         self._old_state = NO_ENTRIES
         """The state of the object that the latest merge has changed."""
         self._unsynced: deque[tuple[str, int]] = deque()
         """The keys and new marks of the local writes that are not durable yet."""
+        self._cleared_notes: set[str] = set()
+        """The boards whose running batch has cleared the register, so that a later write in it observes nothing."""
+        self._delayed: dict[tuple[NodeId, bytes], None] = {}
         behavior = ProcessBehavior(0.002, 0.002, has_true_time=False, on_report=self._on_execution)
         worker = simulated_worker(_load_code(), behavior)
         self.router: Final = ObjectsRouter(cast(RouterHost, self), config, worker, self._create_server, ObjectsConfig())
@@ -269,7 +273,7 @@ class ObservedReplica:
             history.disturbances_s.append(self.machine.true_s())
         self.directory = history.directories.setdefault(incarnation, self.directory)
         self._observer.replicas[self.node_id] = self
-        self._contexts = self.table.contexts.ranges()
+        self._contexts, self._last_dot = self.table.contexts.ranges(), self.table.last_dot
         self._coverage["restarts with extra contexts"] += bool(self.table.extra_contexts)
         for key, state in self.table.rows():
             self._observer.check_dots(self.node_id, key, state, is_durable=True)
@@ -327,17 +331,32 @@ class ObservedReplica:
     def _on_execution(self, event: tuple[int, Receipt]) -> None:
         request = self._observer.history.requests[event[0]]
         request.executions.append(self._execution(request.key, event[1]))
+        if request.place == "note" and request.mark is None and event[1].before.note is not None:
+            self._cleared_notes.add(request.key)
         self._coverage["calls run again"] += len(request.executions) > 1
 
     # --- services.sharded.RouterHost ---------------------------------------------------------
 
     def send_message(self, node: NodeId, message: bytes) -> None:
-        is_between_replicas = node != self.node_id and message.startswith(MESSAGE_PREFIX)
-        delay_s = self._observer.choose_delay_s() if is_between_replicas else 0.0
+        if node == self.node_id or not message.startswith(MESSAGE_PREFIX):
+            self._host.send_message(node, message)
+            return
+        # A late delta is most dangerous just before the end of a pull, so deliver some of them now.
+        delayed = [each for each in self._delayed if each[0] == node]
+        if delayed and isinstance(_decode_envelope(message[len(MESSAGE_PREFIX) :]).body, FetchedObjects):
+            for each in self._observer.random.sample(delayed, (len(delayed) + 1) // 2):
+                self._send_delayed(each)
+        delay_s = self._observer.choose_delay_s()
         if delay_s:
-            self.machine.loop.call_later(delay_s, self._host.send_message, node, message)
+            self._delayed[node, message] = None
+            self.machine.loop.call_later(delay_s, self._send_delayed, (node, message))
         elif delay_s is not None:
             self._host.send_message(node, message)
+
+    def _send_delayed(self, delayed: tuple[NodeId, bytes]) -> None:
+        if delayed in self._delayed:
+            del self._delayed[delayed]
+            self._host.send_message(*delayed)
 
     # --- services.sharded.LocalLog -----------------------------------------------------------
 
@@ -370,6 +389,7 @@ class ObservedReplica:
             self.directory.handoffs.append((now_s, slots))
             self._observer.history.disturbances_s.append(now_s)
             self._coverage["handoffs"] += 1
+        self._last_dot = self.table.last_dot
         if self._host.shard_map().version:
             self._contexts = self.table.contexts.ranges()
 
@@ -379,15 +399,19 @@ class ObservedReplica:
     def _on_update(self, update: Update) -> None:
         old_state, self._old_state = self._old_state, NO_ENTRIES
         self._coverage["extra contexts"] += any(delta.key in self.table.extra_contexts for delta in update.objects)
-        if not (update.objects and update.contexts and self.table.replica_id in update.contexts[0].context.bounds):
+        if self.table.last_dot == self._last_dot:  # It came from another node.
             for delta in update.objects:
                 self._observer.check_dots(self.node_id, delta.key, delta.state, is_durable=False)
-            if not update.objects:
+            if not update.objects or any(len(part.context.bounds) > 1 for part in update.contexts):  # It ends a pull.
                 self._observer.check_removals(self)
             return
         delta = update.objects[0]
         key, before = parse_object_key(delta.key).key, marks_of(decode_entries(old_state).values())
         after = marks_of(decode_entries(self.table.get(delta.key)).values())
+        if key in self._cleared_notes:
+            self._cleared_notes.remove(key)
+        else:
+            self._check_timestamps(delta, old_state)
         self._unsynced.append((key, after & ~before))
         self.when_durable(partial(self._on_durable, delta, (self.table.replica_id, self.table.last_dot)))
         # A deletion runs no method that could report it. It is among the local writes that leave no marks.
@@ -395,7 +419,13 @@ class ObservedReplica:
             if request.place == ALL_PLACES and request.outcome is Outcome.UNKNOWN:
                 request.executions.append(self._execution(key, Receipt(View(before), 0)))
 
+    def _check_timestamps(self, delta: ObjectDelta, old_state: bytes) -> None:
+        written = [entry.timestamp for entry in decode_entries(delta.state).values() if isinstance(entry, Assignment)]
+        for dot, old in decode_entries(old_state).items() if written else ():
+            if isinstance(old, Assignment) and dot in delta.context and written[0] <= old.timestamp:
+                self._observer.fail("register order", f"a write at time {written[0]} has replaced {old}", self.node_id)
+
     def _on_durable(self, delta: ObjectDelta, last_dot: Dot) -> None:
         self._unsynced.popleft()
         self._observer.check_dots(self.node_id, delta.key, delta.state, is_durable=True)
-        self._observer.record_removals(self.node_id, delta, last_dot)
+        self._observer.record_removals(delta, last_dot)
