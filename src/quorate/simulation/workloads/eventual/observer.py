@@ -5,6 +5,7 @@ It tells `history` where each request ran, and when replicas moved or lost their
 - no write leaves its node before it is durable, and no dot is used for two different entries;
 - a context never includes a removal whose entry is still there, and a snapshot recreates its table;
 - a write to a register has a later timestamp than those that it replaces;
+- a write at level `quorum` or `all` is on that many nodes when it is acknowledged;
 - a node drops slots only after every current replica has them;
 - a healthy replica accepts writes at level `one`, whatever happens to the network and to the other nodes;
 - in the end, the replicas are identical, former replicas hold nothing, and no needless metadata is left.
@@ -85,6 +86,8 @@ class ClusterObserver:
         self.history: Final = history
         self.replicas: Final[dict[NodeId, ObservedReplica]] = {}
         """For each node, the latest process that has loaded its table. It may be dead."""
+        self.last_writes: Final[dict[tuple[str, int], tuple[bytes, Dot]]] = {}
+        """The row key and the last dot of each write, by its board and the marks that it added."""
         self.abandoned_ids: Final[set[str]] = set()
         """The replica IDs that were given up after a torn write. They are never sealed, so their tallies stay."""
         self._placement: object = None
@@ -157,6 +160,17 @@ class ClusterObserver:
             copy.replay(record)
         if _contents(copy) != _contents(replica.table):
             self.fail("snapshot", f"a snapshot of node {replica.node_id} does not recreate its table", replica.node_id)
+
+    def check_copies(
+        self, request: EventualRequest, written: int, replica_count: int, started_s: float, node: NodeId
+    ) -> None:
+        """Check that enough nodes have an acknowledged write, unless its replicas have changed in the meantime."""
+        write = self.last_writes.get((request.key, written))
+        if write is None or max(self.history.disturbances_s) >= started_s:
+            return
+        count = sum(write[1] in replica.table.context_of(write[0]) for replica in self.replicas.values())
+        if count < request.options.replicas.count(replica_count):
+            self.fail("quorum", f"{self.history.requests[request.id]} succeeded on only {count} replicas", node)
 
     def check_handoff(self, former: ObservedReplica, slots: range, contexts: list[SlotContext]) -> None:
         """Check that the current replicas have the contexts of dropped slots, unless they have lost them since."""
@@ -315,6 +329,8 @@ class ObservedReplica:
         if any(key == request.key and marks & written for key, marks in self._unsynced):
             text = f"node {self.node_id} acknowledged request {request.id} before syncing it"
             self._observer.fail("durability", text, self.node_id)
+        if written and request.options.replicas is not Replicas.ONE:
+            self._observer.check_copies(request, written, len(replicas), started_s, self.node_id)
         if self.node_id not in replicas:
             self._coverage["requests forwarded"] += problem is None
         elif problem is None or problem.code == "object_error":
@@ -412,6 +428,7 @@ class ObservedReplica:
             self._cleared_notes.remove(key)
         else:
             self._check_timestamps(delta, old_state)
+        self._observer.last_writes[key, after & ~before] = delta.key, (self.table.replica_id, self.table.last_dot)
         self._unsynced.append((key, after & ~before))
         self.when_durable(partial(self._on_durable, delta, (self.table.replica_id, self.table.last_dot)))
         # A deletion runs no method that could report it. It is among the local writes that leave no marks.
