@@ -18,7 +18,7 @@ import h11
 import msgspec
 
 from quorate.cli.common.credentials import Credentials
-from quorate.net.http1.client import HttpConnection
+from quorate.net.http1.client import EmptyResponseError, HttpConnection
 from quorate.node.admin.legacy_status import from_legacy
 from quorate.node.config.address import WILDCARD_HOSTS, Address, parse_address
 from quorate.node.config.security import is_loopback
@@ -562,6 +562,10 @@ async def _translate_errors(request: Awaitable[_T], credentials: Credentials) ->
         raise tls_error_class(
             f"the server does not use TLS, or rejected the client certificate ({error.reason})"
         ) from error
+    except (EmptyResponseError, h11.RemoteProtocolError) as error:
+        # A TLS server answers a plaintext request with an alert, or just closes the connection.
+        hint = "" if credentials.tls else "; if it uses TLS, pass the certificate of its CA with --ca"
+        raise AdminRequestError(f"the server did not send a valid HTTP response ({error}){hint}") from error
     except OSError as error:
         os_error_class = (
             UnreachableError if error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH) else AdminRequestError
@@ -569,9 +573,6 @@ async def _translate_errors(request: Awaitable[_T], credentials: Credentials) ->
         raise os_error_class(error.strerror or str(error)) from error
     except UnicodeError as error:
         raise AdminRequestError(f"invalid host name ({error})") from error
-    except h11.RemoteProtocolError as error:
-        hint = "" if credentials.tls else "; if it uses TLS, pass the certificate of its CA with --ca"
-        raise AdminRequestError(f"the server did not send a valid HTTP response ({error}){hint}") from error
 
 
 async def _http_request(

@@ -26,6 +26,10 @@ MAX_CONNECTIONS: Final = 100
 """Further requests wait for a free connection."""
 
 
+class EmptyResponseError(ConnectionError):
+    """The server closed the connection before the first byte of a response. It may have executed the request."""
+
+
 @dataclass(frozen=True, slots=True)
 class ClientResponse:
     """A complete HTTP response as received by `HttpClient`."""
@@ -162,7 +166,7 @@ class HttpConnection:
             self.writer.write(encode_head(request_line, [*fields, ("expect", "100-continue")]))
             data = await self._send_body_after_continue(body)
         if not data:
-            raise ConnectionError("the server closed the connection")
+            raise EmptyResponseError("the server closed the connection")
         parsed = parse_simple_response(data) if on_data is None else None
         if parsed is not None:
             self.is_reusable = True
