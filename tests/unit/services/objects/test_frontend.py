@@ -166,8 +166,10 @@ def test_large_calls_are_forwarded_one_at_a_time(cluster: Cluster, monkeypatch: 
             forwarded_sizes.append(len(message.call.arguments))
         send(messenger, node, message)
 
-    monkeypatch.setattr(PeerMessenger, "send", record_send)
     node = cluster.follower
+    # Let the node learn the cluster's time. Otherwise, its request ids may be rejected and each call sent twice.
+    cluster.add(node, PEARS, 1)
+    monkeypatch.setattr(PeerMessenger, "send", record_send)
     large = json.dumps({"n": 1, "more": "x" * MAX_IN_FLIGHT_BYTES}).encode()
     calls = [
         cluster.simulation.start(cluster.nodes.machine(node), cluster.frontend(node).call(APPLES, "add", arguments))

@@ -16,7 +16,6 @@ from quorate.services.objects.eventual.requests import EventualOptions, Replicas
 from quorate.services.objects.eventual.table import ObjectTable
 from quorate.services.objects.eventual.writer import Writer
 from quorate.services.objects.execution.result import await_result
-from quorate.services.objects.workers.client import WorkerClient
 from quorate.simulation.harness.cluster import node_host
 from tests.support.eventual_cluster import EventualCluster
 
@@ -96,7 +95,7 @@ def test_tallies_of_a_dead_writer_are_not_examined_all_the_time(monkeypatch: pyt
 
 def test_expired_calls_do_not_pile_up_while_the_worker_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = EventualCluster()
-    monkeypatch.setattr(WorkerClient, "send", lambda self, message: None)
+    monkeypatch.setattr(cluster.frontend(0)._worker._worker, "send", lambda message: None)
     eventual, target = cluster.frontend(0).eventual, ObjectName("cart", "ann")
     for _ in range(10):
         submit = partial(eventual.submit_call, target, Call("view", b"{}"), EventualOptions(timeout_s=0.01))

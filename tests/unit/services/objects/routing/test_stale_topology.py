@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from quorate.consensus.api.replica import Role
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.objects.store.ownership import SlotState
 from tests.support.objects_cluster import APPLES, Cluster, sharded_cluster
@@ -16,6 +17,13 @@ CELLS = [ObjectName("cell", f"{number:02}") for number in range(8)]
 def freeze_topology(cluster: Cluster, node: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a node's router from learning anything through the cluster group."""
     monkeypatch.setattr(cluster.nodes.nodes[node].routers()[0], "set_topology", lambda _: None)
+
+
+def give_up_shard_leaderships(cluster: Cluster, node_id: int) -> None:
+    node = cluster.nodes.nodes[node_id]
+    for group in node.groups():
+        if group.shard is not None and group.leadership.role is Role.LEADER:
+            cluster.run(node_id, node.leader_transfer.transfer(group, "balance", "its router is frozen"))
 
 
 def assert_serves_all_cells(cluster: Cluster, node: int) -> None:
@@ -36,8 +44,15 @@ def test_node_that_missed_a_reshard_learns_the_map_from_its_peers(
     freeze_topology(cluster, stale, monkeypatch)
     cluster.start_reshard(after)
     other = cluster.frontend((stale + 1) % 4).locator
-    cluster.wait_until(lambda: len(other.map.groups) == after and not other.map.target)
+
+    def is_resharded() -> bool:
+        # A frozen router can neither send nor receive slots, but its node looks healthy and may become a leader.
+        give_up_shard_leaderships(cluster, stale)
+        return len(other.map.groups) == after and not other.map.target
+
+    cluster.wait_until(is_resharded)
     cluster.sleep(1)
+    assert len(cluster.frontend(stale).locator.map.groups) == before
     assert_serves_all_cells(cluster, stale)
 
 
