@@ -171,6 +171,7 @@ def test_unlock_releases_only_the_displayed_holder(operator: Page, client: quora
     assert operator.get_by_role("dialog").count() == 0
 
 
+@pytest.mark.thorough
 def test_unlock_ends_the_session_of_a_kazoo_holder(up: UpCommand, operator: Page) -> None:
     from kazoo.client import KazooClient
 

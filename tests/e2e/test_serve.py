@@ -114,6 +114,7 @@ class Wild(quorate.Object):
 """
 
 
+@pytest.mark.thorough
 def test_configured_node_requires_tokens_and_survives_infinite_loop(tmp_path: Path, shop: ModuleType) -> None:
     ports = PortReservation()
     peer, admin, port = ports.take(3)

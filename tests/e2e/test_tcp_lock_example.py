@@ -17,6 +17,7 @@ def logs(directory: Path) -> str:
     return "\n".join(f"--- {path.name}\n{path.read_text()}" for path in sorted(directory.glob("*.log")))
 
 
+@pytest.mark.thorough
 def test_lock_is_exclusive_and_granted_to_all_despite_leader_kill(tmp_path: Path) -> None:
     report = asyncio.run(asyncio.wait_for(Demo(tmp_path, 12, 3, 1.0, "paxos").run(), 120))
     assert report.killed_node >= 0

@@ -78,6 +78,7 @@ def cluster(make_cluster: MakeCluster) -> Cluster:
     return cluster
 
 
+@pytest.mark.thorough
 def test_services_have_independent_leaders(cluster: Cluster) -> None:
     eventually(lambda: leaders(cluster) == {"zookeeper": 0, "etcd": 1}, "each service has the requested leader")
     headline = succeed(cluster.command("status")).splitlines()[0]
@@ -175,6 +176,7 @@ def up(tmp_path: Path) -> Iterator[UpCommand]:
     command.stop()
 
 
+@pytest.mark.thorough
 def test_commands_printed_by_up_work_verbatim(up: UpCommand) -> None:
     up_output = up.wait_until_ready()
     put, get, etcdctl_get = re.findall(r"^  (.* greeting.*?)(?:  +\(.*)?$", up_output, re.MULTILINE)

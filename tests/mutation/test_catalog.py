@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import subprocess
 import sys
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 
 import pytest
@@ -22,9 +22,20 @@ def read_source(module: str) -> str:
     return (ROOT / "src" / Path(*module.split("."))).with_suffix(".py").read_text(encoding="utf-8")
 
 
-@cache
-def dump_ast(module: str) -> str:
-    return ast.dump(ast.parse(read_source(module)))
+@lru_cache(maxsize=16)  # Mutants of one module are mostly adjacent, and syntax trees slow down garbage collection.
+def parse_source(module: str) -> ast.Module:
+    return ast.parse(read_source(module))
+
+
+def is_same_syntax(left: object, right: object) -> bool:
+    """Compare syntax trees, ignoring positions. Unlike comparing `ast.dump`, this stops at the first difference."""
+    if type(left) is not type(right):
+        return False
+    if isinstance(left, ast.AST):
+        return all(is_same_syntax(getattr(left, name), getattr(right, name)) for name in left._fields)
+    if isinstance(left, list) and isinstance(right, list):
+        return len(left) == len(right) and all(map(is_same_syntax, left, right))
+    return left == right
 
 
 def test_catalog_has_enough_mutants_with_unique_names() -> None:
@@ -38,7 +49,11 @@ def test_mutant_applies_and_changes_syntax_tree(mutant: Mutant) -> None:
         mutated = ast.parse(mutate(mutant, module, read_source(module)))
         compile(mutated, module, "exec")
         # Compare syntax trees, so that a change to whitespace or comments does not count as a mutation.
-        assert ast.dump(mutated) != dump_ast(module), module
+        assert not is_same_syntax(mutated, parse_source(module)), module
+
+
+def test_whitespace_and_comments_do_not_change_syntax() -> None:
+    assert is_same_syntax(ast.parse("f(x, 1)"), ast.parse("\nf( x,1 )  # comment"))
 
 
 def test_snippet_must_occur_exactly_once() -> None:

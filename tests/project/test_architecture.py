@@ -87,7 +87,14 @@ class Module:
     @cached_property
     def nodes(self) -> tuple[ast.AST, ...]:
         """All nodes of the syntax tree. They are cached, because walking the tree takes longer than most rules."""
-        return tuple(ast.walk(self.tree))
+        nodes: list[ast.AST] = [self.tree]
+        for node in nodes:  # The same order as `ast.walk`, without the cost of its three nested generators.
+            for value in vars(node).values():
+                if isinstance(value, list):
+                    nodes += [item for item in value if isinstance(item, ast.AST)]
+                elif isinstance(value, ast.AST):
+                    nodes.append(value)
+        return tuple(nodes)
 
 
 @cache

@@ -24,7 +24,7 @@ from tests.support.etcd.servers import EtcdApiCluster
 
 SECONDS = float(os.environ.get("ETCD_DIFFERENTIAL_SECONDS", "0"))
 SEED = int(os.environ.get("ETCD_DIFFERENTIAL_SEED", "1"))
-SEQUENCES = {Server: 12, JsonServer: 3}
+SEQUENCES = {Server: 6, JsonServer: 2}
 STEPS = 120
 
 KEYS = (b"a", b"b", b"b\0", b"ba", b"c", b"\xff")

@@ -221,6 +221,7 @@ def shrink(servers: Sequence[AuthServer], steps: list[Step], number: int) -> lis
     return remaining
 
 
+@pytest.mark.thorough
 @pytest.mark.processes
 @pytest.mark.timeout(max(300, 2 * SECONDS))
 def test_authorization_of_random_requests_matches_etcd(servers: list[AuthServer]) -> None:

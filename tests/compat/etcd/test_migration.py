@@ -17,7 +17,6 @@ from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.e2e.cluster import eventually
 from tests.support.etcd.servers import Etcd, EtcdApiCluster, Quorate, environment, etcdctl, running_etcdctl
 from tests.support.fixtures.client_servers import etcd_35
-from tests.support.marks import thorough
 
 pytestmark = pytest.mark.processes
 
@@ -123,7 +122,8 @@ def test_snapshot_round_trip_from_etcd_to_quorate_and_back(tmp_path: Path, progr
         assert etcdctl(etcd.endpoints, "--user", "root:rootpw", "user", "list").stdout == "root\n"
 
 
-@pytest.mark.parametrize("towards", ["Quorate", *thorough("etcd")])
+@pytest.mark.thorough
+@pytest.mark.parametrize("towards", ["Quorate", "etcd"])
 def test_make_mirror_copies_existing_keys_and_new_changes(
     towards: str, etcd: EtcdApiCluster, quorate: EtcdApiCluster
 ) -> None:

@@ -24,6 +24,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.thorough
 def test_curator_recipes_work(cluster: Cluster) -> None:
     program = Path(__file__).with_name("CuratorRecipes.java")
     servers = [node.address for node in cluster.nodes]

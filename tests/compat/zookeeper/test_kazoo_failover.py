@@ -109,6 +109,7 @@ def kill_leaders(cluster: Cluster, monitor: WriteGapMonitor) -> list[float]:
     return gaps
 
 
+@pytest.mark.thorough
 def test_recipes_keep_working_when_leaders_are_killed(cluster: Cluster) -> None:
     guarded, elected = GuardedResource(), GuardedResource()
     counters: list[CountingClient] = []

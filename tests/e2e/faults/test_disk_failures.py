@@ -84,6 +84,7 @@ def test_corrupt_wal_block_is_quarantined_and_node_resyncs(cluster: Cluster) -> 
     assert len([name for name in reader.get_children("/") if name.startswith("before")]) == 50
 
 
+@pytest.mark.thorough
 def test_sole_voter_exits_without_quarantining_corrupt_data(make_cluster: MakeCluster) -> None:
     """There is no peer to resync from, so every start fails with the same message until an operator intervenes."""
     cluster = make_cluster(nodes=1).start()
@@ -153,6 +154,7 @@ def test_torn_tail_is_truncated_and_logged_and_node_catches_up(cluster: Cluster,
     assert len([name for name in reader.get_children("/") if name.startswith(("before", "while-down"))]) == 25
 
 
+@pytest.mark.thorough
 def test_corrupt_snapshot_is_quarantined(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(settings=SMALL_STORAGE).start()
     client = cluster.client()
@@ -210,6 +212,7 @@ def test_node_rejects_data_dir_of_another_node(cluster: Cluster) -> None:
     assert f"belongs to node {other.node}, not node {node_a.node}" in node_a.log_text()
 
 
+@pytest.mark.thorough
 def test_node_rejects_data_dir_of_another_cluster(make_cluster: MakeCluster, tmp_path: Path) -> None:
     former = make_cluster(nodes=1, name="former").start()
     assert former.nodes[0].stop() == 0
@@ -402,6 +405,7 @@ def test_follower_with_full_disk_does_not_block_writes_and_catches_up(
     assert reader.get("/counted")[0] == b"599" * 100
 
 
+@pytest.mark.thorough
 def test_leader_rejects_writes_when_follower_disks_are_full(
     small_disks: list[SmallDisk], make_cluster: MakeCluster
 ) -> None:

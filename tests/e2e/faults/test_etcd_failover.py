@@ -121,6 +121,7 @@ def test_acknowledged_writes_are_applied_and_rejected_writes_are_not(cluster: Cl
     assert all(client.keys() == written for client in clients)
 
 
+@pytest.mark.thorough
 def test_node_without_quorum_serves_only_serializable_reads(cluster: Cluster) -> None:
     last, *others = cluster.nodes
     client = Client(last)
@@ -138,6 +139,7 @@ def test_node_without_quorum_serves_only_serializable_reads(cluster: Cluster) ->
     assert client.keys() == {"k", "again"}
 
 
+@pytest.mark.thorough
 def test_member_list_has_client_urls_of_all_members(cluster: Cluster) -> None:
     expected_urls = {f"node-{node.node}": [f"http://{node.config.listen['etcd']}"] for node in cluster.nodes}
     clients = [Client(node) for node in cluster.nodes]

@@ -325,6 +325,7 @@ def test_client_that_never_reads_uses_bounded_memory(cluster: Cluster) -> None:
     assert peak_bytes[0] < 8 * limit_bytes
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("others_unaffected")
 def test_near_limit_transaction_and_session_cleanup_do_not_disturb_others(cluster: Cluster) -> None:
     client = cluster.client([cluster.nodes[1]])

@@ -46,6 +46,7 @@ def test_nodes_stop_cleanly_on_signal_and_keep_their_data(cluster: Cluster) -> N
         assert "torn tail" not in node.log_text(), "a clean shutdown must not leave a torn tail"
 
 
+@pytest.mark.thorough
 def test_single_node_cluster_survives_kill_9(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(nodes=1).start()
     [node] = cluster.nodes
@@ -162,6 +163,7 @@ def test_suspended_leader_is_replaced_and_becomes_follower(cluster: Cluster) -> 
     assert old_leader_client.retry(old_leader_client.set, "/counted", b"y").version > stat.version
 
 
+@pytest.mark.thorough
 def test_session_expires_on_time_after_leader_is_killed(cluster: Cluster) -> None:
     leader = cluster.leader()
     followers = cluster.followers()

@@ -279,6 +279,7 @@ def test_invalid_membership_change_is_rejected_with_reason(cluster: Cluster, mak
         other.close()
 
 
+@pytest.mark.thorough
 def test_member_with_other_wire_version_is_rejected(cluster: Cluster) -> None:
     encoder = FrameEncoder()
     node_info = NodeInfo(WIRE_VERSION + 1, "99.0", cluster.name, "", "raft", 7, "0" * 32, "127.0.0.1:1")
@@ -291,6 +292,7 @@ def test_member_with_other_wire_version_is_rejected(cluster: Cluster) -> None:
         assert address in expect_rejection(cluster, "member", "add", "7", address)
 
 
+@pytest.mark.thorough
 def test_last_voter_cannot_be_removed(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(nodes=1).start()
     assert "last voter" in expect_rejection(cluster, "member", "remove", "0")
@@ -298,6 +300,7 @@ def test_last_voter_cannot_be_removed(make_cluster: MakeCluster) -> None:
     assert "last voter" in expect_rejection(cluster, "member", "remove", "0", "--dry-run")
 
 
+@pytest.mark.thorough
 def test_change_that_would_lose_quorum_is_rejected_unless_forced(cluster: Cluster) -> None:
     [down, *_] = cluster.followers()
     down.kill()

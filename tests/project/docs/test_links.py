@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from pathlib import Path
 
-from tests.support.paths import ROOT
+from tests.support.paths import DOCS, ROOT
 
 PAGE_PATTERNS = ("*.md", "docs/**/*.md", "deploy/*.md", "examples/**/*.md")
 CITING_PATTERNS = ("src/**/*.py", "tests/**/*.py", "bench/**/*.py", "examples/**/*.py", "deploy/*")
@@ -40,6 +40,12 @@ def test_relative_links_resolve() -> None:
     links = [(page, link) for pattern in PAGE_PATTERNS for page in ROOT.glob(pattern) for link in relative_links(page)]
     assert links
     assert [f"{page.relative_to(ROOT)}: {link}" for page, link in links if not is_valid_link(page, link)] == []
+
+
+def test_navigation_lists_exactly_the_existing_pages() -> None:
+    navigation = (ROOT / "mkdocs.yml").read_text(encoding="utf-8").partition("\nnav:\n")[2]
+    listed = set(re.findall(r"\S+\.md$", navigation, re.MULTILINE))
+    assert listed == {page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")}
 
 
 def test_pages_cited_in_code_exist() -> None:

@@ -16,6 +16,8 @@ from playwright.sync_api import Browser, sync_playwright
 
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.thorough  # The build is slow. `test_links.py` checks links and navigation without it.
+
 CHROMIUM = shutil.which("chromium")
 
 
@@ -50,7 +52,6 @@ def test_links_to_code_lead_to_published_copies(site: Path) -> None:
     assert (site / "source" / "src" / "quorate" / "consensus" / "raft").is_dir()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("query", "expected"),
     [

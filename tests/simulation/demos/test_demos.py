@@ -7,15 +7,17 @@ from xml.etree import ElementTree
 import pytest
 
 from quorate.demos.api import DEMO_NAMES, load_demo
+from tests.support.marks import thorough
 from tests.support.paths import DOCS
 
 MAX_EVENTS = 60
 MAX_WIDTH_PX = 800
 MAX_SVG_BYTES = 50_000
+SLOW_DEMOS = ("consistency-models", "failure-detection", "leases", "choosing")
 
 
 @pytest.mark.parametrize("broken", [False, True], ids=["correct", "broken"])
-@pytest.mark.parametrize("name", DEMO_NAMES)
+@pytest.mark.parametrize("name", [*(name for name in DEMO_NAMES if name not in SLOW_DEMOS), *thorough(*SLOW_DEMOS)])
 def test_demo_is_deterministic_and_has_anomaly_only_if_broken(name: str, broken: bool) -> None:
     demo = load_demo(name)
     outcome = demo.run(broken)

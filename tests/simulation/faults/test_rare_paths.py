@@ -11,7 +11,6 @@ from quorate.simulation.faults import FAULTS, FaultContext
 from quorate.simulation.faults.scenarios.rare_paths import RARE_PATH_SEQUENCES
 from quorate.simulation.runner.run import RARE_SCENARIO_COVERAGE, SNAPSHOT_TRUNCATION_KEY, run
 from quorate.simulation.runtime.plan import Injection, Plan
-from tests.support.marks import thorough
 
 BEGIN_S = 2.0
 QUIET_S = 1.0
@@ -19,11 +18,12 @@ SEEDS = 12
 """Maximum number of seeds to try. Two or three are usually enough."""
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("protocol", "coverage_keys"),
     [
         ("raft", (*RARE_SCENARIO_COVERAGE, SNAPSHOT_TRUNCATION_KEY)),
-        *thorough(("paxos", ("configurations learned in phase 1",))),
+        ("paxos", ("configurations learned in phase 1",)),
     ],
 )
 def test_fault_sequences_reach_their_rare_paths(protocol: str, coverage_keys: tuple[str, ...]) -> None:

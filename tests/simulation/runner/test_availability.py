@@ -28,7 +28,7 @@ def test_available_if_one_node_reaches_a_majority(protocol: str) -> None:
     assert _is_available(NODE_1_REACHES_MAJORITY, protocol)
 
 
-@pytest.mark.parametrize("protocol", PROTOCOLS)
+@pytest.mark.parametrize("protocol", ["raft", *thorough("paxos", "zab")])
 @pytest.mark.parametrize("state", [TWO_ISOLATED_PAIRS, *thorough(TWO_OF_FIVE)], ids=["two pairs", "two nodes"])
 def test_unavailable_if_no_node_reaches_a_majority(protocol: str, state: FailureState) -> None:
     assert not state.any_node_reaches_majority()

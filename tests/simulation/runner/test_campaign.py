@@ -84,6 +84,7 @@ def test_exception_in_run_is_reported_as_violation() -> None:
     assert summaries[4].text == "all the way"
 
 
+@pytest.mark.thorough
 def test_spinning_run_is_killed_and_other_runs_complete() -> None:
     def limit_s(plan: Plan) -> float:
         return 1.0 if plan.seed == 1 else 60.0

@@ -17,7 +17,6 @@ from quorate.simulation.harness.cluster import client_host
 from quorate.simulation.runner.fault_generator import generate_injections
 from quorate.simulation.runtime.disk import SYNC_LATENCY_S
 from quorate.simulation.runtime.plan import Injection
-from tests.support.marks import thorough
 from tests.support.simulation.fault_cluster import FaultHarness
 
 CONTEXT = FaultContext(nodes=3, clients=10, begin_s=0.0, end_s=60.0, protocols=frozenset({"raft"}))
@@ -123,6 +122,7 @@ def test_quorum_is_usually_but_not_always_available() -> None:
     assert 0.4 < faulty / steps < 0.75
 
 
+@pytest.mark.thorough
 def test_generation_is_independent_of_name_order_and_hash_seed() -> None:
     assert generate_injections(7, CONTEXT, list(FAULTS)) == generate_injections(7, CONTEXT, list(FAULTS)[::-1])
     code = (
@@ -157,7 +157,8 @@ def run_with_faults(seed: int, duration_s: float) -> FaultHarness:
     return harness
 
 
-@pytest.mark.parametrize("seed", [0, *thorough(1)])
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", [0, 1])
 def test_cluster_recovers_from_random_faults(seed: int) -> None:
     harness = run_with_faults(seed, 20.0)
     assert not harness.violations

@@ -22,7 +22,6 @@ from quorate.simulation.runner.report import render_violation
 from quorate.simulation.runner.run import PlanOptions, generate_plan, required_coverage, run, run_seed
 from quorate.simulation.runtime.plan import Injection, Plan
 from quorate.simulation.workloads.registry import SERVICES
-from tests.support.marks import thorough
 
 SHORT = PlanOptions(duration_s=10.0)
 
@@ -49,8 +48,9 @@ def test_campaign_passes_and_reaches_required_coverage(
     raise AssertionError(f"no run covered {sorted(missing)}")
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
-@pytest.mark.parametrize("service", ["zookeeper", *thorough("etcd")])
+@pytest.mark.parametrize("service", ["zookeeper", "etcd"])
 def test_runs_are_deterministic(service: str) -> None:
     report = run_cli_campaign("--service", service, "--seeds", "1", "--duration", "4", "--check-determinism")
     assert report["coverage"]["operations"] > 200
@@ -71,9 +71,10 @@ def test_five_node_run_passes() -> None:
     assert result.coverage["operations"] > 500
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "protocol",
-    [*thorough("zab", "paxos"), "cluster=raft,zookeeper=paxos"],
+    ["zab", "paxos", "cluster=raft,zookeeper=paxos"],
 )
 def test_run_passes_with_every_protocol(protocol: str) -> None:
     result = run_seed(2, replace(SHORT, protocol=protocol))
@@ -90,7 +91,8 @@ def test_flexible_quorums_run_without_membership_changes() -> None:
     assert not MEMBERSHIP_CHANGING_FAULTS & set(result.plan.faults)
 
 
-@pytest.mark.parametrize("nodes", [*thorough(1), 2])
+@pytest.mark.thorough
+@pytest.mark.parametrize("nodes", [1, 2])
 def test_small_cluster_passes_without_faults(nodes: int) -> None:
     assert run_seed(1, replace(SHORT, nodes=nodes, duration_s=5.0, faults=())).violation is None
 

@@ -18,6 +18,7 @@ from quorate.simulation.runtime.disk import SimulatedDisk
 from quorate.simulation.runtime.machine import EPOCH_MS, MachineLost
 from quorate.simulation.runtime.scheduler import DeadlockError, Simulation, UnhandledError
 from tests.support.event_loops import Recorder
+from tests.support.marks import thorough
 
 SERVER, CLIENT = "10.0.0.1", "10.0.1.1"
 PORT = 2181
@@ -457,7 +458,7 @@ def test_digest_depends_on_content_and_timing() -> None:
     assert len({digest(b"same", 0.1), digest(b"sane", 0.1), digest(b"same", 0.2)}) == 3
 
 
-@pytest.mark.parametrize("scenario", [run_echo_scenario, cluster_digest])
+@pytest.mark.parametrize("scenario", [*thorough(run_echo_scenario), cluster_digest])
 def test_digest_is_independent_of_process_and_hash_seed(scenario: Callable[[int], object]) -> None:
     script = (
         f"from tests.simulation.runtime.test_scheduler import *; print({scenario.__name__}(1)); "

@@ -53,6 +53,7 @@ def test_register_is_linearizable(simulate: Simulate) -> None:
     assert coverage["read"] and coverage["write"] and coverage["cas"]
 
 
+@pytest.mark.thorough
 def test_same_seed_gives_same_run() -> None:
     def run_once() -> dict[str, int]:
         return user_code.simulate()(increment, state_machine=Counter, seeds=[5], duration_s=4)
@@ -245,6 +246,7 @@ def test_unfinished_operation_is_recorded_with_unknown_outcome() -> None:
     assert (second.f, second.result, second.process) == ("read", 5, "client-0/2")
 
 
+@pytest.mark.thorough
 def test_correct_zookeeper_lock_passes(simulate: Simulate) -> None:
     coverage = simulate(
         user_code.counting_client(user_code.acquire),

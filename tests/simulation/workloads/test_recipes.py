@@ -21,6 +21,7 @@ TTL_S = 3.0
 SHORT = PlanOptions(service="recipes", clients=5, duration_s=10.0)
 
 
+@pytest.mark.thorough
 def test_recipes_workload_passes() -> None:
     result = run_seed(1, SHORT)
     assert result.violation is None, result.violation
@@ -83,6 +84,7 @@ async def _write_without_fencing(world: ClientWorld) -> None:
             world.progress()
 
 
+@pytest.mark.thorough
 def test_lock_without_fencing_is_detected() -> None:
     with pytest.raises(Failed, match=r"check    order\n  message  a stale holder wrote"):
         user_code.simulate()(

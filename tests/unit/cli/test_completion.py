@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.marks import thorough
 from tests.support.paths import DOCS
 
 CLI_DOCS = DOCS / "guides" / "shell.md"
@@ -26,7 +27,7 @@ REQUEST_COMPLETION = {
 }
 
 
-@pytest.mark.parametrize("shell", [*REQUEST_COMPLETION])
+@pytest.mark.parametrize("shell", ["bash", *thorough(*sorted(REQUEST_COMPLETION.keys() - {"bash"}))])
 def test_shell_completes_command_name(tmp_path: Path, shell: str) -> None:
     if shutil.which(shell) is None:
         pytest.skip(f"{shell} is not installed; run scripts/install-peers.sh")

@@ -113,7 +113,7 @@ def test_flexible_quorums_always_intersect(nodes: int) -> None:
     VARIANTS["flexible"].build(nodes)
 
 
-@pytest.mark.parametrize("failure_mode", ["with an error", "unnoticed"])
+@pytest.mark.parametrize("failure_mode", [*thorough("with an error"), "unnoticed"])
 def test_trial_is_retried_with_a_new_seed_after_a_leader_change(
     failure_mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -45,7 +45,7 @@ def stop(cluster: ZooKeeperCluster, nodes: Sequence[int]) -> list[int]:
     return stopped
 
 
-@pytest.mark.parametrize("count", [1, 2, 3, 5])
+@pytest.mark.parametrize("count", [1, 2, 3, *thorough(5)])
 def test_stopping_all_nodes_does_not_wait_for_a_leadership_transfer(count: int) -> None:
     for seed in range(5):
         cluster = ZooKeeperCluster(count, seed)

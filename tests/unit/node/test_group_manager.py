@@ -490,6 +490,7 @@ def test_recovery_supersedes_a_pending_move(cluster: Cluster) -> None:
     assert cluster.nodes[0].members.version > old_target
 
 
+@pytest.mark.thorough
 def test_recovery_and_resync_after_a_service_was_enabled_again(cluster: Cluster) -> None:
     other = cluster.create()  # The last service cannot be dropped.
     cluster.execute(DropGroup(SERVICE_GROUP))

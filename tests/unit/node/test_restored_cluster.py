@@ -7,7 +7,6 @@ from typing import TypeVar
 import msgspec
 import pytest
 
-from quorate.consensus.registry import PROTOCOLS
 from quorate.node.disaster_recovery import RecoveryOptions, inspect_data_dir, recover
 from quorate.runtime.format_version import NEWEST
 from quorate.services.api import RestorableStore
@@ -19,6 +18,7 @@ from quorate.services.objects.store.store import Store as ObjectsStore
 from quorate.wire.etcd import etcd_pb2 as pb
 from tests.formats.service_samples import NOW_MS, SERVICES
 from tests.support.etcd.store_helpers import apply, put
+from tests.support.marks import thorough
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 from tests.unit.node.replication.test_failover import make_client
 
@@ -70,7 +70,7 @@ def test_objects_get_new_revisions_and_outbound_requests_are_paused() -> None:
     assert not store.outbound_paused
 
 
-@pytest.mark.parametrize("protocol", PROTOCOLS)
+@pytest.mark.parametrize("protocol", ["zab", *thorough("raft", "paxos")])
 def test_recovered_cluster_never_reuses_a_zxid_and_grows(protocol: str) -> None:
     cluster = ZooKeeperCluster(3, spares=1, protocol=protocol)
     cluster.start_all()

@@ -584,7 +584,7 @@ def assert_ports_free(*addresses: str) -> None:
         socket.create_server((host, int(port))).close()
 
 
-@pytest.mark.parametrize("how", ["cancel", "stop"])
+@pytest.mark.parametrize("how", ["cancel", *thorough("stop")])
 def test_interrupted_start_releases_ports_and_data(tmp_path: Path, peers: Peers, how: str) -> None:
     peer, admin = peers(2)
     stock = quorate.AsyncReplicated(Stock, node=0, members={0: peer}, data_dir=tmp_path, admin=admin)

@@ -32,6 +32,7 @@ def test_command_receives_increasing_fencing_token(url: str) -> None:
     assert 0 < int(lines[0][1]) < int(lines[1][1])
 
 
+@pytest.mark.thorough
 def test_commands_run_one_at_a_time(url: str, tmp_path: Path) -> None:
     log = tmp_path / "log"
     script = f'echo "$QUORATE_FENCING_TOKEN" >> {log}; kill -0 $$; kill -0 $$; echo "$QUORATE_FENCING_TOKEN" >> {log}'
@@ -45,6 +46,7 @@ def test_commands_run_one_at_a_time(url: str, tmp_path: Path) -> None:
     assert [len([*group]) for _, group in itertools.groupby(tokens)] == [2, 2, 2, 2]
 
 
+@pytest.mark.thorough
 def test_exit_code_identifies_each_failure(server: Server) -> None:
     assert run_cli(server.address, "lock", "codes", "--", "no-such-command").returncode == 127
     assert (

@@ -26,7 +26,7 @@ from tests.support.marks import thorough
 from tests.unit.net.grpc.test_tls import Certificates
 
 TIMEOUT_S = 30
-ETCD_VERSIONS = ("etcd-3.5", *thorough("etcd-3.4"))
+ETCD_VERSIONS = thorough("etcd-3.5", "etcd-3.4")
 
 
 def etcd_executable(version: str) -> str:

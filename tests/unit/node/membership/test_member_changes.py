@@ -12,7 +12,6 @@ from quorate.client.zookeeper.errors import ZooKeeperError
 from quorate.services.membership.commands import Add, Promote, Remove
 from quorate.simulation.harness.cluster import client_host
 from quorate.storage.wal.segments import segment_path
-from tests.support.marks import thorough
 from tests.support.node.simulated_cluster import ZooKeeperCluster
 
 
@@ -123,7 +122,8 @@ def test_node_removed_while_down_exits_after_restart() -> None:
     cluster.assert_no_writes_lost()
 
 
-@pytest.mark.parametrize("seed", [0, *thorough(1, 2)])
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", [0, 1, 2])
 def test_cluster_survives_losing_each_data_dir_in_sequence(seed: int) -> None:
     cluster = ClusterUnderLoad(seed=seed)
     for node in Random(seed).sample(range(3), 3):
@@ -136,6 +136,7 @@ def test_cluster_survives_losing_each_data_dir_in_sequence(seed: int) -> None:
     cluster.assert_no_writes_lost()
 
 
+@pytest.mark.thorough
 def test_cluster_survives_losing_two_of_five_data_dirs_together() -> None:
     cluster = ClusterUnderLoad(5, 0)
     cluster.pass_time(1.0)
@@ -145,6 +146,7 @@ def test_cluster_survives_losing_two_of_five_data_dirs_together() -> None:
     cluster.assert_no_writes_lost()
 
 
+@pytest.mark.thorough
 def test_node_recovers_from_repeated_data_loss_during_resync() -> None:
     cluster = ClusterUnderLoad()
     cluster.pass_time(1.0)

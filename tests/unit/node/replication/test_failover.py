@@ -119,6 +119,7 @@ def test_session_and_its_ephemeral_znodes_survive_failover(cluster: ZooKeeperClu
     cluster.run(check_expired())
 
 
+@pytest.mark.thorough
 def test_lagging_node_catches_up_from_a_snapshot(cluster: ZooKeeperCluster) -> None:
     lagging = next(node for node in cluster.nodes if node != cluster.leader())
     cluster.lose_power(lagging)

@@ -13,12 +13,13 @@ from quorate.node.replication.group import ReplicatedGroup
 from quorate.runtime.format_version import NEWEST
 from quorate.services.membership.commands import Remove
 from quorate.simulation.harness.cluster import node_host
+from tests.support.marks import thorough
 from tests.support.node.simulated_cluster import ZooKeeperCluster, endpoint_of
 
 TIMEOUT_S = TimingConfig().election_timeout_ms / 1000
 
 
-@pytest.fixture(params=["raft", "paxos", "zab"])
+@pytest.fixture(params=["raft", *thorough("paxos", "zab")])
 def cluster(request: pytest.FixtureRequest) -> ZooKeeperCluster:
     cluster = ZooKeeperCluster(protocol=request.param)
     cluster.start_all()

@@ -22,6 +22,7 @@ from quorate.services.membership.directory import ReplicaSet
 from quorate.services.membership.sharding import replica_sets
 from quorate.services.membership.store import ClusterStore
 from quorate.services.sharded import ShardedService
+from tests.support.marks import thorough
 from tests.unit.node.sharding.test_hosted_router import RecordingRouter, ShardJournal
 from tests.unit.node.test_group_manager import Cluster
 
@@ -140,7 +141,7 @@ def test_dead_node_is_removed_or_replaced() -> None:
     assert cluster.store.voters == [0, 1, 4]
 
 
-@pytest.mark.parametrize("is_wiped", [False, True])
+@pytest.mark.parametrize("is_wiped", [False, *thorough(True)])
 def test_move_is_reverted_if_its_target_dies(is_wiped: bool) -> None:
     cluster = PlacedCluster(5, 4)
     nodes = cluster.shard(1).nodes
@@ -157,7 +158,7 @@ def test_move_is_reverted_if_its_target_dies(is_wiped: bool) -> None:
         cluster.settle(lambda: target in cluster.store.voters and bool(cluster.store.removed))
 
 
-@pytest.mark.parametrize("cache_bytes", [1 << 20, 1], ids=["log", "snapshot"])
+@pytest.mark.parametrize("cache_bytes", [*thorough(1 << 20), 1], ids=["log", "snapshot"])
 def test_move_is_reverted_if_the_disk_of_its_target_is_too_small(cache_bytes: int) -> None:
     class CachingCluster(PlacedCluster):
         def config(self, node: int) -> NodeConfig:

@@ -173,7 +173,8 @@ def test_restarted_nodes_route_and_serve_without_the_cluster_group() -> None:
     assert cluster.leader(CLUSTER_GROUP) is None
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(1, 10))])
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", range(10))
 def test_crashes_while_shards_are_created_and_dropped_leave_no_replica_in_the_wrong_shard(seed: int) -> None:
     cluster, random = ShardedCluster(seed), Random(seed)
 

@@ -256,7 +256,7 @@ def test_error_names_the_unresponsive_node() -> None:
     [
         ConnectionResetError(),
         ClientResponse(502, {}, b"<html>Bad Gateway</html>"),
-        ClientResponse(503, {}, b"upstream reset"),
+        pytest.param(ClientResponse(503, {}, b"upstream reset"), marks=pytest.mark.thorough),
     ],
 )
 def test_request_that_was_not_executed_does_not_count_as_an_attempt(
