@@ -351,7 +351,8 @@ def test_full_disks_reject_writes_and_serve_reads_until_space_is_freed(
     client.sync("/before")
     assert states == [], "the connection must stay open"
     leader = cluster.leader()
-    assert leader.require_status().disk_full
+    # The leader already rejects writes when both followers are full, which may be before it is.
+    eventually(lambda: leader.require_status().disk_full, "the leader's disk is full")
     leader.wait_for_log("the disk is full")
 
     # A node can start on a full disk, and the others can still elect a leader, because votes still fit. That leader may

@@ -32,7 +32,7 @@ MUTANTS: Final = (
         "deletion_removes_foreign_tally",
         "Exact counters: deleting an object removes the tallies of replicas that may be increasing them",
         _WRITER,
-        "if not isinstance(entry, Tally) or self._is_final(key, slots, dot[0]):",
+        "if not isinstance(entry, Tally) or self._is_final(key, dot[0]):",
         "if True:",
     ),
     _mutant(

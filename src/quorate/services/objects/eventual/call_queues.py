@@ -156,7 +156,7 @@ class CallQueues:
     def _run_built_in(self, queue: _ObjectQueue, slots: ReplicatedRange, call: QueuedCall) -> None:
         value = b"true" if self._table.exists(queue.key) else b"false"
         find_changes = self._writer.deletion if call.operation is BuiltIn.DELETE else self._writer.cleanup
-        changes, problem = find_changes(queue.key, slots), None
+        changes, problem = find_changes(queue.key), None
         if changes.entries or changes.removed:
             problem = self._write(queue, slots, changes, may_grow=True)
             call.is_logged = problem is None

@@ -306,7 +306,7 @@ class Coordinator:
             budget -= cost
             table.discard_extra_context(key)
             slots = self._placement.range_of(object_slot(key))
-            if key in table.reset_keys and slots.is_local and self._writer.cleanup(key, slots).removed:
+            if key in table.reset_keys and slots.is_local and self._writer.cleanup(key).removed:
                 deadline_s = asyncio.get_running_loop().time() + CLEANUP_TIMEOUT_S
                 cleanup = QueuedCall(BuiltIn.CLEANUP, deadline_s, table.version, self._on_cleanup_result)
                 self._queues.submit(parse_object_key(key), cleanup)

@@ -34,6 +34,7 @@ from quorate.services.objects.eventual.records import (
     encode_record,
 )
 from quorate.services.objects.eventual.table import ObjectTable
+from quorate.services.objects.store.commands import object_slot
 from quorate.services.sharded import RouterHost
 
 MAX_PUSH_BYTES: Final = 256 << 10
@@ -159,25 +160,28 @@ class Writer:
             all_dots = interval(table.replica_id, 0, SEALED)
             self.log(Update((), tuple([SlotContext(first, stop, all_dots) for first, stop in parts])))
 
-    def deletion(self, key: bytes, slots: ReplicatedRange) -> Changes:
+    def deletion(self, key: bytes) -> Changes:
         """Return the changes that delete everything that this replica knows of an object."""
         changes = Changes({}, [])
         for dot, entry in decode_entries(self._table.get(key)).items():
-            if not isinstance(entry, Tally) or self._is_final(key, slots, dot[0]):
+            if not isinstance(entry, Tally) or self._is_final(key, dot[0]):
                 changes.removed.append(dot)
             elif not entry.is_reset():
                 changes.entries[dot] = entry.reset()
         return changes
 
-    def cleanup(self, key: bytes, slots: ReplicatedRange) -> Changes:
+    def cleanup(self, key: bytes) -> Changes:
         """Return the changes that remove the reset tallies which no concurrent increment can revive."""
         entries = decode_entries(self._table.get(key))
         reset = [dot for dot, entry in entries.items() if isinstance(entry, Tally) and entry.is_reset()]
-        return Changes({}, [dot for dot in reset if self._is_final(key, slots, dot[0])])
+        return Changes({}, [dot for dot in reset if self._is_final(key, dot[0])])
 
-    def _is_final(self, key: bytes, slots: ReplicatedRange, owner: str) -> bool:
+    def _is_final(self, key: bytes, owner: str) -> bool:
         """Return whether this node has seen every increment that `owner` has made to the object."""
-        return owner == self.replica_id_for(slots) or self._table.context_of(key).prefix_of(owner) == SEALED
+        table, slot = self._table, object_slot(key)
+        if owner == table.replica_id and not any(start <= slot < end for start, end in table.sealed):
+            return True
+        return table.context_of(key).prefix_of(owner) == SEALED
 
 
 def _subtract(start: int, end: int, excluded: tuple[tuple[int, int], ...]) -> list[tuple[int, int]]:

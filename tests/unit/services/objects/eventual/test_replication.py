@@ -189,3 +189,16 @@ def test_corrupt_last_wal_block_does_not_make_a_node_reuse_its_dots() -> None:
     cluster.heal()
     cluster.converge()
     assert cluster.read(0, "ann")["items"] == ["jam", "last block", "tea"]
+
+
+def test_owner_removes_its_reset_tally_although_its_id_is_sealed_for_a_part_of_the_range() -> None:
+    cluster = EventualCluster()
+    cluster.write(0, "ann", "view", replicas=Replicas.ALL)
+    # As if one slot had moved away and back.
+    cluster.run(0, _seal(cluster, 0, key_slot("ann") + 1))
+    cluster.write(1, "ann", "DELETE")
+    cluster.wait_until(lambda: not cluster.table(2).used_bytes, 10)
+
+
+async def _seal(cluster: EventualCluster, node: int, slot: int) -> None:
+    cluster.frontend(node).eventual._writer.seal(slot, slot + 1)
