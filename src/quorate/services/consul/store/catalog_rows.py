@@ -1,0 +1,286 @@
+"""The rows of the Consul catalog (nodes, service instances and checks), their keys, and functions that read them.
+
+Names and IDs are case-insensitive, as in Consul: keys hold them in lower case, separated by NUL bytes, which the API
+refuses in names. `catalog.py` changes these rows.
+
+A blocking query needs the index of its *result*, and a result can lose rows. Each kind of result therefore has an
+*index row* without data, whose revision is the index of the result's last change. A query depends on that one row. The
+index rows of a service or node are deleted with it, so their number is bounded. `result_index` then falls back to the
+index of the latest such deletion, which is never lower than the index of the deleted row.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Final, NamedTuple
+
+import msgspec
+
+from quorate.services.objects.store.table import Table
+
+PASSING: Final = "passing"
+WARNING: Final = "warning"
+CRITICAL: Final = "critical"
+
+SERF_CHECK_ID: Final = "serfHealth"
+"""The check that tells whether an agent is alive."""
+CONSUL_SERVICE: Final = "consul"
+"""The name and ID of the service that every agent provides."""
+
+
+class Node(msgspec.Struct, frozen=True, array_like=True):
+    """A machine in the catalog."""
+
+    name: str
+    address: str = ""
+    id: str = ""
+    tagged_addresses: dict[str, str] | None = None
+    meta: dict[str, str] | None = None
+    is_agent: bool = False
+    """True for a Quorate node, and false for a node that a client has added through /v1/catalog/register."""
+    create_index: int = 0
+    modify_index: int = 0
+
+
+class Service(msgspec.Struct, frozen=True, array_like=True):
+    """One instance of a service on one node."""
+
+    node: str
+    id: str
+    name: str
+    tags: tuple[str, ...] = ()
+    address: str = ""
+    """If this is empty, clients use the node's address."""
+    port: int = 0
+    meta: dict[str, str] | None = None
+    tagged_addresses: dict[str, tuple[str, int]] | None = None
+    passing_weight: int = 1
+    warning_weight: int = 1
+    enable_tag_override: bool = False
+    is_managed: bool = False
+    """True if it was registered through /v1/agent. The catalog endpoints cannot change such an instance."""
+    create_index: int = 0
+    modify_index: int = 0
+
+
+class CheckDefinition(msgspec.Struct, frozen=True, array_like=True):
+    """Describes how an agent runs a check. A managed check has at most one of `ttl_ns`, `http` and `tcp`."""
+
+    ttl_ns: int = 0
+    http: str = ""
+    tcp: str = ""
+    interval_ns: int = 0
+    timeout_ns: int = 0
+    """Zero selects the default."""
+    deregister_after_ns: int = 0
+    """Consul's DeregisterCriticalServiceAfter. Zero means never."""
+    method: str = ""
+    header: dict[str, tuple[str, ...]] | None = None
+    body: str = ""
+    tls_skip_verify: bool = False
+    tls_server_name: str = ""
+    disable_redirects: bool = False
+    success_before_passing: int = 0
+    failures_before_warning: int = 0
+    failures_before_critical: int = 0
+    output_max_bytes: int = 0
+    """Zero selects the default."""
+
+
+class Check(msgspec.Struct, frozen=True, array_like=True):
+    """A health check of a service instance or, if `service_id` is empty, of a whole node."""
+
+    node: str
+    id: str
+    name: str = ""
+    status: str = CRITICAL
+    output: str = ""
+    notes: str = ""
+    service_id: str = ""
+    service_name: str = ""
+    """The store copies this and `service_tags` from the instance."""
+    service_tags: tuple[str, ...] = ()
+    type: str = ""
+    """One of "ttl", "http", "tcp" and "maintenance", or empty."""
+    definition: CheckDefinition = CheckDefinition()
+    is_managed: bool = False
+    """True if it was registered through /v1/agent. Agents time and probe only such checks."""
+    create_index: int = 0
+    modify_index: int = 0
+    status_index: int = 0
+    """The index at which `status` last changed."""
+
+
+class Instance(NamedTuple):
+    """A service instance with its node and all checks that count against it: first the node's, then its own."""
+
+    node: Node
+    service: Service
+    checks: list[Check]
+
+
+decode_node: Final = msgspec.msgpack.Decoder(Node).decode
+decode_service: Final = msgspec.msgpack.Decoder(Service).decode
+decode_check: Final = msgspec.msgpack.Decoder(Check).decode
+
+# --- keys ----------------------------------------------------------------------------------------
+
+NODE_PREFIX: Final = b"cn"
+SERVICE_PREFIX: Final = b"cs"
+CHECK_PREFIX: Final = b"cc"
+# The data of a secondary index's row is the key of the row that it refers to.
+SERVICES_BY_NAME: Final = b"cN"
+MANAGED_SERVICES_BY_ID: Final = b"cS"
+CHECKS_BY_SERVICE: Final = b"cV"
+MANAGED_CHECKS_BY_ID: Final = b"cC"
+
+NODES_INDEX_KEY: Final = b"cin"
+SERVICES_INDEX_KEY: Final = b"cis"
+CHECKS_INDEX_KEY: Final = b"cic"
+DELETION_INDEX_KEY: Final = b"cid"
+"""Holds the index at which an index row was last deleted."""
+
+
+def make_key(prefix: bytes, *names: str) -> bytes:
+    """Return a key, which is also the prefix of all keys that continue with further names."""
+    return prefix + ("\0".join(names).lower() + "\0").encode()
+
+
+def node_key(node: str) -> bytes:
+    return make_key(NODE_PREFIX, node)
+
+
+def service_key(node: str, service_id: str) -> bytes:
+    return make_key(SERVICE_PREFIX, node, service_id)
+
+
+def check_key(node: str, check_id: str) -> bytes:
+    return make_key(CHECK_PREFIX, node, check_id)
+
+
+def service_index_key(name: str) -> bytes:
+    """Return the index row for the instances of a service and their nodes."""
+    return make_key(b"ciS", name)
+
+
+def health_index_key(name: str) -> bytes:
+    """Return the index row for the instances of a service, their nodes and their checks."""
+    return make_key(b"ciH", name)
+
+
+def node_index_key(node: str) -> bytes:
+    """Return the index row for a node and its services."""
+    return make_key(b"ciN", node)
+
+
+def node_checks_index_key(node: str) -> bytes:
+    """Return the index row for all checks on a node."""
+    return make_key(b"ciC", node)
+
+
+# --- reads ---------------------------------------------------------------------------------------
+
+
+def result_index(table: Table, index_key: bytes) -> int:
+    """Return the index of the last change to the result that an index row stands for."""
+    row = table.get(index_key) or table.get(DELETION_INDEX_KEY)
+    return 1 if row is None else row[0]
+
+
+def get_node(table: Table, node: str) -> Node | None:
+    row = table.get(node_key(node))
+    return None if row is None else decode_node(row[1])
+
+
+def get_service(table: Table, node: str, service_id: str) -> Service | None:
+    row = table.get(service_key(node, service_id))
+    return None if row is None else decode_service(row[1])
+
+
+def get_check(table: Table, node: str, check_id: str) -> Check | None:
+    row = table.get(check_key(node, check_id))
+    return None if row is None else decode_check(row[1])
+
+
+def all_nodes(table: Table) -> list[Node]:
+    return [decode_node(data) for data in _scan(table, NODE_PREFIX)]
+
+
+def all_services(table: Table) -> list[Service]:
+    return [decode_service(data) for data in _scan(table, SERVICE_PREFIX)]
+
+
+def all_checks(table: Table) -> list[Check]:
+    return [decode_check(data) for data in _scan(table, CHECK_PREFIX)]
+
+
+def services_on_node(table: Table, node: str) -> list[Service]:
+    return [decode_service(data) for data in _scan(table, make_key(SERVICE_PREFIX, node))]
+
+
+def checks_on_node(table: Table, node: str) -> list[Check]:
+    """Return the checks of a node and of all its services."""
+    return [decode_check(data) for data in _scan(table, make_key(CHECK_PREFIX, node))]
+
+
+def checks_of_service(table: Table, node: str, service_id: str) -> list[Check]:
+    """Return an instance's own checks or, if `service_id` is empty, the node's own checks."""
+    return [decode_check(data) for data in _follow(table, make_key(CHECKS_BY_SERVICE, node, service_id))]
+
+
+def services_named(table: Table, name: str) -> list[Service]:
+    """Return the instances of a service, ordered by node and ID."""
+    return [decode_service(data) for data in _follow(table, make_key(SERVICES_BY_NAME, name))]
+
+
+def managed_services_with_id(table: Table, service_id: str) -> list[Service]:
+    """Return the instances that were registered under this ID through any agent."""
+    return [decode_service(data) for data in _follow(table, make_key(MANAGED_SERVICES_BY_ID, service_id))]
+
+
+def managed_checks_with_id(table: Table, check_id: str) -> list[Check]:
+    """Return the checks that were registered under this ID through any agent."""
+    return [decode_check(data) for data in _follow(table, make_key(MANAGED_CHECKS_BY_ID, check_id))]
+
+
+def instances(table: Table, name: str) -> list[Instance]:
+    """Return the instances of a service with their nodes and checks, ordered by node and ID."""
+    result: list[Instance] = []
+    node: Node | None = None
+    node_checks: list[Check] = []
+    for service in services_named(table, name):
+        if node is None or node.name != service.node:
+            node = get_node(table, service.node)
+            node_checks = checks_of_service(table, service.node, "")
+        assert node is not None
+        result.append(Instance(node, service, node_checks + checks_of_service(table, service.node, service.id)))
+    return result
+
+
+def worst_status(checks: list[Check]) -> str:
+    """Return the combined status of checks. Without checks it is passing."""
+    statuses = {check.status for check in checks}
+    return CRITICAL if CRITICAL in statuses else WARNING if WARNING in statuses else PASSING
+
+
+def has_tag(service: Service, tag: str) -> bool:
+    """Return whether an instance has a tag, ignoring case."""
+    return tag.lower() in [own.lower() for own in service.tags]
+
+
+def keys_under(table: Table, prefix: bytes, limit: int = sys.maxsize) -> list[bytes]:
+    return table.keys(prefix, prefix + b"\xff", limit)  # UTF-8 never contains this byte.
+
+
+def _scan(table: Table, prefix: bytes) -> list[bytes]:
+    return [_data(table, key) for key in keys_under(table, prefix)]
+
+
+def _follow(table: Table, prefix: bytes) -> list[bytes]:
+    return [_data(table, key) for key in _scan(table, prefix)]
+
+
+def _data(table: Table, key: bytes) -> bytes:
+    row = table.get(key)
+    assert row is not None
+    return row[1]
