@@ -147,11 +147,12 @@ def settings(section: Any = NodeConfig, name: str = "") -> Iterator[str]:
     if section is ListenConfig:
         rows += [
             (
-                f"`listen.{spec.name}`<br>*address*",
-                f'`"127.0.0.1:{spec.port}"`',
-                f"The address for {spec.title} clients, while that service is enabled.",
+                f"`listen.{listener.name}`<br>*address*",
+                f'`"127.0.0.1:{listener.port}"`',
+                f"The address for {listener.title} clients, while the `{spec.name}` service is enabled.",
             )
             for spec in SERVICES.values()
+            for listener in spec.listeners
         ]
     yield f"## `[{name}]`" if name else "## Top-level keys"
     if name:

@@ -20,7 +20,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -34,7 +34,7 @@ from quorate.node.config.config import NodeConfig
 from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, quorum_sizes
 from quorate.node.data_dir import DataDirectory
 from quorate.node.host.environment import NodeEnvironment
-from quorate.node.host.port_check import address_problem
+from quorate.node.host.port_check import listener_problems
 from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.node.replication.decode_check import check_log, decoding
 from quorate.node.replication.driver import Driver
@@ -79,6 +79,8 @@ class HostedService:
     port: int = 0
     problem: str = ""
     """Why this node cannot serve the service's clients. It then only replicates, and creates no frontend."""
+    extra_addresses: Mapping[str, Address] = field(default_factory=dict)
+    """The addresses of the service's further listeners, by name."""
 
 
 ServiceFinder: TypeAlias = Callable[[str], Awaitable[HostedService | None]]
@@ -328,9 +330,9 @@ class GroupManager:
             return f"its release or its program does not include the service {name}"
         if hosted.problem or not hosted.host or not self._environment.process_id:  # A simulated node has no real ports.
             return hosted.problem or None
-        address = Address(hosted.host, hosted.port)
-        if problem := await asyncio.to_thread(address_problem, address):
-            return f"listen.{name} = {address} {problem}"
+        addresses = {name: Address(hosted.host, hosted.port), **hosted.extra_addresses}
+        if problems := await asyncio.to_thread(listener_problems, addresses):
+            return "; ".join(problems)
         return await hosted.service.find_problem() if hosted.service.find_problem is not None else None
 
     def served(self) -> list[HostedService]:

@@ -93,7 +93,7 @@ async def _run(config: NodeConfig) -> int:
         _log.error("cannot use the data directory %s: %s", config.data, error)
         return EXIT_BAD_CONFIG
     try:
-        if problems := listener_problems(config):
+        if problems := listener_problems(config.listeners()):
             _log.error("cannot start: %s", "; ".join(problems))
             return EXIT_FAILED
         connections = ConnectionBudget(FdLimit(config).client_capacity)
@@ -193,9 +193,9 @@ def build_service(name: str, config: NodeConfig, authorizer: Authorizer | None =
         passwords.find_password if passwords is not None else None,
     )
     spec = SERVICES[name]
-    return HostedService(
-        spec.group_id, spec.create_service(config.service_configs[name], context), *config.listen[name]
-    )
+    service = spec.create_service(config.service_configs[name], context)
+    extra_addresses = {listener.name: config.listen[listener.name] for listener in spec.extra_listeners}
+    return HostedService(spec.group_id, service, *config.listen[name], extra_addresses=extra_addresses)
 
 
 async def _find_service(config: NodeConfig, security: SecurityContext, name: str) -> HostedService | None:

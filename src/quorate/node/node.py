@@ -355,6 +355,7 @@ class Node:
         return FrontendConfig(
             host=hosted.host,
             port=hosted.port,
+            extra_addresses=hosted.extra_addresses,
             admin_address=str(config.listen.admin),
             limits=config.limits,
             lease_margin_ms=2 * config.timing.election_timeout_ms,

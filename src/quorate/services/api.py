@@ -841,6 +841,10 @@ class FrontendConfig:
 
     host: str
     port: int
+    extra_addresses: Mapping[str, tuple[str, int]] = field(default_factory=dict)
+    """The host and port of each of the service's `extra_listeners`, by name. The frontend opens only those that are
+    listed, and a simulated node lists none.
+    """
     admin_address: str = ""
     """The host:port of the node's admin listener, which the frontend reports to clients on request."""
     limits: ClientLimits = field(default_factory=ClientLimits)

@@ -6,7 +6,7 @@ To add a service, write its package and add one entry here (docs/internals/add-a
 from __future__ import annotations
 
 import importlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
@@ -19,6 +19,20 @@ from quorate.services.zookeeper.config import ZooKeeperConfig
 if TYPE_CHECKING:
     from quorate.services.api import RestorableStore, Service
     from quorate.services.sharded import LocalState
+
+
+@dataclass(frozen=True, slots=True)
+class ListenerSpec:
+    """An address on which a service listens for clients."""
+
+    name: str
+    """The listener's key in `[listen]`, and its name in `insecure`."""
+    title: str
+    """The name in sentences, as in "DNS clients"."""
+    port: int
+    """The default port."""
+    uses_udp: bool = False
+    """Whether the listener binds its port for UDP as well as TCP."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,12 +62,21 @@ class ServiceSpec:
     """The application protocols that the listener offers in a TLS handshake."""
     is_default: bool = False
     """Whether a cluster is bootstrapped with this service if `services` is not set."""
+    first_format: int = 0
+    """The cluster format from which the service can be enabled. Releases with older formats do not know it."""
     is_sharded: bool = False
     """Whether `create_service` returns a `ShardedService`, and `create_store` takes a shard ID."""
     launcher: str = ""
     """The command that starts the service, if it needs arguments that `quorate up` does not take."""
     restore_effect: str = ""
     """Tells the operator what the clients observe after a restore that advances the revision."""
+    extra_listeners: tuple[ListenerSpec, ...] = ()
+    """Further listeners, which never use TLS. The frontend finds them in `FrontendConfig.extra_addresses`."""
+
+    @property
+    def listeners(self) -> tuple[ListenerSpec, ...]:
+        """The listener that has the service's name, followed by the extra listeners."""
+        return (ListenerSpec(self.name, self.title, self.port), *self.extra_listeners)
 
     def create_service(self, config: ServiceConfig, context: ServiceContext) -> Service:
         """Return the service for one node. Raises OSError, naming the setting, if a file is unusable."""
@@ -112,6 +135,20 @@ _SPECS: Final = (
 SERVICES: Final[Mapping[str, ServiceSpec]] = MappingProxyType({spec.name: spec for spec in _SPECS})
 """The services by name, in the order of their group IDs. The cluster group is not listed, because it has no clients."""
 
+CLIENT_LISTENERS: Final[Mapping[str, ListenerSpec]] = MappingProxyType(
+    {listener.name: listener for spec in _SPECS for listener in spec.listeners}
+)
+"""The listeners of all services, by name."""
+
 DEFAULT_SERVICES: Final = tuple(spec.name for spec in _SPECS if spec.is_default)
 
 assert len({0, *(spec.group_id for spec in _SPECS)}) == len(SERVICES) + 1, "names and group IDs must be unique"
+assert len(CLIENT_LISTENERS) == sum(len(spec.listeners) for spec in _SPECS), "listener names must be unique"
+
+
+def listeners_of(services: Iterable[str]) -> list[str]:
+    """Return the names of the listeners of these services. An unregistered service has one, with its own name."""
+    names = []
+    for service in services:
+        names += [listener.name for listener in SERVICES[service].listeners] if service in SERVICES else [service]
+    return names

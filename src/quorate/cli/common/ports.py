@@ -18,7 +18,7 @@ class BasePorts:
     """The ports of node 0 in a local cluster, from which the ports of the other nodes are derived."""
 
     clients: Mapping[str, int]
-    """Maps each service to its client port."""
+    """Maps each listener of the services to its port."""
     peer: int
     admin: int
 
@@ -41,7 +41,7 @@ def check_ports(ports: BasePorts, nodes: int) -> None:
                 problems.append(f"{description} conflicts with {owners[address.port]}")
             else:
                 owners[address.port] = f"{_port_option(listener)} of node {node}"
-                problem = address_problem(address)
+                problem = address_problem(address, listener)
                 if problem:
                     problems.append(f"{description} {problem}")
     if problems:

@@ -22,7 +22,7 @@ from quorate.node.config.config import ConfigError, ListenConfig, NodeConfig, Se
 from quorate.node.config.protocols import CLUSTER_SERVICE, format_protocols, parse_stored_protocols
 from quorate.node.config.reader import toml_value
 from quorate.node.config.security import is_loopback
-from quorate.services.registry import SERVICES
+from quorate.services.registry import SERVICES, listeners_of
 
 Settings: TypeAlias = Mapping[str, Any]
 """A configuration in the shape of the parsed TOML file."""
@@ -167,8 +167,9 @@ def _listen_section(
     used_ports.add(peer.port)
     listen = {}
     # A disabled service keeps its address, so that it can be enabled later.
-    spare = [name for name in template_listen if name in SERVICES and not SERVICES[name].launcher]
-    for name in dict.fromkeys(("peer", "admin", *spec.services, *spare)):
+    local_listeners = listeners_of(name for name in SERVICES if not SERVICES[name].launcher)
+    spare = [name for name in template_listen if name in local_listeners]
+    for name in dict.fromkeys(("peer", "admin", *listeners_of(spec.services), *spare)):
         address: Address = parse_address(template_listen[name]) if name in template_listen else defaults[name]
         is_portable = address.host in WILDCARD_HOSTS or (is_loopback(address.host) and address.host != old_peer.host)
         stays_local = is_loopback(address.host) and not is_loopback(peer.host)

@@ -64,11 +64,10 @@ See docs/operations/deploy.md for a complete three-machine setup.
 
 
 def _listen_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add an option --listen-NAME for each service that has no launcher of its own."""
-    for name, spec in reversed([*SERVICES.items()]):
-        if not spec.launcher:
-            help_text = f"Address to listen on for {spec.title} clients."
-            command = click.option(f"--listen-{name}", name, metavar="HOST:PORT", help=help_text)(command)
+    """Add an option --listen-NAME for each listener of the services that have no launcher of their own."""
+    for listener in reversed([each for spec in SERVICES.values() if not spec.launcher for each in spec.listeners]):
+        help_text = f"Address to listen on for {listener.title} clients."
+        command = click.option(f"--listen-{listener.name}", listener.name, metavar="HOST:PORT", help=help_text)(command)
     return command
 
 

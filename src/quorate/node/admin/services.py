@@ -34,7 +34,7 @@ from quorate.runtime.format_version import DIRECTORY_FORMAT
 from quorate.services.membership.commands import CreateGroup, DropGroup
 from quorate.services.membership.directory import GroupRecord
 from quorate.services.membership.frontend import ChangeRejectedError, OutcomeUnknownError
-from quorate.services.registry import SERVICES
+from quorate.services.registry import CLIENT_LISTENERS, SERVICES, listeners_of
 
 REPORT_TIMEOUT_S: Final = 1.0
 """How long a listing waits for the members. A check before enabling waits longer, because it imports the service."""
@@ -107,6 +107,7 @@ class ServiceOperations:
         _check_name(name)
         await self._prepare_change()
         if not self._node.members.directory.groups_of(name):
+            await self._wait_for_format(name)
             version = self._node.members.version
             problems = self._enable_problems(name, await self._query_members(name, CHANGE_WAIT_TIMEOUT_S))
             if self._node.members.version != version:
@@ -171,13 +172,26 @@ class ServiceOperations:
                 )
             await asyncio.sleep(0.05)
 
-    def _format_obstacle(self, member: NodeId) -> str | None:
+    async def _wait_for_format(self, name: str) -> None:
+        """Wait until the cluster has adopted the first format that includes a service. Raises `_RejectedError`."""
+        node, loop, needed = self._node, asyncio.get_running_loop(), SERVICES[name].first_format
+        deadline_s = loop.time() + CHANGE_WAIT_TIMEOUT_S
+        while node.local_identity().format < needed:
+            obstacles = [text for member in node.members.members if (text := self._format_obstacle(member, needed))]
+            if obstacles or loop.time() >= deadline_s:
+                raise _RejectedError(
+                    f"{name} cannot be enabled until the cluster has adopted format {needed}: "
+                    + ("; ".join(obstacles) or "try again in a moment")
+                )
+            await asyncio.sleep(0.05)
+
+    def _format_obstacle(self, member: NodeId, needed: int = DIRECTORY_FORMAT) -> str | None:
         if member == self._node.config.node:
             return None
         link = self._links.links.get(member)
         if link is None or not link.is_connected:
             return f"node {member} is not connected"
-        if link.peer_formats[1] < DIRECTORY_FORMAT:
+        if link.peer_formats[1] < needed:
             return f"node {member} runs a release that is too old, so upgrade it first"
         return None
 
@@ -192,10 +206,14 @@ class ServiceOperations:
                 problems.append(f"node {node}: {report.problems[name]}")
             else:
                 # Each node finds the port free, even if several nodes on one machine are about to use it.
-                host, address = parse_address(member.address).host, report.addresses.get(name, "")
-                owner = owners.setdefault(("" if is_loopback(host) else host, address), node)
-                if owner != node:
-                    problems.append(f"node {node}: listen.{name} = {address} is also the address of node {owner}")
+                host = parse_address(member.address).host
+                for listener in listeners_of([name]):
+                    address = report.addresses.get(listener, "")
+                    owner = owners.setdefault(("" if is_loopback(host) else host, address), node)
+                    if owner != node:
+                        problems.append(
+                            f"node {node}: listen.{listener} = {address} is also the address of node {owner}"
+                        )
         return problems
 
     async def _submit(self, command: CreateGroup | DropGroup) -> str | None:
@@ -280,7 +298,7 @@ class ServiceOperations:
         serving = [g.group_id for g in node.groups() if g.opened.is_set() and g.leadership.leader is not None]
         return ServiceReport(
             query.query_id,
-            dict(node.config.advertised_addresses(SERVICES)),
+            dict(node.config.advertised_addresses(CLIENT_LISTENERS)),
             {group.service_name: group.group_id for group in node.groups()}
             | {router.service_name: router.group_id for router in routers},
             [*dict.fromkeys([*serving, *(router.group_id for router in routers if router.is_open)])],

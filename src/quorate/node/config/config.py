@@ -15,10 +15,11 @@ its working directory.
 from __future__ import annotations
 
 import difflib
+import itertools
 import json
 import re
 import tomllib
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, is_dataclass
 from pathlib import Path
@@ -31,6 +32,7 @@ from quorate.node.config.protocols import EXAMPLE_SPEC, PROTOCOL_NAMES, check_qu
 from quorate.node.config.reader import RENAMED_KEYS, SettingsReader, keys_of, render_section, toml_value
 from quorate.node.config.security import (
     LISTENERS,
+    TLS_LISTENERS,
     AdminConfig,
     AuditConfig,
     exposure_problem,
@@ -45,7 +47,7 @@ from quorate.node.config.security import TlsConfig as TlsConfig
 from quorate.runtime.log_config import LogConfig
 from quorate.runtime.memory import DEFAULT_MEMORY_BYTES, MIN_MEMORY_PER_REQUEST_BYTE
 from quorate.services.config import ServiceConfig
-from quorate.services.registry import DEFAULT_SERVICES, SERVICES
+from quorate.services.registry import CLIENT_LISTENERS, DEFAULT_SERVICES, SERVICES, listeners_of
 from quorate.services.settings import REDACTED, ClientLimits, int_setting
 
 SettingValue: TypeAlias = str | int
@@ -86,10 +88,10 @@ class ListenConfig:
     admin: Address = DEFAULT_ADMIN
     """The address of the admin HTTP API, which serves `quorate status`, health checks, metrics and the web console."""
     clients: Mapping[str, Address] = field(default_factory=dict, metadata={"is_key": False})
-    """The address of each service, by name. A service that is omitted gets its default port on 127.0.0.1."""
+    """The address of each service's listeners, by name. One that is omitted gets its default port on 127.0.0.1."""
 
     def __post_init__(self) -> None:
-        defaults = {name: Address("127.0.0.1", spec.port) for name, spec in SERVICES.items()}
+        defaults = {name: Address("127.0.0.1", spec.port) for name, spec in CLIENT_LISTENERS.items()}
         object.__setattr__(self, "clients", MappingProxyType({**defaults, **self.clients}))
 
     def __getitem__(self, listener: str) -> Address:
@@ -227,8 +229,8 @@ class NodeConfig:
     limits: LimitsConfig = LimitsConfig()
     storage: StorageConfig = StorageConfig()
     services: tuple[str, ...] = DEFAULT_SERVICES
-    """The services with which a new cluster is formed: any of `zookeeper`, `etcd` and `objects`. The list must be the
-    same on the founding nodes. To change the services later, use `quorate service`.
+    """The services with which a new cluster is formed: any of `zookeeper`, `etcd`, `objects` and `consul`. The list
+    must be the same on the founding nodes. To change the services later, use `quorate service`.
     """
     service_configs: Mapping[str, ServiceConfig] = field(
         default_factory=lambda: MappingProxyType({name: spec.config_type() for name, spec in SERVICES.items()}),
@@ -249,7 +251,8 @@ class NodeConfig:
     """
     insecure: tuple[str, ...] = ()
     """The listeners that may accept plaintext connections from other machines: any of `peer`, `admin`, `zookeeper`,
-    `etcd` and `objects`, or `true` for all. Otherwise a listener on a non-loopback address requires TLS.
+    `etcd`, `objects`, `consul` and `dns`, or `true` for all. Otherwise a listener on a non-loopback address requires
+    TLS, which `dns` does not support.
     """
     admin: AdminConfig = field(default_factory=AdminConfig)
     audit: AuditConfig = field(default_factory=AuditConfig)
@@ -273,8 +276,8 @@ class NodeConfig:
         )
 
     def client_listeners(self) -> dict[str, Address]:
-        """Return the listen address of each enabled service."""
-        return {service: self.listen[service] for service in self.services}
+        """Return the address of each listener of the enabled services."""
+        return {name: self.listen[name] for name in listeners_of(self.services)}
 
     def listeners(self) -> dict[str, Address]:
         """Return the addresses of the peer listener, the admin listener and each enabled service."""
@@ -285,6 +288,8 @@ class NodeConfig:
 
         The peer listener uses TLS only if `ca` is set.
         """
+        if listener in CLIENT_LISTENERS and listener not in TLS_LISTENERS:
+            return None
         tls = self.tls_overrides.get(listener, self.tls)
         return None if listener == "peer" and (tls is None or tls.ca is None) else tls
 
@@ -311,7 +316,14 @@ def enable_problem(config: NodeConfig, service: str) -> str | None:
         return None  # It is checked when the configuration is loaded.
     missing = config.service_configs[service].missing_settings()
     problems = "; ".join(f"{service}.{key} is not set: {hint}" for key, hint in missing.items())
-    return problems or listener_exposure(config, service)
+    names = listeners_of([service])
+    conflicts = _listener_conflicts({name: config.listen[name] for name in names})
+    return (
+        problems
+        or "; ".join(f'{key} = "{value}": {problem}' for key, value, problem in conflicts)
+        or "; ".join(problem for name in names if (problem := listener_exposure(config, name)))
+        or None
+    )
 
 
 def listener_protections(config: NodeConfig) -> dict[str, list[str]]:
@@ -484,7 +496,7 @@ _SECTION_TYPES: Mapping[str, type] = MappingProxyType(
     {
         **_NODE_SECTIONS,
         **{name: spec.config_type for name, spec in SERVICES.items()},
-        **dict.fromkeys(("tls", *(f"tls.{listener}" for listener in LISTENERS)), TlsConfig),
+        **dict.fromkeys(("tls", *(f"tls.{listener}" for listener in TLS_LISTENERS)), TlsConfig),
         "admin": AdminConfig,
         "audit": AuditConfig,
         "log": LogConfig,
@@ -736,16 +748,9 @@ class _NodeConfigReader(SettingsReader):
             if address is None:
                 return None
             addresses[name] = address
-        in_use: dict[str, Address] = {}
-        for name, address in addresses.items():
-            if name in SERVICES and name not in services:
-                continue
-            for other, other_address in in_use.items():
-                if _addresses_conflict(address, other_address):
-                    self.report_invalid(
-                        f"listen.{name}", str(address), f"conflicts with listen.{other} ({other_address})"
-                    )
-            in_use[name] = address
+        in_use = {name: addresses[name] for name in ("peer", "admin", *listeners_of(services))}
+        for conflict in _listener_conflicts(in_use):
+            self.report_invalid(*conflict)
         return ListenConfig(addresses.pop("peer"), addresses.pop("admin"), addresses)
 
     def _read_service_configs(
@@ -827,6 +832,13 @@ def parse_services(names: object) -> tuple[str, ...]:
         if not isinstance(name, str) or name not in SERVICES:
             raise ValueError(f"unknown service {json.dumps(name, default=str)}: expected one of {available}")
     return tuple(name for name in SERVICES if name in names)
+
+
+def _listener_conflicts(addresses: Mapping[str, Address]) -> Iterator[tuple[str, str, str]]:
+    """Yield the key, value and problem of each listener that would bind the same port as an earlier one."""
+    for (other, other_address), (name, address) in itertools.combinations(addresses.items(), 2):
+        if _addresses_conflict(address, other_address):
+            yield f"listen.{name}", str(address), f"conflicts with listen.{other} ({other_address})"
 
 
 def _addresses_conflict(first: Address, second: Address) -> bool:

@@ -23,10 +23,12 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from quorate.node.config.reader import SettingsReader, render_section
-from quorate.services.registry import SERVICES
+from quorate.services.registry import CLIENT_LISTENERS, SERVICES
 
-LISTENERS: Final = ("peer", "admin", *SERVICES)
+LISTENERS: Final = ("peer", "admin", *CLIENT_LISTENERS)
 """The listener names, which are the keys of `[listen]`."""
+TLS_LISTENERS: Final = ("peer", "admin", *SERVICES)
+"""The listeners that can use TLS."""
 AUDIT_REQUEST_TYPES: Final = ("reads", "writes")
 
 
@@ -99,7 +101,7 @@ def read_tls(reader: SettingsReader) -> tuple[TlsConfig | None, Mapping[str, Tls
     if not section:
         return None, MappingProxyType({})
     common = {name: value for name, value in section.items() if name not in LISTENERS}
-    listener_settings = {listener: section[listener] for listener in LISTENERS if listener in section}
+    listener_settings = {listener: section[listener] for listener in TLS_LISTENERS if listener in section}
     overrides: dict[str, TlsConfig] = {}
     for listener, settings in listener_settings.items():
         if not isinstance(settings, dict):
@@ -170,6 +172,11 @@ def is_loopback(host: str) -> bool:
 
 def exposure_problem(listener: str, tls: TlsConfig | None, admin: AdminConfig) -> str | None:
     """Return why it is unsafe to expose this listener to other machines, or None if it is protected."""
+    if listener in CLIENT_LISTENERS and listener not in TLS_LISTENERS:
+        return (
+            f'other machines can connect, and this listener cannot use TLS. Set insecure = ["{listener}"] if you '
+            "trust every machine that can connect"
+        )
     if tls is None:
         required_keys = "tls.cert, tls.key and tls.ca" if listener == "peer" else "tls.cert and tls.key"
         return (

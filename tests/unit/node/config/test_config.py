@@ -28,7 +28,7 @@ from quorate.node.config.config import (
 from quorate.node.config.reader import RENAMED_KEYS
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.objects.config import ObjectsConfig
-from quorate.services.registry import SERVICES
+from quorate.services.registry import CLIENT_LISTENERS, SERVICES
 from quorate.services.zookeeper.config import ZooKeeperConfig
 
 MINIMAL = """
@@ -208,7 +208,7 @@ def test_only_listeners_of_enabled_services_can_conflict() -> None:
 
 def test_each_service_has_its_own_group_and_listener() -> None:
     assert len({0, *(spec.group_id for spec in SERVICES.values())}) == len(SERVICES) + 1
-    assert ListenConfig(Address("h", 1)).clients.keys() == SERVICES.keys()
+    assert ListenConfig(Address("h", 1)).clients.keys() == CLIENT_LISTENERS.keys()
 
 
 def test_tls_paths_are_relative_to_the_config_file(tmp_path: Path) -> None:

@@ -43,7 +43,7 @@ def test_address_in_use_fails_startup_before_any_data_is_written(
 
 
 def test_address_of_a_disabled_service_is_not_checked(tmp_path: Path, used_address: Address) -> None:
-    assert listener_problems(config(tmp_path, zookeeper=used_address)) == []
+    assert listener_problems(config(tmp_path, zookeeper=used_address).listeners()) == []
 
 
 def test_wildcard_address_conflicts_with_a_port_in_use(used_address: Address) -> None:
