@@ -1,0 +1,296 @@
+"""Filter expressions: the `filter` parameter of the endpoints that return lists.
+
+    expression = conjunction {"or" conjunction}
+    conjunction = term {"and" term}
+    term = "not" term | "(" expression ")" | match
+    match = selector ("==" | "!=") value | selector "is" ["not"] "empty" | value ["not"] "in" selector
+          | selector ["not"] ("contains" | "matches") value
+    selector = name {"." name | "[" string "]"}
+
+An expression is checked against the *schema* of the endpoint's items before any item is seen, so a misspelled selector
+is an error even if the list is empty. A selector that passes through a list matches if any element does.
+
+The cost is bounded by the length of the expression, the number of its terms, and the size of its regular expressions.
+These run on RE2, which has the syntax that Consul accepts and needs time linear in the input. Python's `re` would let
+one request stall the node for hours.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Mapping
+from typing import Any, Final, TypeAlias
+
+MAX_LENGTH: Final = 4096
+MAX_TERMS: Final = 64
+"""This counts matches, negations and parentheses, so it also bounds the depth of recursion."""
+MAX_REGEX_INSTRUCTIONS: Final = 1000
+"""The total size of the compiled regular expressions of one filter."""
+
+Predicate: TypeAlias = Callable[[Any], bool]
+Schema: TypeAlias = type | list["Schema"] | Mapping[str, "Schema"]
+"""`str`, `int` or `bool`; a list with the schema of its elements; or the fields of an object. The field `ANY_KEY` makes
+the object a map.
+"""
+ANY_KEY: Final = "*"
+
+
+def _strings(names: str) -> dict[str, Schema]:
+    return dict.fromkeys(names.split(), str)
+
+
+_STRING_MAP: Final[Schema] = {ANY_KEY: str}
+_PROXY: Final[Schema] = {
+    **_strings("DestinationServiceName DestinationServiceID LocalServiceAddress Mode"),
+    "LocalServicePort": int,
+    "MeshGateway": {"Mode": str},
+    "Upstreams": [
+        _strings("DestinationType DestinationNamespace DestinationName Datacenter LocalBindAddress")
+        | {"LocalBindPort": int, "MeshGateway": {"Mode": str}}
+    ],
+}
+_SERVICE_FIELDS: Final[dict[str, Schema]] = {
+    **_strings("Kind ID Address"),
+    "Tags": [str],
+    "Meta": _STRING_MAP,
+    "Port": int,
+    "TaggedAddresses": {ANY_KEY: {"Address": str, "Port": int}},
+    "Weights": {"Passing": int, "Warning": int},
+    "EnableTagOverride": bool,
+    "Proxy": _PROXY,
+    "Connect": {"Native": bool},
+}
+_NODE_FIELDS: Final[dict[str, Schema]] = _strings("ID Node Address Datacenter") | {"TaggedAddresses": _STRING_MAP}
+
+NODE: Final[Schema] = {**_NODE_FIELDS, "Meta": _STRING_MAP}
+SERVICE: Final[Schema] = {**_SERVICE_FIELDS, "Service": str}
+CHECK: Final[Schema] = {
+    **_strings("Node CheckID Name Status Notes Output ServiceID ServiceName Type"),
+    "ServiceTags": [str],
+}
+CATALOG_SERVICE: Final[Schema] = {
+    **_NODE_FIELDS,
+    "NodeMeta": _STRING_MAP,
+    "ServiceName": str,
+    **{f"Service{name}": schema for name, schema in _SERVICE_FIELDS.items()},
+}
+SERVICE_HEALTH: Final[Schema] = {"Node": NODE, "Service": SERVICE, "Checks": [CHECK]}
+
+_TOKEN: Final = re.compile(
+    r"""[ \t\r\n]*(==|!=|[().\[\]]|"(?:[^"\\]|\\.)*"|`[^`]*`|[A-Za-z]\w*|-?(?:0|[1-9]\d*)(?:\.\d+)?(?![\w.]))""",
+    re.ASCII,
+)
+_OPERATOR_NAMES: Final = {
+    "==": ("Equal", "Not Equal"),
+    "in": ("In", "Not In"),
+    "empty": ("Is Empty", "Is Not Empty"),
+    "matches": ("Matches", "Not Matches"),
+}
+_BOOLEANS: Final = dict.fromkeys(("1", "t", "T", "true", "True", "TRUE"), True) | dict.fromkeys(
+    ("0", "f", "F", "false", "False", "FALSE"), False
+)
+
+
+class FilterError(ValueError):
+    """The expression is invalid or too large."""
+
+
+def compile_filter(expression: str, schema: Schema) -> Predicate:
+    """Return a function that tells whether a JSON-shaped item satisfies `expression`.
+
+    Raises:
+        FilterError: The expression is malformed, exceeds a limit, or does not fit `schema`.
+    """
+    if len(expression) > MAX_LENGTH:
+        raise FilterError(f"the expression has {len(expression)} characters, and the limit is {MAX_LENGTH}")
+    parser = _Parser(_tokenize(expression), schema)
+    predicate = parser.expression()
+    parser.expect("")
+    return predicate
+
+
+def _tokenize(expression: str) -> list[str]:
+    tokens, position, end = [], 0, len(expression.rstrip(" \t\r\n"))
+    while position < end:
+        match = _TOKEN.match(expression, position)
+        if match is None:
+            raise FilterError(f"no match found at offset {position}; put values in double quotes")
+        tokens.append(match[1])
+        position = match.end()
+    return tokens
+
+
+class _Parser:
+    """A recursive descent parser with one method for each rule of the grammar."""
+
+    def __init__(self, tokens: list[str], schema: Schema) -> None:
+        self._tokens = ["", *reversed(tokens)]
+        """The remaining tokens, with the next one last. The empty token marks the end."""
+        self._schema = schema
+        self._terms = 0
+        self._regex_instructions = 0
+
+    def _accept(self, token: str) -> bool:
+        if self._tokens[-1] != token:
+            return False
+        self._tokens.pop()
+        return True
+
+    def _unexpected(self, expected: str) -> FilterError:
+        return FilterError(f"no match found, expected {expected} but got {self._tokens[-1] or 'EOF'}")
+
+    def expect(self, token: str) -> None:
+        if not self._accept(token):
+            raise self._unexpected(f'"{token}"' if token else '"and", "or" or EOF')
+
+    def expression(self) -> Predicate:
+        parts = [self._conjunction()]
+        while self._accept("or"):
+            parts.append(self._conjunction())
+        return parts[0] if len(parts) == 1 else lambda item: any(part(item) for part in parts)
+
+    def _conjunction(self) -> Predicate:
+        parts = [self._term()]
+        while self._accept("and"):
+            parts.append(self._term())
+        return parts[0] if len(parts) == 1 else lambda item: all(part(item) for part in parts)
+
+    def _term(self) -> Predicate:
+        self._terms += 1
+        if self._terms > MAX_TERMS:
+            raise FilterError(f"the expression has more than {MAX_TERMS} terms")
+        if self._accept("not"):
+            negated = self._term()
+            return lambda item: not negated(item)
+        if self._accept("("):
+            inner = self.expression()
+            self.expect(")")
+            return inner
+        return self._match()
+
+    def _match(self) -> Predicate:
+        is_selector = self._tokens[-1][:1].isalpha()
+        left = self._selector() if is_selector else [self._value()]
+        is_negated = self._accept("not")
+        if self._accept("in"):
+            return self._bind(self._selector(), "in", is_negated, ".".join(left))
+        if not is_selector:
+            raise self._unexpected('"in" or "not in"')
+        if self._accept("contains"):
+            return self._bind(left, "in", is_negated, self._value())
+        if self._accept("matches"):
+            return self._bind(left, "matches", is_negated, self._value())
+        if not is_negated:
+            if self._tokens[-1] in ("==", "!="):
+                is_negated = self._tokens.pop() == "!="
+                return self._bind(left, "==", is_negated, self._value())
+            if self._accept("is"):
+                is_negated = self._accept("not")
+                self.expect("empty")
+                return self._bind(left, "empty", is_negated, "")
+        raise self._unexpected("an operator")
+
+    def _selector(self) -> list[str]:
+        path = [self._name()]
+        while self._tokens[-1] in (".", "["):
+            if self._tokens.pop() == ".":
+                path.append(self._name())
+            else:
+                path.append(self._string())
+                self.expect("]")
+        return path
+
+    def _name(self) -> str:
+        if not self._tokens[-1][:1].isalpha():
+            raise self._unexpected("a name")
+        return self._tokens.pop()
+
+    def _string(self) -> str:
+        if self._tokens[-1].startswith("`"):
+            return self._tokens.pop()[1:-1]
+        if not self._tokens[-1].startswith('"'):
+            raise self._unexpected("a string")
+        try:
+            text: str = json.loads(self._tokens.pop(), strict=False)
+            text.encode()  # This rejects unpaired surrogates.
+        except ValueError:
+            raise FilterError("invalid escape sequence in a string; backticks quote without escapes") from None
+        return text
+
+    def _value(self) -> str:
+        first = self._tokens[-1][:1]
+        if first.isalpha():
+            return ".".join(self._selector())
+        return self._tokens.pop() if first.isdigit() or first == "-" else self._string()
+
+    def _bind(self, path: list[str], operator: str, is_negated: bool, value: str) -> Predicate:
+        """Check a match against the schema, and return its predicate."""
+        selector = ".".join(path)
+        # Consul treats a missing map key as unequal to everything, but as matching every regular expression.
+        if_missing = operator == "matches" or is_negated != (operator == "empty")
+
+        def descend(schema: Schema, rest: list[str]) -> Predicate:
+            if not rest:
+                test = self._test(schema, selector, operator, value)
+                if test is None:
+                    name = _OPERATOR_NAMES[operator][is_negated]
+                    raise FilterError(f'Invalid match operator "{name}" for selector "{selector}"')
+                return (lambda field: not test(field)) if is_negated else test
+            if isinstance(schema, list):
+                element = descend(schema[0], rest)
+                return lambda elements: any(map(element, elements or ()))
+            key = rest[0]
+            if isinstance(schema, type) or not (ANY_KEY in schema or key in schema):
+                raise FilterError(f'Selector "{selector}" is not valid')
+            if ANY_KEY in schema:
+                entry = descend(schema[ANY_KEY], rest[1:])
+                return lambda entries: entry(entries[key]) if entries and key in entries else if_missing
+            inner = descend(schema[key], rest[1:])
+            return lambda fields: inner(fields.get(key) if fields else None)
+
+        return descend(self._schema, path)
+
+    def _test(self, schema: Schema, selector: str, operator: str, value: str) -> Predicate | None:
+        """Return the test of a field, which is None in an item that omits it, or None if the operator does not fit."""
+        is_map = isinstance(schema, Mapping) and ANY_KEY in schema
+        if operator == "empty" and (is_map or isinstance(schema, list)):
+            return lambda field: not field
+        if operator == "in" and (is_map or schema in (str, [str])):
+            return lambda field: value in (field or ("" if schema is str else ()))
+        if operator == "matches" and schema is str:
+            search = self._compile_regex(value)
+            return lambda field: search((field or "").encode(errors="replace")) is not None
+        if operator == "==" and isinstance(schema, type):
+            expected, zero = _coerce(value, schema, selector), schema()
+            return lambda field: bool((field or zero) == expected)
+        return None
+
+    def _compile_regex(self, pattern: str) -> Callable[[bytes], object]:
+        import re2
+
+        options = re2.Options()
+        options.log_errors = False
+        options.never_capture = True
+        options.max_mem = 128 * 1024
+        try:
+            regex = re2.compile(pattern.encode(errors="replace"), options)
+        except re2.error as error:
+            reason = error.args[0].decode(errors="replace") if isinstance(error.args[0], bytes) else error
+            raise FilterError(f'Failed to compile regular expression "{pattern}": {reason}') from None
+        self._regex_instructions += regex.programsize
+        if self._regex_instructions > MAX_REGEX_INSTRUCTIONS:
+            raise FilterError(f"the regular expressions need more than {MAX_REGEX_INSTRUCTIONS} instructions")
+        search: Callable[[bytes], object] = regex.search
+        return search
+
+
+def _coerce(value: str, kind: type, selector: str) -> object:
+    try:
+        return _BOOLEANS[value] if kind is bool else int(value, 0) if kind is int else value
+    except (KeyError, ValueError):
+        function = "ParseBool" if kind is bool else "ParseInt"
+        raise FilterError(
+            f'Failed to coerce value "{value}" for selector "{selector}": '
+            f'strconv.{function}: parsing "{value}": invalid syntax'
+        ) from None
