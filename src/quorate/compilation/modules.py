@@ -79,6 +79,7 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "quorate_objects": (
             "quorate.objects.protocol.pipe",
             "quorate.services.common.sorted_keys",
+            "quorate.services.common.table",
             "quorate.services.objects.eventual.call_queues",
             "quorate.services.objects.eventual.merkle",
             "quorate.services.objects.eventual.table",
@@ -93,7 +94,6 @@ MODULE_GROUPS: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
             "quorate.services.objects.routing.reads",
             "quorate.services.objects.routing.request_ids",
             "quorate.services.objects.store.locks",
-            "quorate.services.objects.store.table",
             "quorate.services.objects.transactions.attempt",
             "quorate.services.objects.transactions.prefetch",
             "quorate.services.objects.workers.client",

@@ -12,6 +12,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
 from quorate.services.config import ServiceConfig, ServiceContext
+from quorate.services.consul.config import ConsulConfig
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.objects.config import ObjectsConfig
 from quorate.services.zookeeper.config import ZooKeeperConfig
@@ -129,6 +130,15 @@ _SPECS: Final = (
         config_type=ObjectsConfig,
         launcher="quorate serve FILE",
         restore_effect="every object has a new revision",
+    ),
+    ServiceSpec(
+        name="consul",
+        title="Consul",
+        group_id=4,
+        port=8500,
+        module="quorate.services.consul.service",
+        config_type=ConsulConfig,
+        restore_effect="every result has a new index, so a blocking query that resumes returns at once",
     ),
 )
 

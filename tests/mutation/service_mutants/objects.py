@@ -13,7 +13,7 @@ _DELETION: Final = "quorate.services.objects.execution.deletion"
 _TRANSACTIONS: Final = "quorate.services.objects.transactions.executor"
 _ATTEMPT: Final = "quorate.services.objects.transactions.attempt"
 _STORE: Final = "quorate.services.objects.store.store"
-_TABLE: Final = "quorate.services.objects.store.table"
+_TABLE: Final = "quorate.services.common.table"
 
 
 def _mutant(name: str, description: str, *changes: Change) -> Mutant:

@@ -64,17 +64,27 @@ class StreamingResponse:
 class DeferredResponse:
     """An HTTP response that a handler supplies later through a callback, which avoids the cost of a task.
 
-    A task costs more than producing most responses. `resolve` must be called exactly once.
+    A task costs more than producing most responses. `resolve` must be called exactly once, unless the response has
+    been abandoned.
     """
 
-    __slots__ = ("_callback", "_response")
+    __slots__ = ("_callback", "_response", "on_abandoned")
 
     def __init__(self) -> None:
         self._response: Response | None = None
         self._callback: Callable[[Response], None] | None = None
+        self.on_abandoned: Callable[[], None] | None = None
+        """Called if the client disconnects first, so that the handler can free a request that may wait for long."""
+
+    def abandon(self) -> None:
+        """Tell the handler that the response is no longer needed."""
+        on_abandoned, self.on_abandoned = self.on_abandoned, None
+        if on_abandoned is not None:
+            on_abandoned()
 
     def resolve(self, response: Response) -> None:
         """Supply the response. This never raises."""
+        self.on_abandoned = None
         if self._callback is None:
             self._response = response
         else:
@@ -94,6 +104,8 @@ class DeferredResponse:
         """Wait for the response, for servers that run one task per request."""
         future: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
         self.set_callback(lambda response: None if future.done() else future.set_result(response))
+        if self.on_abandoned is not None:
+            future.add_done_callback(lambda _: self.abandon())
         return future.__await__()
 
 

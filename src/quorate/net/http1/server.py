@@ -288,6 +288,8 @@ class HttpConnection(asyncio.Protocol):
             self._timer.cancel()
         if isinstance(self._pending_response, asyncio.Task):
             self._pending_response.cancel()
+        elif self._pending_response is not None:
+            self._pending_response.abandon()
 
     def pause_writing(self) -> None:
         self._drained.clear()

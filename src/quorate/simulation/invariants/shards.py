@@ -21,6 +21,7 @@ import msgspec
 
 from quorate.consensus.api.replica import NodeId
 from quorate.services.common.shard_map import ShardId, ShardMap
+from quorate.services.common.table import Table
 from quorate.services.objects.store.commands import (
     Adopt,
     Attempt,
@@ -38,7 +39,6 @@ from quorate.services.objects.store.commands import (
 )
 from quorate.services.objects.store.ownership import SlotState, StateRange
 from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult, Store
-from quorate.services.objects.store.table import Table
 from quorate.services.objects.store.task_index import task_slot
 from quorate.simulation.runtime.violation import Violation
 

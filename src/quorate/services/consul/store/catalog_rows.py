@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from quorate.services.objects.store.table import Table
+from quorate.services.common.table import Table
 
 PASSING: Final = "passing"
 WARNING: Final = "warning"

@@ -10,9 +10,9 @@ from typing import Final
 
 import msgspec
 
+from quorate.services.common.table import Table
 from quorate.services.objects.store.commands import Commit
 from quorate.services.objects.store.store import Store
-from quorate.services.objects.store.table import Table
 
 ROW_OVERHEAD_BYTES: Final = 300
 """The approximate memory that a row uses in addition to its key and data."""

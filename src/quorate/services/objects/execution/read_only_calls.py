@@ -17,6 +17,7 @@ from quorate.objects.protocol.session_token import SessionToken
 from quorate.objects.protocol.slots import key_slot
 from quorate.runtime.deadlines import DeadlineQueue
 from quorate.services.api import ConsistencyLevel, Group, ReadInfo
+from quorate.services.common.table import Row
 from quorate.services.objects.execution.json_cache import JsonCache
 from quorate.services.objects.execution.read_gate import ReadGate
 from quorate.services.objects.execution.result import (
@@ -32,7 +33,6 @@ from quorate.services.objects.execution.result import (
 )
 from quorate.services.objects.store.commands import object_key
 from quorate.services.objects.store.store import Store
-from quorate.services.objects.store.table import Row
 from quorate.services.objects.workers.client import WorkerClient
 
 READ_RETRY_DELAY_S: Final = 0.05

@@ -16,6 +16,7 @@ from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.runtime.steps import Steps
 from quorate.services.common.shard_map import ShardId, SlotMove
 from quorate.services.common.sorted_keys import SortedKeys
+from quorate.services.common.table import Rows, Table
 from quorate.services.objects.execution.quota import ROW_OVERHEAD_BYTES
 from quorate.services.objects.store.commands import (
     OPAQUE_PREFIX,
@@ -27,7 +28,6 @@ from quorate.services.objects.store.commands import (
 )
 from quorate.services.objects.store.slot_moves import cached_result_slot, decision_row_slot, task_row_slot
 from quorate.services.objects.store.store import Store
-from quorate.services.objects.store.table import Rows, Table
 
 PART_BYTES: Final = 256 << 10
 """A command ends with the row that reaches this size. All sizes here include `ROW_OVERHEAD_BYTES` for each row, so they

@@ -20,10 +20,10 @@ from quorate.objects.protocol.messages import Call, ObjectName, Problem
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.services.api import RejectReason
 from quorate.services.common.shard_map import FIRST_SHARD, MoveObstacle, ShardId, ShardMap, SlotMove
+from quorate.services.common.table import Row
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
 from quorate.services.objects.store.commands import Attempt, Prepare, Resolve, Slot, Task
 from quorate.services.objects.store.store import Aborted, ApplyResult
-from quorate.services.objects.store.table import Row
 from quorate.services.sharded import RouterHost
 
 

@@ -13,7 +13,7 @@ from quorate.objects.protocol.request_id import request_timestamp_ms
 from quorate.objects.protocol.session_token import SessionToken
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 from quorate.services.common.shard_map import SlotMove
-from quorate.services.objects.store.table import Rows
+from quorate.services.common.table import Rows
 
 CHECKSUM_BYTES: Final = 4
 TIMESTAMP_BYTES: Final = 6

@@ -10,8 +10,8 @@ import msgspec
 
 from quorate.services.common.shard_map import SlotMove
 from quorate.services.common.snapshot_loaders import ChunkLoader
+from quorate.services.common.table import Rows, Table
 from quorate.services.objects.store.ownership import StateRange
-from quorate.services.objects.store.table import Rows, Table
 
 FORMAT_VERSION: Final = 3
 TABLE_COUNTS: Final = MappingProxyType({1: 3, 2: 5, 3: 8})

@@ -34,6 +34,7 @@ from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.runtime import format_version
 from quorate.runtime.format_version import SHARDING_FORMAT
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, SlotMove
+from quorate.services.common.table import Rows, Table
 from quorate.services.objects.store.commands import (
     CHECKSUM_BYTES,
     OPAQUE_PREFIX,
@@ -72,7 +73,6 @@ from quorate.services.objects.store.snapshot import (
     SnapshotLoader,
     SnapshotWriter,
 )
-from quorate.services.objects.store.table import Rows, Table
 from quorate.services.objects.store.task_index import (
     TaskIndex,
     creation_revision,

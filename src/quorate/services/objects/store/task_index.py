@@ -20,6 +20,7 @@ import msgspec
 from quorate.objects.protocol.messages import TaskSpec
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.sorted_keys import SortedKeys
+from quorate.services.common.table import Rows
 from quorate.services.objects.store.commands import (
     Commit,
     Task,
@@ -29,7 +30,6 @@ from quorate.services.objects.store.commands import (
     parse_object_key,
     time_prefix,
 )
-from quorate.services.objects.store.table import Rows
 
 QUEUE_COUNT: Final = 17
 """Queue 0 holds calls and transactions. Outbound requests are hashed by host into the other queues, so an unresponsive

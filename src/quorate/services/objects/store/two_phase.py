@@ -18,9 +18,9 @@ from typing import Final
 import msgspec
 
 from quorate.services.common.sorted_keys import SortedKeys
+from quorate.services.common.table import Rows, Table
 from quorate.services.objects.store.commands import TIMESTAMP_BYTES, Attempt, Prepare, key_timestamp_ms, time_prefix
 from quorate.services.objects.store.locks import LockTable, locks_of
-from quorate.services.objects.store.table import Rows, Table
 from quorate.services.objects.store.task_index import slots_of
 
 

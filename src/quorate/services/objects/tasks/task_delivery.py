@@ -25,6 +25,7 @@ import msgspec
 from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.common.shard_map import ShardId
+from quorate.services.common.table import Row
 from quorate.services.objects.execution.call_queues import check_batch_result
 from quorate.services.objects.execution.lock_waits import wait_until_unlocked
 from quorate.services.objects.execution.result import RequestResult, is_retryable, over_quota
@@ -32,7 +33,6 @@ from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import FindTask, RequestBody, RunTask, TaskOutcome, TaskStatus
 from quorate.services.objects.routing.shard_client import ShardClient, ShardGone
 from quorate.services.objects.store.commands import Attempt, Commit, Prepare, Task, TaskRole, object_key
-from quorate.services.objects.store.table import Row
 from quorate.services.objects.store.task_index import marked_task_of, marker_of, task_slot
 from quorate.services.objects.transactions.replica import Replica
 from quorate.services.objects.transactions.resolution import Resolver

@@ -15,11 +15,11 @@ from typing import Final
 
 from quorate.objects.protocol.messages import ObjectName
 from quorate.services.common.shard_map import ShardId
+from quorate.services.common.table import Row
 from quorate.services.objects.execution.call_queues import TransactionLock
 from quorate.services.objects.execution.lock_waits import wait_until_unlocked
 from quorate.services.objects.routing.messages import ReadObjects
 from quorate.services.objects.store.commands import object_key
-from quorate.services.objects.store.table import Row
 from quorate.services.objects.transactions.coordinator import Coordinator
 from quorate.services.objects.transactions.replica import Replica
 

@@ -22,10 +22,10 @@ from quorate.objects.protocol.messages import (
     TransactionResult,
 )
 from quorate.objects.protocol.slots import key_slot
+from quorate.services.common.table import Row
 from quorate.services.objects.execution.lock_waits import wait_until_unlocked
 from quorate.services.objects.execution.speculative_state import ReadVersion
 from quorate.services.objects.store.commands import object_key
-from quorate.services.objects.store.table import Row
 from quorate.services.objects.transactions.advisory_locks import AdvisoryLocks
 from quorate.services.objects.transactions.coordinator import AttemptFailed, Coordinator
 from quorate.services.objects.transactions.replica import Replica

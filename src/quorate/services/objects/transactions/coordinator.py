@@ -34,6 +34,7 @@ from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import RejectReason
 from quorate.services.common.shard_map import ShardId
+from quorate.services.common.table import Row
 from quorate.services.objects.execution.speculative_state import ReadVersion
 from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import (
@@ -47,7 +48,6 @@ from quorate.services.objects.routing.messages import (
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, RequestLost, ShardClient, ShardGone
 from quorate.services.objects.store.commands import Attempt, Commit, Prepare, object_slot
 from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult
-from quorate.services.objects.store.table import Row
 from quorate.services.objects.store.task_index import place_tasks, task_slot
 from quorate.services.objects.transactions.replica import Replica
 from quorate.services.objects.transactions.resolution import Resolver

@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from quorate.objects.protocol.messages import ObjectName
+from quorate.services.common.table import Row
 from quorate.services.objects.execution.call_queues import TransactionLock
 from quorate.services.objects.execution.lock_waits import wait_until_unlocked
 from quorate.services.objects.routing.messages import (
@@ -24,7 +25,6 @@ from quorate.services.objects.routing.messages import (
 )
 from quorate.services.objects.store.commands import object_key, object_slot
 from quorate.services.objects.store.store import Aborted, AbortReason, Store
-from quorate.services.objects.store.table import Row
 from quorate.services.objects.transactions.replica import Replica
 
 MAX_RESPONSE_BYTES: Final = 1 << 20

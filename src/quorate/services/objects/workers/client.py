@@ -24,7 +24,7 @@ from quorate.objects.protocol.messages import (
     without_shared_positions,
 )
 from quorate.objects.protocol.worker_api import Worker
-from quorate.services.objects.store.table import Row
+from quorate.services.common.table import Row
 
 ResponseHandler: TypeAlias = Callable[[BatchResult | ReadObject | TransactionResult | OutboundResult | None], None]
 """Receives the worker's messages for one work item, or None if the worker was restarted and the work is lost."""

@@ -8,9 +8,9 @@ from typing import Final
 from quorate.consensus.api.replica import NodeId
 from quorate.services.api import SnapshotChunks, SnapshotLoader
 from quorate.services.common.shard_map import ShardId
+from quorate.services.common.table import Table
 from quorate.services.objects.store.snapshot import SnapshotHeader
 from quorate.services.objects.store.store import ApplyResult, Store
-from quorate.services.objects.store.table import Table
 from quorate.services.objects.store.task_index import QUEUE_COUNT, TaskIndex
 from quorate.services.objects.store.two_phase import Decisions
 from quorate.simulation.invariants.shards import ShardInvariants

@@ -13,6 +13,7 @@ from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
 from quorate.runtime.format_version import SHARDING_FORMAT
 from quorate.services.common.shard_map import SlotMove
+from quorate.services.common.table import Table
 from quorate.services.objects.resharding import slot_index
 from quorate.services.objects.resharding.slot_index import SlotIndex
 from quorate.services.objects.store import store as store_module
@@ -37,7 +38,6 @@ from quorate.services.objects.store.commands import (
 )
 from quorate.services.objects.store.slot_moves import cached_result_slot, decision_row_slot, task_row_slot
 from quorate.services.objects.store.store import Aborted, AbortReason, ApplyResult, Store
-from quorate.services.objects.store.table import Table
 
 START_MS = 1_800_000_000_000
 OPAQUE_RETENTION_MS = 200_000

@@ -14,7 +14,7 @@ import quorate
 from quorate.objects.model.loader import UserCode
 from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
 from quorate.runtime.format_version import NEWEST
-from quorate.services.objects.store.table import Row
+from quorate.services.common.table import Row
 from quorate.services.objects.workers import pool
 from quorate.services.objects.workers.client import WorkerClient
 from quorate.simulation.runtime.scheduler import Simulation

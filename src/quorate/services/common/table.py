@@ -7,7 +7,7 @@ pre-images are written at the end.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeAlias
 from zlib import crc32
 
@@ -27,7 +27,7 @@ BUCKET_COUNT: Final = 64
 
 
 class Table:
-    """A sorted in-memory table of the objects store, from keys to revision and data, with copy-on-write snapshots."""
+    """A sorted in-memory table from keys to revision and data, with copy-on-write snapshots."""
 
     __slots__ = (
         "_buckets",
@@ -67,6 +67,14 @@ class Table:
     def keys(self, start: bytes, end: bytes | None, limit: int) -> list[bytes]:
         """Return the first `limit` keys in [start, end). If `end` is None, the range has no upper bound."""
         return self._keys.take(start, end, limit)
+
+    def count(self, start: bytes, end: bytes | None) -> int:
+        """Return the number of keys in [start, end), without visiting them."""
+        return self._keys.count(start, end)
+
+    def frozen_keys(self, start: bytes, end: bytes | None) -> Iterable[bytes]:
+        """Return the keys in [start, end), as an iterable that later changes do not affect."""
+        return self._keys.snapshot_range(start, end, len(self._keys))
 
     def put(self, key: bytes, revision: int, data: bytes) -> None:
         bucket = self._buckets[crc32(key) % BUCKET_COUNT]

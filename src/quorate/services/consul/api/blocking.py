@@ -1,0 +1,356 @@
+"""Runs reads, and parks a blocking query until the index of its result exceeds the one that its client has seen.
+
+A read is a function of the store that returns a `Found`: the result, its index, and the rows on which it depends. It
+is evaluated and parked in one step, so no change is missed. A change to one of those rows evaluates it again.
+
+Unless the client allows stale data, the first evaluation follows a read index. Later ones see newer states, which
+makes them linearizable too. A node that is cut off sees no changes, so a query that times out needs another read
+index, and the parked queries fail once the node has known no leader for the request timeout.
+
+A result with many rows is built in steps by a `Scan`, which sees the store as it was when the read began.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from quorate.consensus.api.replica import Leadership
+from quorate.runtime.deadlines import DeadlineQueue
+from quorate.runtime.memory import WATCHES
+from quorate.runtime.scheduler import Job, Priority
+from quorate.runtime.steps import Steps
+from quorate.services.common.table import Row
+from quorate.services.consul.backend import READ_WORK, Backend, Component
+from quorate.services.consul.errors import NO_LEADER, ConsulError
+from quorate.services.consul.store.state import State, prefix_end
+
+QUERY_BYTES: Final = 2 << 10
+"""The memory of a parked query, without its request and its dependencies."""
+DEPENDENCY_BYTES: Final = 300
+MAX_CONCURRENT_SCANS: Final = 2
+"""Further scans wait, because each holds its whole response in memory."""
+
+
+class Found(msgspec.Struct, frozen=True):
+    """The result of a read, with its index and the rows on which it depends."""
+
+    value: Any
+    """A value to encode as JSON, or a complete `Response`."""
+    index: int
+    """The index of the last command that changed the result, or 0 if none has."""
+    keys: Sequence[bytes] = ()
+    prefixes: Sequence[bytes] = ()
+
+
+class View:
+    """The rows under some prefixes as they were when the view was created, however the store changes afterwards."""
+
+    def __init__(self, state: State, prefixes: Sequence[bytes]) -> None:
+        self.prefixes: Final = tuple(prefixes)
+        self.preimages: dict[bytes, Row | None] = {}
+        self._table = state.table
+        self._keys = {prefix: state.table.frozen_keys(prefix, prefix_end(prefix)) for prefix in prefixes}
+
+    def get(self, key: bytes) -> Row | None:
+        """Return a row under one of the view's prefixes."""
+        return self.preimages[key] if key in self.preimages else self._table.get(key)
+
+    def scan(self, prefix: bytes) -> Iterator[tuple[bytes, int, bytes]]:
+        """Yield the key, index and data of each row under one of the view's prefixes. Each can be scanned once."""
+        for key in self._keys.pop(prefix):
+            row = self.get(key)
+            assert row is not None
+            yield key, row[0], row[1]
+
+
+class Scan(msgspec.Struct, frozen=True):
+    """Returned by a read in place of a `Found` that takes too long to build in one step."""
+
+    prefixes: Sequence[bytes]
+    """All rows that `build` reads. The result depends on them."""
+    build: Callable[[View], Steps[Found]]
+
+
+class Reader(Protocol):
+    """The request for which a query runs."""
+
+    def evaluate(self) -> Found | Scan: ...
+
+    def respond(self, found: Found) -> None: ...
+
+    def fail(self, error: Exception) -> None: ...
+
+
+class Query:
+    """A read from its arrival to its response."""
+
+    __slots__ = (
+        "_owner",
+        "deadline_s",
+        "is_done",
+        "is_stale",
+        "keys",
+        "prefixes",
+        "reader",
+        "seen_index",
+        "size_bytes",
+    )
+
+    def __init__(self, owner: BlockingQueries, reader: Reader, is_stale: bool) -> None:
+        self._owner = owner
+        self.reader = reader
+        self.is_stale = is_stale
+        self.seen_index = 0
+        """The query waits for a result with a higher index."""
+        self.deadline_s = 0.0
+        self.size_bytes = 0
+        """The memory that is reserved for a blocking query."""
+        self.keys: Sequence[bytes] = ()
+        self.prefixes: Sequence[bytes] = ()
+        self.is_done = False
+
+    def on_current(self, is_current: bool = True) -> None:
+        if is_current:
+            self._owner.evaluate(self)
+        else:
+            self._owner.fail(self, ConsulError(500, NO_LEADER))
+
+    def cancel(self) -> None:
+        self._owner.finish(self)
+
+
+class BlockingQueries(Component):
+    """Evaluates this node's reads, and keeps the parked ones indexed by the rows on which they depend."""
+
+    def __init__(self, backend: Backend) -> None:
+        super().__init__(backend)
+        self._budget = backend.config.memory.for_use(WATCHES)
+        self._deadlines: DeadlineQueue[Query] = DeadlineQueue(self._on_timeout)
+        self._parked: dict[Query, None] = {}
+        self._by_key: dict[bytes, dict[Query, None]] = {}
+        self._by_prefix: dict[bytes, dict[Query, None]] = {}
+        self._prefix_lengths: Counter[int] = Counter()
+        """The number of prefixes of each length. A changed key is looked up once per length, not once per query."""
+        self._woken: deque[Iterable[Query]] = deque()
+        """Groups of queries to evaluate again. Waking all queries of a row is one step, however many there are."""
+        self._waker: Job | None = None
+        self._scans: dict[Query, View] = {}
+        self._waiting_scans: OrderedDict[Query, None] = OrderedDict()
+        self._leaderless_since_ms: int | None = None
+
+    def run(self, query: Query, seen_index: int = 0, wait_s: float = 0.0, request_bytes: int = 0) -> None:
+        """Start a query. If `seen_index` is not 0, it waits up to `wait_s` for a result with a higher index."""
+        if seen_index:
+            query.seen_index = seen_index
+            query.deadline_s = asyncio.get_running_loop().time() + wait_s
+            self._deadlines.add(query, query.deadline_s)
+            if not self._reserve(query, QUERY_BYTES + request_bytes):
+                return
+        self._evaluate_when_current(query)
+
+    def _evaluate_when_current(self, query: Query) -> None:
+        if query.is_stale:
+            self.backend.when_readable(query.on_current)
+        else:
+            self.backend.when_current(query.on_current)
+
+    def _reserve(self, query: Query, size_bytes: int) -> bool:
+        """Raise the query's reserved memory to `size_bytes`, or fail the query and return False."""
+        if size_bytes > query.size_bytes:
+            if not self._budget.reserve(query, size_bytes - query.size_bytes):
+                self.fail(query, ConsulError(429, "too many blocking queries on this node (limits.memory_bytes)"))
+                return False
+            query.size_bytes = size_bytes
+        return True
+
+    def evaluate(self, query: Query) -> None:
+        """Answer or park a query. The store must be readable."""
+        if query.is_done:
+            return
+        try:
+            found = query.reader.evaluate()
+        except Exception as error:
+            self.fail(query, error)
+            return
+        if isinstance(found, Found):
+            self._respond_or_park(query, found)
+        elif len(self._scans) >= MAX_CONCURRENT_SCANS:
+            self._waiting_scans[query] = None
+        else:
+            self._scans[query] = view = View(self.backend.store, found.prefixes)
+            self.backend.config.scheduler.spawn(self._scan(query, found, view), Priority.BULK, self)
+
+    def _scan(self, query: Query, scan: Scan, view: View) -> Steps[None]:
+        store = self.backend.store
+        table, min_index = store.table, store.min_index
+        try:
+            steps = scan.build(view)
+            while not query.is_done:
+                yield next(steps)
+        except StopIteration as stop:
+            found: Found = stop.value
+            index = max(found.index, min_index)
+            if index <= query.seen_index and (view.preimages or table is not store.table):
+                self._wake([query])
+            else:
+                self._respond_or_park(query, Found(found.value, index, (), scan.prefixes), min_index)
+        except Exception as error:
+            self.fail(query, error)
+        del self._scans[query]
+        self._start_waker()
+
+    def _respond_or_park(self, query: Query, found: Found, min_index: int = 0) -> None:
+        min_index = min_index or self.backend.store.min_index
+        if found.index < min_index:
+            found = Found(found.value, min_index, found.keys, found.prefixes)
+        if found.index > query.seen_index:
+            if self.finish(query):
+                query.reader.respond(found)
+            return
+        dependency_bytes = sum(DEPENDENCY_BYTES + len(key) for key in (*found.keys, *found.prefixes))
+        if query.is_done or not self._reserve(query, QUERY_BYTES + dependency_bytes):
+            return
+        query.keys, query.prefixes = found.keys, found.prefixes
+        self._parked[query] = None
+        for key in found.keys:
+            self._by_key.setdefault(key, {})[query] = None
+        for prefix in found.prefixes:
+            if prefix not in self._by_prefix:
+                self._by_prefix[prefix] = {}
+                self._prefix_lengths[len(prefix)] += 1
+            self._by_prefix[prefix][query] = None
+
+    def _unpark(self, query: Query) -> bool:
+        """Remove a query from the indexes, and return whether it was parked."""
+        if query not in self._parked:
+            return False
+        del self._parked[query]
+        for key in query.keys:
+            if (queries := self._by_key.get(key)) is not None:
+                queries.pop(query, None)
+                if not queries:
+                    del self._by_key[key]
+        for prefix in query.prefixes:
+            if (queries := self._by_prefix.get(prefix)) is not None:
+                queries.pop(query, None)
+                if not queries:
+                    self._pop_prefix(prefix)
+        return True
+
+    def _pop_prefix(self, prefix: bytes) -> dict[Query, None]:
+        self._prefix_lengths[len(prefix)] -= 1
+        if not self._prefix_lengths[len(prefix)]:
+            del self._prefix_lengths[len(prefix)]
+        return self._by_prefix.pop(prefix)
+
+    def finish(self, query: Query) -> bool:
+        """Free a query, and return False if that has already happened."""
+        if query.is_done:
+            return False
+        query.is_done = True
+        if query.deadline_s:
+            self._unpark(query)
+            self._deadlines.remove(query, query.deadline_s)
+        if query.size_bytes:
+            self._budget.release(query, query.size_bytes)
+        if self._waiting_scans:
+            self._waiting_scans.pop(query, None)
+        return True
+
+    def fail(self, query: Query, error: Exception) -> None:
+        if self.finish(query):
+            query.reader.fail(error)
+
+    # --- Waking --------------------------------------------------------------------------------
+
+    def on_row_change(self, key: bytes, old_row: Row | None) -> None:
+        """Note that the store is changing a row. This runs inside `Store.apply`."""
+        for view in self._scans.values():
+            if key.startswith(view.prefixes):
+                view.preimages.setdefault(key, old_row)
+        if key in self._by_key:
+            self._woken.append(self._by_key.pop(key))
+        if self._by_prefix:
+            for length in [n for n in self._prefix_lengths if n <= len(key) and key[:n] in self._by_prefix]:
+                self._woken.append(self._pop_prefix(key[:length]))
+
+    def wake_all(self) -> None:
+        """Evaluate all parked queries again, for example because permissions have changed."""
+        self._woken.append(list(self._parked))
+        self._start_waker()
+
+    def _wake(self, queries: Sequence[Query]) -> None:
+        """Evaluate queries that are not in the indexes again."""
+        for query in queries:
+            query.keys = query.prefixes = ()
+            if not query.is_done:
+                self._parked[query] = None
+        self._woken.append(queries)
+
+    def _start_waker(self) -> None:
+        if (self._woken or self._waiting_scans) and (self._waker is None or self._waker.is_done):
+            self._waker = self.backend.config.scheduler.spawn(self._evaluate_woken(), Priority.FOREGROUND, self)
+
+    def _evaluate_woken(self) -> Steps[None]:
+        store = self.backend.store
+        while not store.is_applying:
+            if self._waiting_scans and len(self._scans) < MAX_CONCURRENT_SCANS:
+                self.evaluate(self._waiting_scans.popitem(last=False)[0])
+                yield READ_WORK
+            elif self._woken:
+                for query in self._woken.popleft():
+                    if self._unpark(query):
+                        self.backend.when_readable(query.on_current)
+                    yield READ_WORK
+            else:
+                return
+
+    def _on_timeout(self, queries: Iterable[Query]) -> None:
+        self.backend.config.scheduler.start(self._stop_waiting(queries), Priority.FOREGROUND, self)
+
+    def _stop_waiting(self, queries: Iterable[Query]) -> Steps[None]:
+        for query in queries:
+            query.seen_index = 0
+            if self._unpark(query):
+                self._evaluate_when_current(query)
+            yield READ_WORK
+
+    def _fail_consistent(self, queries: Iterable[Query]) -> Steps[None]:
+        for query in queries:
+            if not query.is_stale:
+                self.fail(query, ConsulError(500, NO_LEADER))
+            yield READ_WORK
+
+    # --- Hooks ---------------------------------------------------------------------------------
+
+    def on_applied(self, results: Sequence[Any]) -> None:
+        self._start_waker()
+
+    def on_restored(self) -> None:
+        self.wake_all()
+
+    def on_leadership_change(self, leadership: Leadership) -> None:
+        if leadership.leader is not None:
+            self._leaderless_since_ms = None
+
+    def tick(self, now_ms: int) -> None:
+        if self.backend.group.leadership.leader is not None:
+            return
+        if self._leaderless_since_ms is None:
+            self._leaderless_since_ms = now_ms
+        elif now_ms - self._leaderless_since_ms >= self.backend.settings.request_timeout_ms:
+            self._leaderless_since_ms = now_ms
+            self.backend.config.scheduler.start(self._fail_consistent(list(self._parked)), Priority.FOREGROUND, self)
+
+    async def stop(self) -> None:
+        self._deadlines.close()
+        for query in list(self._parked):
+            self.fail(query, ConsulError(500, "the node is stopping"))
+
+    def stats(self) -> dict[str, int]:
+        return {"blocking_queries": len(self._parked)}

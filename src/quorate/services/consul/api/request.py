@@ -1,0 +1,239 @@
+"""The request that an endpoint's handler receives, with its helpers to read and to write.
+
+A handler returns a response or an awaitable for one, and may be a coroutine function. It raises `ConsulError` to fail.
+`read` and `write` use callbacks, which cost much less than a task:
+
+    def get_thing(request: Request) -> HandlerResult:
+        def query(state: State) -> Found:
+            request.authorizer.require("node", request.tail, "read")
+            return Found(describe(state, key), state.index_of(key), keys=[key])
+
+        return request.read(query)
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from http import HTTPStatus
+from typing import Any, Final, NamedTuple, TypeVar
+from urllib.parse import parse_qsl
+
+import msgspec
+
+from quorate.net.http1 import messages
+from quorate.net.http1.messages import DeferredResponse, HandlerResult, Response
+from quorate.services.consul.api.blocking import BlockingQueries, Found, Query, Scan
+from quorate.services.consul.api.body import decode_body
+from quorate.services.consul.authorizer import Authorizer
+from quorate.services.consul.backend import Backend
+from quorate.services.consul.durations import SECOND_NS, parse_duration_ns
+from quorate.services.consul.errors import ConsulError
+from quorate.services.consul.store.state import Command, State
+
+_log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+JSON: Final = "application/json"
+TEXT: Final = "text/plain; charset=utf-8"
+DEFAULT_WAIT_S: Final = 300.0
+MAX_WAIT_S: Final = 600.0
+MAX_UINT64: Final = (1 << 64) - 1
+EMPTY: Final = Response(HTTPStatus.OK, TEXT, b"")
+NOT_FOUND: Final = Response(HTTPStatus.NOT_FOUND, TEXT, b"")
+_TRUE: Final = Response(HTTPStatus.OK, JSON, b"true")
+_encode_json: Final = msgspec.json.Encoder().encode
+
+
+class Route(NamedTuple):
+    """An endpoint. A path that ends with a slash is a prefix, and the rest becomes `Request.tail`."""
+
+    method: str
+    path: str
+    handler: Callable[[Request], HandlerResult]
+
+
+class Request:
+    """One HTTP request to the Consul API."""
+
+    __slots__ = ("_authorizer", "_queries", "_resolve_token", "backend", "http", "query", "tail")
+
+    def __init__(
+        self,
+        http: messages.Request,
+        tail: str,
+        backend: Backend,
+        queries: BlockingQueries,
+        resolve_token: Callable[[Request], Authorizer],
+    ) -> None:
+        self.http: Final = http
+        self.tail: Final = tail
+        """The decoded part of the path that follows the route's prefix."""
+        self.backend: Final = backend
+        self.query: Final[dict[str, str]] = dict(reversed(parse_qsl(http.query, True))) if http.query else {}
+        """The first value of each query parameter. A flag has the value ""."""
+        self._queries = queries
+        self._resolve_token = resolve_token
+        self._authorizer: Authorizer | None = None
+
+    # --- Input ---------------------------------------------------------------------------------
+
+    @property
+    def token(self) -> str:
+        """The secret of the caller's ACL token, or "" if it sent none."""
+        headers = self.http.headers
+        scheme, _, bearer = headers.get("authorization", "").partition(" ")
+        token = self.query.get("token") or headers.get("x-consul-token")
+        return token or (bearer.strip() if scheme.lower() == "bearer" else "")
+
+    @property
+    def authorizer(self) -> Authorizer:
+        """The caller's permissions. They are resolved on first use, and again for each evaluation of a read."""
+        if self._authorizer is None:
+            self._authorizer = self._resolve_token(self)
+        return self._authorizer
+
+    def forget_authorizer(self) -> None:
+        self._authorizer = None
+
+    def values(self, name: str) -> list[str]:
+        """Return all values of a query parameter that may be repeated."""
+        return [value for key, value in parse_qsl(self.http.query, True) if key == name] if name in self.query else []
+
+    def uint(self, name: str) -> int | None:
+        """Return a query parameter that is an unsigned 64-bit integer, or None if it is absent."""
+        text = self.query.get(name)
+        if text is None:
+            return None
+        if not (text.isascii() and text.isdigit()):
+            raise ConsulError(400, f'strconv.ParseUint: parsing "{text}": invalid syntax')
+        if len(text) > 100 or int(text) > MAX_UINT64:
+            raise ConsulError(400, f'strconv.ParseUint: parsing "{text}": value out of range')
+        return int(text)
+
+    def decode(self, body_type: type[T]) -> T:
+        """Decode the JSON body. See `body` for the rules."""
+        return decode_body(self.http.body, body_type)
+
+    def filter(self, items: Iterable[T]) -> list[T]:
+        """Return the JSON-shaped items that match the `filter` parameter."""
+        if self.query.get("filter"):
+            raise ConsulError(400, "filter expressions are not supported")
+        return list(items)
+
+    # --- Output --------------------------------------------------------------------------------
+
+    def respond(self, value: Any, status: int = 200) -> Response:
+        """Return `value` as JSON, unless it already is a response."""
+        if isinstance(value, Response):
+            return value
+        body = _encode_json(value)
+        if "pretty" in self.query:
+            body = msgspec.json.format(body, indent=4) + b"\n"
+        return Response(HTTPStatus.OK if status == 200 else HTTPStatus(status), JSON, body)
+
+    def error_response(self, error: Exception) -> Response:
+        """Return the response for a handler's exception. Denials are audited, and unexpected exceptions logged."""
+        http = self.http
+        if not isinstance(error, ConsulError):
+            _log.error("%s %s failed: %s", http.method, http.path, error, exc_info=error)
+            error = ConsulError(500, "internal error; see the node's log for details")
+        if error.status == 403 and (audit := self.backend.config.audit) is not None:
+            origin = f"{http.client_host}:{http.client_port}"
+            audit.record_denial("consul", http.principal, origin, f"{http.method} {http.path}", error.message)
+        return Response(HTTPStatus(error.status), TEXT, error.message.encode(errors="replace"))
+
+    # --- Writes --------------------------------------------------------------------------------
+
+    def write(self, command: Command, render: Callable[[Any], Any] | None = None) -> DeferredResponse:
+        """Replicate a command, and respond with its result or with `render(result)`, which must not read the store."""
+        deferred = DeferredResponse()
+
+        def on_result(result: Any) -> None:
+            try:
+                if isinstance(result, ConsulError):
+                    response = self.error_response(result)
+                elif result is True and render is None and not self.query:
+                    response = _TRUE
+                else:
+                    response = self.respond(result if render is None else render(result))
+            except Exception as error:
+                response = self.error_response(error)
+            deferred.resolve(response)
+
+        self.backend.propose(command, on_result, None, self.http.client_host)
+        return deferred
+
+    async def submit(self, command: Command) -> Any:
+        """Replicate a command and return its result. See `Backend.submit`."""
+        return await self.backend.submit(command, flow=self.http.client_host)
+
+    # --- Reads ---------------------------------------------------------------------------------
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether the client accepts this node's state without a read index."""
+        if "stale" in self.query and "consistent" in self.query:
+            raise ConsulError(400, "Cannot specify ?stale with ?consistent, conflicting semantics.")
+        return "stale" in self.query
+
+    def read(self, function: Callable[[State], Found | Scan], *, can_block: bool = True) -> DeferredResponse:
+        """Respond with the result of `function`, in the requested consistency mode, and block if `index` is given.
+
+        `function` may run many times, and may raise `ConsulError`. It should check the caller's permissions itself.
+        """
+        read = _Read(self, function)
+        query = Query(self._queries, read, self.is_stale)
+        seen_index, wait_s = self._parse_blocking() if self.query and can_block else (0, 0.0)
+        read.response.on_abandoned = query.cancel
+        self._queries.run(query, seen_index, wait_s, 2 * (len(self.http.path) + len(self.http.query)))
+        return read.response
+
+    def _parse_blocking(self) -> tuple[int, float]:
+        try:
+            wait_s = parse_duration_ns(self.query.get("wait") or "0") / SECOND_NS
+        except ValueError:
+            raise ConsulError(400, "Invalid wait time") from None
+        try:
+            seen_index = (self.uint("index") or 0) if self.query.get("index") else 0
+        except ConsulError:
+            raise ConsulError(400, "Invalid index") from None
+        if not seen_index:
+            return 0, 0.0
+        wait_s = min(wait_s, MAX_WAIT_S) if wait_s > 0 else DEFAULT_WAIT_S
+        # The jitter spreads out the clients that were woken together.
+        return seen_index, wait_s * (1 + self.backend.group.random.randrange(0, 1_000) / 16_000)
+
+
+class _Read:
+    """Connects a `Query` to its HTTP request. Implements `Reader`."""
+
+    __slots__ = ("_function", "_request", "response")
+
+    def __init__(self, request: Request, function: Callable[[State], Found | Scan]) -> None:
+        self._request = request
+        self._function = function
+        self.response = DeferredResponse()
+
+    def evaluate(self) -> Found | Scan:
+        self._request.forget_authorizer()
+        return self._function(self._request.backend.store)
+
+    def respond(self, found: Found) -> None:
+        request = self._request
+        try:
+            response = request.respond(found.value)
+        except Exception as error:
+            self.fail(error)
+            return
+        headers = (
+            ("X-Consul-Index", str(found.index)),
+            ("X-Consul-KnownLeader", "false" if request.backend.group.leadership.leader is None else "true"),
+            ("X-Consul-LastContact", "0"),
+            *response.headers,
+        )
+        self.response.resolve(Response(response.status, response.content_type, response.body, headers))
+
+    def fail(self, error: Exception) -> None:
+        self.response.resolve(self._request.error_response(error))

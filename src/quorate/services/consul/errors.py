@@ -1,0 +1,24 @@
+"""The error with which a request to the Consul service fails."""
+
+from __future__ import annotations
+
+from typing import Final
+
+NO_LEADER: Final = "No cluster leader"
+PERMISSION_DENIED: Final = "Permission denied"
+
+
+class ConsulError(Exception):
+    """Ends a request with an HTTP status and a plain text. Clients match some of these texts, so use Consul's."""
+
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
+        self.status = status
+        self.message = message
+
+
+class OutcomeUnknownError(ConsulError):
+    """A command may have been applied, or may still be."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(500, f"{reason}; the write may still take effect")

@@ -1,0 +1,129 @@
+"""The Consul service on one node: its HTTP listener, and the components that receive the group's events."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from quorate.consensus.api.replica import Leadership, NodeId
+from quorate.net.http1.server import HttpOptions, HttpServer
+from quorate.services.api import FrontendConfig, Group, RejectReason
+from quorate.services.common.browse import DataBrowser
+from quorate.services.common.table import Row
+from quorate.services.consul.api.blocking import BlockingQueries
+from quorate.services.consul.api.routes import Router
+from quorate.services.consul.authorizer import ALLOW_ALL
+from quorate.services.consul.backend import Backend, Component, PendingWrite
+from quorate.services.consul.config import ConsulConfig
+from quorate.services.consul.store.store import Store
+
+KEEP_ALIVE_S: Final = 120.0
+"""This is longer than the 90 s for which Go's clients keep an idle connection."""
+DRAIN_TIMEOUT_S: Final = 1.0
+"""How long in-flight requests may take to finish when the node stops."""
+
+
+class ConsulFrontend:
+    """Serves the Consul API on one node. Implements `Frontend`."""
+
+    def __init__(self, store: Store, group: Group, config: FrontendConfig, settings: ConsulConfig) -> None:
+        self.backend: Final = Backend(store, group, config, settings)
+        backend = self.backend
+        self._queries = BlockingQueries(backend)
+        self._components: list[Component] = backend.components
+        self._components.append(self._queries)
+        self.router: Final = Router(backend, lambda request: ALLOW_ALL)
+        options = HttpOptions(
+            config.limits.max_connections,
+            config.limits.max_request_bytes,
+            KEEP_ALIVE_S,
+            response_timeout_s=None,
+            allow_half_close=False,  # A parked query is freed as soon as its client disconnects.
+            connections=config.connections,
+        )
+        self.server: Final = HttpServer(self.router.handle, options, config.scheduler, config.memory)
+        config.connections.count_connections = lambda: len(self.server.connections)
+        self._watched_prefixes = tuple(prefix for each in self._components for prefix in each.watched_prefixes)
+        self._changed_keys: dict[bytes, None] = {}
+        """The watched rows whose change the components have not been told of."""
+        store.on_change = self._on_row_change
+
+    async def start(self) -> None:
+        config = self.backend.config
+        await self.server.listener.bind(config.host, config.port, config.credentials, start_serving=False)
+        for component in self._components:
+            await component.start()
+
+    async def open(self) -> None:
+        await self.server.listener.start_serving()
+        for component in self._components:
+            await self.backend.readable()
+            await component.open()
+
+    async def stop(self) -> None:
+        self.backend.stop()
+        for component in reversed(self._components):
+            await component.stop()
+        await self.server.stop(DRAIN_TIMEOUT_S)
+
+    @property
+    def port(self) -> int:
+        return self.server.listener.port
+
+    def _on_row_change(self, key: bytes, old_row: Row | None) -> None:
+        self._queries.on_row_change(key, old_row)
+        if key.startswith(self._watched_prefixes):
+            self._changed_keys[key] = None
+
+    def on_applied(self, results: Sequence[Any], waiters: Sequence[PendingWrite] | None) -> None:
+        if self._changed_keys and not self.backend.store.is_applying:
+            changed_keys, self._changed_keys = self._changed_keys, {}
+            for component in self._components:
+                if keys := [key for key in changed_keys if key.startswith(component.watched_prefixes)]:
+                    component.on_rows_changed(keys)
+        for component in self._components:
+            component.on_applied(results)
+        if waiters is not None:
+            self.backend.on_applied(results, waiters)
+        self.backend.resume_reads()
+
+    def on_rejected(self, waiters: Sequence[PendingWrite], reason: RejectReason) -> None:
+        self.backend.on_rejected(waiters, reason)
+
+    def on_outcome_unknown(self, waiters: Sequence[PendingWrite]) -> None:
+        self.backend.on_outcome_unknown(waiters)
+
+    def on_restored(self) -> None:
+        self._changed_keys.clear()
+        for component in self._components:
+            component.on_restored()
+        self.backend.resume_reads()
+
+    def on_leadership_change(self, leadership: Leadership) -> None:
+        for component in self._components:
+            component.on_leadership_change(leadership)
+
+    def on_message(self, sender: NodeId, message: bytes) -> None:
+        for component in self._components:
+            if message and component.message_prefix == message[:1]:
+                component.on_message(sender, message[1:])
+                return
+        raise ValueError(f"unknown kind of Consul message: {message[:1]!r}")
+
+    def tick(self, now_ms: int) -> None:
+        self.backend.tick(now_ms)
+        if not self.backend.store.is_applying:
+            for component in self._components:
+                component.tick(now_ms)
+
+    def is_idle(self) -> bool:
+        return self.backend.is_idle() and all(component.is_idle() for component in self._components)
+
+    def stats(self) -> dict[str, int]:
+        stats = {"connections": len(self.server.connections)}
+        for component in self._components:
+            stats |= component.stats()
+        return stats
+
+    def data_browser(self) -> DataBrowser | None:
+        return None

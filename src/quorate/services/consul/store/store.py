@@ -1,0 +1,163 @@
+"""Applies the Consul service's commands, and writes and loads its snapshots: a header, then the rows in chunks."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Generator, Iterator, Sequence
+from functools import reduce
+from types import GeneratorType, MappingProxyType
+from typing import Any, Final
+from zlib import crc32
+
+import msgspec
+
+from quorate.runtime import format_version
+from quorate.runtime.steps import STEP_ITEMS, Steps
+from quorate.services.common.snapshot_loaders import ChunkLoader
+from quorate.services.common.table import Rows, Table
+from quorate.services.consul.store import kv, kv_rows
+from quorate.services.consul.store.state import Failure, Handlers, State, encode
+
+FORMAT_VERSION: Final = 1
+HANDLERS: Final[Handlers] = MappingProxyType(
+    {
+        **kv.HANDLERS,
+    }
+)
+decode_command: Final = msgspec.msgpack.Decoder(reduce(operator.or_, HANDLERS)).decode
+
+
+class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
+    """The first chunk of a snapshot of the Consul store."""
+
+    format_version: int
+    index: int
+    min_index: int
+    row_count: int
+
+
+class RowChunk(msgspec.Struct, frozen=True, array_like=True, tag=2, forbid_unknown_fields=True):
+    """A chunk of a snapshot of the Consul store."""
+
+    rows: Rows
+
+
+class Store(State):
+    """The replicated state machine of the Consul service. Implements `RestorableStore`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.cluster_format = format_version.OLDEST
+        self._steps: Steps[Any] | None = None
+        """The rest of the command that `apply` has begun."""
+
+    @property
+    def format(self) -> int:
+        return FORMAT_VERSION
+
+    @property
+    def is_applying(self) -> bool:
+        """Whether a command is partly applied, so that the store must not be read."""
+        return self._steps is not None
+
+    def apply(self, commands: Sequence[bytes], time_ms: int) -> list[Any]:
+        if self._steps is None:
+            self.time_ms = time_ms
+        results: list[Any] = []
+        work = 0
+        for data in commands:
+            result = self._steps or self._start(data)
+            if isinstance(result, GeneratorType):
+                self._steps = steps = result
+                try:
+                    while work < STEP_ITEMS:
+                        work += next(steps)
+                    return results
+                except StopIteration as stop:
+                    self._steps, result = None, stop.value
+            if self.has_changed:
+                self.has_changed = False
+                self.index += 1
+            results.append(result)
+        return results
+
+    def _start(self, data: bytes) -> Any:
+        try:
+            command = decode_command(data)
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            return Failure(500, f"invalid command: {error}")
+        return HANDLERS[type(command)](self, command)
+
+    def check_commands(self, commands: Sequence[bytes]) -> None:
+        for data in commands:
+            try:
+                decode_command(data)
+            except msgspec.MsgspecError as error:
+                raise ValueError(f"invalid Consul command: {error}") from error
+
+    def snapshot(self) -> Generator[bytes, None, None]:
+        chunks = self._snapshot_chunks()
+        next(chunks)  # A generator that has not started would neither capture the state nor clean up.
+        return chunks
+
+    def _snapshot_chunks(self) -> Generator[bytes, None, None]:
+        table = self.table
+        header = SnapshotHeader(FORMAT_VERSION, self.index, self.min_index, len(table))
+        table.begin_snapshot()
+        try:
+            yield b""
+            yield encode(header)
+            for rows in table.snapshot():
+                yield encode(RowChunk(rows))
+        finally:
+            table.end_snapshot()
+
+    def restore(self) -> SnapshotLoader:
+        return SnapshotLoader(self._install)
+
+    def _install(self, header: SnapshotHeader, table: Table) -> None:
+        self.table, self.index, self.min_index = table, header.index, header.min_index
+        self._steps, self.has_changed = None, False
+        self.commit()
+
+    def prepare_restore(self, revision_bump: int) -> None:
+        """Skip the indexes that clients may have seen, and give every result a newer one."""
+        if revision_bump:
+            self.index += revision_bump
+            self.min_index = self.index
+
+    def checksum_parts(self) -> Iterator[bytes]:
+        return map(encode, self.table.ranges())
+
+    def checksum(self, part: bytes) -> int:
+        start, end = msgspec.msgpack.decode(part, type=tuple[bytes, bytes | None])
+        return self.table.checksum(start, end, crc32(b"%d %d" % (self.index, self.min_index)))
+
+    @property
+    def size_bytes(self) -> int:
+        return self.table.size_bytes + self.table.key_bytes
+
+    def stats(self) -> dict[str, int]:
+        return {
+            "index": self.index,
+            "keys": self.count(kv_rows.ENTRIES),
+            "rows": len(self.table),
+            "size_bytes": self.size_bytes,
+        }
+
+
+class SnapshotLoader(ChunkLoader[SnapshotHeader, RowChunk]):
+    """Rebuilds the Consul store's table from snapshot chunks, and passes it to `install` at the end."""
+
+    def __init__(self, install: Callable[[SnapshotHeader, Table], None]) -> None:
+        super().__init__("the Consul snapshot", SnapshotHeader, RowChunk, FORMAT_VERSION)
+        self._install = install
+        self._table = Table()
+
+    def load_chunk(self, header: SnapshotHeader, chunk: RowChunk) -> None:
+        self._table.load(chunk.rows)
+
+    def install(self, header: SnapshotHeader) -> None:
+        if len(self._table) != header.row_count:
+            raise ValueError(f"snapshot: expected {header}, found {len(self._table)} rows")
+        self._install(header, self._table)
