@@ -1,22 +1,49 @@
-"""The commands that change the Consul catalog."""
+"""The commands that change the Consul catalog, and the functions that apply them.
+
+In Consul, each agent owns the registrations that it has received and copies them to the catalog. Here they go straight
+into the log, marked as *managed*. The catalog endpoints cannot change managed rows, because Consul's agent would undo
+such a change a minute later. Only the `agent` component changes an agent's node, `consul` service and serfHealth check.
+
+A command validates everything before it changes the first row. A row that would stay the same is not written, so a
+repeated registration or heartbeat uses no index and wakes no blocking query. The result of a command is a `Failure`, or
+whether its target existed.
+"""
 
 from __future__ import annotations
 
-import msgspec
+from collections.abc import Callable, Iterator
+from types import MappingProxyType
+from typing import ClassVar, Final
 
-from quorate.services.consul.store.catalog_rows import Check, Node, Service
+from msgspec.structs import replace
+
+from quorate.runtime.steps import Steps
+from quorate.services.common.table import Table
+from quorate.services.consul.store import catalog_rows as rows
+from quorate.services.consul.store.catalog_rows import (
+    CONSUL_SERVICE,
+    CRITICAL,
+    MAINTENANCE,
+    PASSING,
+    SERF_CHECK_ID,
+    Check,
+    Node,
+    Service,
+)
+from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Handlers, State, encode
 
 
-class Register(msgspec.Struct, frozen=True, array_like=True, tag=30):
+class Register(Command, frozen=True, tag=30):
     """Creates or updates a node, and optionally a service and checks on it, for /v1/catalog/register."""
 
+    adds_data: ClassVar[bool] = True
     node: Node
     service: Service | None = None
     checks: tuple[Check, ...] = ()
     skip_node_update: bool = False
 
 
-class Deregister(msgspec.Struct, frozen=True, array_like=True, tag=31):
+class Deregister(Command, frozen=True, tag=31):
     """Removes a service, else a check, else a whole node, for /v1/catalog/deregister."""
 
     node: str
@@ -24,7 +51,7 @@ class Deregister(msgspec.Struct, frozen=True, array_like=True, tag=31):
     check_id: str = ""
 
 
-class RegisterAgent(msgspec.Struct, frozen=True, array_like=True, tag=32):
+class RegisterAgent(Command, frozen=True, tag=32):
     """Creates or updates a Quorate node's catalog node, its `consul` service and its serfHealth check."""
 
     node: Node
@@ -32,49 +59,51 @@ class RegisterAgent(msgspec.Struct, frozen=True, array_like=True, tag=32):
     is_alive: bool = True
 
 
-class SetAgentHealth(msgspec.Struct, frozen=True, array_like=True, tag=33):
+class SetAgentHealth(Command, frozen=True, tag=33):
     """Sets an agent's serfHealth check to passing or critical."""
 
     node: str
     is_alive: bool
 
 
-class RemoveAgent(msgspec.Struct, frozen=True, array_like=True, tag=34):
+class RemoveAgent(Command, frozen=True, tag=34):
     """Removes an agent that has left the cluster, with its services, checks and sessions."""
 
     node: str
 
 
-class AddService(msgspec.Struct, frozen=True, array_like=True, tag=35):
+class AddService(Command, frozen=True, tag=35):
     """Creates or updates a managed service and its checks on an agent. Checks that exist keep their status."""
 
+    adds_data: ClassVar[bool] = True
     service: Service
     checks: tuple[Check, ...] = ()
     replace_checks: bool = False
     """Whether to remove the instance's other checks."""
 
 
-class AddCheck(msgspec.Struct, frozen=True, array_like=True, tag=36):
+class AddCheck(Command, frozen=True, tag=36):
     """Creates or updates a managed check on an agent. A check that exists keeps its status."""
 
+    adds_data: ClassVar[bool] = True
     check: Check
 
 
-class RemoveService(msgspec.Struct, frozen=True, array_like=True, tag=37):
+class RemoveService(Command, frozen=True, tag=37):
     """Removes a managed service and its checks."""
 
     node: str
     service_id: str
 
 
-class RemoveCheck(msgspec.Struct, frozen=True, array_like=True, tag=38):
+class RemoveCheck(Command, frozen=True, tag=38):
     """Removes a managed check."""
 
     node: str
     check_id: str
 
 
-class UpdateCheck(msgspec.Struct, frozen=True, array_like=True, tag=39):
+class UpdateCheck(Command, frozen=True, tag=39):
     """Sets the status and output of a managed check."""
 
     node: str
@@ -85,9 +114,357 @@ class UpdateCheck(msgspec.Struct, frozen=True, array_like=True, tag=39):
     """If this is not zero, the command does nothing unless the check still has this `modify_index`."""
 
 
-class RemoveCriticalService(msgspec.Struct, frozen=True, array_like=True, tag=40):
+class RemoveCriticalService(Command, frozen=True, tag=40):
     """Removes the service of a check, unless the check's status has changed since `status_index`."""
 
     node: str
     check_id: str
     status_index: int
+
+
+# --- the catalog endpoints -----------------------------------------------------------------------
+
+
+def register(state: State, command: Register) -> Steps[bool | Failure]:
+    table, name, service = state.table, command.node.name, command.service
+    if service is not None and _is_protected_service(table, name, service.id):
+        return _owned_by_agent(f'service "{service.id}"', name)
+    for check in command.checks:
+        if _is_protected_check(table, name, check.id):
+            return _owned_by_agent(f'check "{check.id}"', name)
+        if check.service_id and (service is None or service.id.lower() != check.service_id.lower()):
+            if rows.get_service(table, name, check.service_id) is None:
+                return Failure(500, f'failed inserting check: Missing service registration on node "{name}"')
+            if _is_protected_service(table, name, check.service_id):
+                return _owned_by_agent(f'service "{check.service_id}"', name)
+    node = rows.get_node(table, name)
+    if node is None or not (node.is_agent or command.skip_node_update):
+        node = yield from _put_node(state, replace(command.node, is_agent=False))
+    if service is not None:
+        yield from _put_service(state, replace(service, node=node.name, is_managed=False))
+    for check in command.checks:
+        yield from _put_check(state, replace(check, node=node.name, is_managed=False))
+    return True
+
+
+def deregister(state: State, command: Deregister) -> Steps[bool | Failure]:
+    table, name = state.table, command.node
+    if command.service_id:
+        if _is_protected_service(table, name, command.service_id):
+            return _owned_by_agent(f'service "{command.service_id}"', name)
+        return (yield from _delete_service(state, rows.get_service(table, name, command.service_id)))
+    if command.check_id:
+        if _is_protected_check(table, name, command.check_id):
+            return _owned_by_agent(f'check "{command.check_id}"', name)
+        return (yield from _delete_check(state, rows.get_check(table, name, command.check_id)))
+    if _is_agent(table, name):
+        return Failure(400, f'Node "{name}" is a member of the cluster; it leaves the catalog when it is removed')
+    return (yield from _delete_node(state, name))
+
+
+def _is_agent(table: Table, name: str) -> bool:
+    node = rows.get_node(table, name)
+    return node is not None and node.is_agent
+
+
+def _is_protected_service(table: Table, node: str, service_id: str) -> bool:
+    service = rows.get_service(table, node, service_id)
+    return service is not None and (service.is_managed or (service.id == CONSUL_SERVICE and _is_agent(table, node)))
+
+
+def _is_protected_check(table: Table, node: str, check_id: str) -> bool:
+    check = rows.get_check(table, node, check_id)
+    return check is not None and (check.is_managed or (check.id == SERF_CHECK_ID and _is_agent(table, node)))
+
+
+def _owned_by_agent(subject: str, node: str) -> Failure:
+    return Failure(400, f'The {subject} belongs to the agent "{node}"; change it through /v1/agent')
+
+
+# --- agents --------------------------------------------------------------------------------------
+
+
+def register_agent(state: State, command: RegisterAgent) -> Steps[bool | Failure]:
+    node = yield from _put_node(state, replace(command.node, is_agent=True))
+    if command.service is not None:
+        yield from _put_service(state, replace(command.service, node=node.name, is_managed=False))
+    return (yield from set_agent_health(state, SetAgentHealth(node.name, command.is_alive)))
+
+
+def set_agent_health(state: State, command: SetAgentHealth) -> Steps[bool | Failure]:
+    node = rows.get_node(state.table, command.node)
+    if node is None or not node.is_agent:
+        return False
+    status = PASSING if command.is_alive else CRITICAL
+    output = "Agent alive and reachable" if command.is_alive else "Agent not live or unreachable"
+    yield from _put_check(state, Check(node.name, SERF_CHECK_ID, "Serf Health Status", status, output))
+    return True
+
+
+def remove_agent(state: State, command: RemoveAgent) -> Steps[bool | Failure]:
+    return _is_agent(state.table, command.node) and (yield from _delete_node(state, command.node))
+
+
+def add_service(state: State, command: AddService) -> Steps[bool | Failure]:
+    service = command.service
+    node = rows.get_node(state.table, service.node)
+    if node is None or not node.is_agent:
+        return _unknown_agent(service.node)
+    if failure := _check_reserved_ids(service.id, command.checks):
+        return failure
+    yield from _put_service(state, replace(service, node=node.name, is_managed=True))
+    for check in command.checks:
+        yield from _put_managed_check(state, replace(check, node=node.name, service_id=service.id))
+    if command.replace_checks:
+        kept_ids = {check.id.lower() for check in command.checks}
+        for check in _scan_checks(state, node.name, service.id):
+            if check.id.lower() not in kept_ids and check.type != MAINTENANCE:
+                yield from _delete_check(state, check)
+    return True
+
+
+def add_check(state: State, command: AddCheck) -> Steps[bool | Failure]:
+    check = command.check
+    node = rows.get_node(state.table, check.node)
+    if node is None or not node.is_agent:
+        return _unknown_agent(check.node)
+    if check.service_id:
+        service = rows.get_service(state.table, node.name, check.service_id)
+        if service is None or not service.is_managed:
+            return Failure(500, f'ServiceID "{check.service_id}" does not exist')
+    if failure := _check_reserved_ids("", (check,)):
+        return failure
+    yield from _put_managed_check(state, replace(check, node=node.name))
+    return True
+
+
+def remove_service(state: State, command: RemoveService) -> Steps[bool | Failure]:
+    service = rows.get_service(state.table, command.node, command.service_id)
+    return service is not None and service.is_managed and (yield from _delete_service(state, service))
+
+
+def remove_check(state: State, command: RemoveCheck) -> Steps[bool | Failure]:
+    check = rows.get_check(state.table, command.node, command.check_id)
+    return check is not None and check.is_managed and (yield from _delete_check(state, check))
+
+
+def update_check(state: State, command: UpdateCheck) -> Steps[bool | Failure]:
+    check = rows.get_check(state.table, command.node, command.check_id)
+    if check is None or not check.is_managed or command.if_modify_index not in (0, check.modify_index):
+        return False
+    yield from _put_check(state, replace(check, status=command.status, output=command.output))
+    return True
+
+
+def remove_critical_service(state: State, command: RemoveCriticalService) -> Steps[bool | Failure]:
+    check = rows.get_check(state.table, command.node, command.check_id)
+    if check is None or check.status != CRITICAL or check.status_index != command.status_index:
+        return False
+    return (yield from remove_service(state, RemoveService(check.node, check.service_id)))
+
+
+def _unknown_agent(node: str) -> Failure:
+    return Failure(500, f'The agent "{node}" is not in the catalog yet; retry')
+
+
+def _check_reserved_ids(service_id: str, checks: tuple[Check, ...]) -> Failure | None:
+    if service_id.lower() == CONSUL_SERVICE:
+        return Failure(400, f'The service ID "{CONSUL_SERVICE}" is reserved for the servers; choose another ID')
+    if any(check.id.lower() == SERF_CHECK_ID.lower() for check in checks):
+        return Failure(400, f'The check ID "{SERF_CHECK_ID}" is reserved for the servers; choose another ID')
+    return None
+
+
+def _put_managed_check(state: State, check: Check) -> Steps[None]:
+    old = rows.get_check(state.table, check.node, check.id)
+    if old is not None and old.is_managed:
+        check = replace(check, status=old.status, output=old.output)
+    yield from _put_check(state, replace(check, is_managed=True))
+
+
+# --- rows ----------------------------------------------------------------------------------------
+
+
+def _put_node(state: State, node: Node) -> Steps[Node]:
+    """Store a node unless it is unchanged, and return the stored row."""
+    old = rows.get_node(state.table, node.name)
+    if old is not None:
+        # The first spelling of the name stays, because the node's services and checks repeat it.
+        node = replace(node, name=old.name, create_index=old.create_index, modify_index=old.modify_index)
+        if node == old:
+            return old
+    index = state.next_index
+    node = replace(node, create_index=index if old is None else old.create_index, modify_index=index)
+    state.put(rows.node_key(node.name), encode(node))
+    _touch(state, rows.NODES_INDEX_KEY, rows.node_index_key(node.name))
+    if old is None:
+        _touch(state, rows.node_checks_index_key(node.name))
+    elif old.meta != node.meta:  # Listings can be filtered by node-meta.
+        _touch(state, rows.SERVICES_INDEX_KEY, rows.CHECKS_INDEX_KEY)
+    yield from _touch_services(state, node.name, rows.service_index_key, rows.health_index_key)
+    return node
+
+
+def _delete_node(state: State, name: str) -> Steps[bool]:
+    if rows.get_node(state.table, name) is None:
+        return False
+    for _, _, data in state.scan(rows.make_key(rows.SERVICE_PREFIX, name)):
+        yield from _delete_service(state, rows.decode_service(data))
+    for check in _scan_checks(state, name, ""):
+        yield from _delete_check(state, check)
+    state.delete(rows.node_key(name))
+    _touch(state, rows.NODES_INDEX_KEY)
+    _delete_index_rows(state, rows.node_index_key(name), rows.node_checks_index_key(name))
+    return True
+
+
+def _put_service(state: State, service: Service) -> Steps[None]:
+    old = rows.get_service(state.table, service.node, service.id)
+    if old is not None:
+        if replace(service, create_index=old.create_index, modify_index=old.modify_index) == old:
+            return
+        _unlink_service(state, old)
+    index = state.next_index
+    service = replace(service, create_index=index if old is None else old.create_index, modify_index=index)
+    key = rows.service_key(service.node, service.id)
+    state.put(key, encode(service))
+    for link in _service_links(service):
+        state.put(link, key)
+    _on_service_changed(state, service)
+    if old is not None:
+        if old.name.lower() != service.name.lower():
+            _on_service_changed(state, old)
+        for check in _scan_checks(state, service.node, service.id):
+            yield from _put_check(state, check)  # This copies the new name and tags.
+
+
+def _delete_service(state: State, service: Service | None) -> Steps[bool]:
+    if service is None:
+        return False
+    for check in _scan_checks(state, service.node, service.id):
+        yield from _delete_check(state, check)
+    state.delete(rows.service_key(service.node, service.id))
+    _unlink_service(state, service)
+    _on_service_changed(state, service)
+    yield 8 * ROW_WORK
+    return True
+
+
+def _service_links(service: Service) -> list[bytes]:
+    """Return the keys under which the secondary indexes refer to an instance."""
+    links = [rows.make_key(rows.SERVICES_BY_NAME, service.name, service.node, service.id)]
+    if service.is_managed:
+        links.append(rows.make_key(rows.MANAGED_SERVICES_BY_ID, service.id, service.node))
+    return links
+
+
+def _unlink_service(state: State, service: Service) -> None:
+    for link in _service_links(service):
+        state.delete(link)
+
+
+def _on_service_changed(state: State, service: Service) -> None:
+    _touch(state, rows.SERVICES_INDEX_KEY, rows.node_index_key(service.node))
+    index_keys = rows.service_index_key(service.name), rows.health_index_key(service.name)
+    if state.keys(rows.make_key(rows.SERVICES_BY_NAME, service.name), 1):
+        _touch(state, *index_keys)
+    else:
+        _delete_index_rows(state, *index_keys)
+
+
+def _put_check(state: State, check: Check) -> Steps[None]:
+    """Store a check unless it is unchanged. Its node and its service must exist."""
+    service = rows.get_service(state.table, check.node, check.service_id) if check.service_id else None
+    if service is not None:
+        check = replace(check, service_id=service.id, service_name=service.name, service_tags=service.tags)
+    index = state.next_index
+    old = rows.get_check(state.table, check.node, check.id)
+    if old is None:
+        check = replace(check, create_index=index, status_index=index)
+    else:
+        status_index = old.status_index if old.status == check.status else index
+        check = replace(check, create_index=old.create_index, modify_index=old.modify_index, status_index=status_index)
+        if check == old:
+            yield ROW_WORK
+            return
+    key = rows.check_key(check.node, check.id)
+    state.put(key, encode(replace(check, modify_index=index)))
+    links, old_links = _check_links(check), [] if old is None else _check_links(old)
+    if links != old_links:
+        for link in old_links:
+            state.delete(link)
+        for link in links:
+            state.put(link, key)
+        if old is not None:
+            yield from _on_check_changed(state, old)
+    yield from _on_check_changed(state, check)
+
+
+def _delete_check(state: State, check: Check | None) -> Steps[bool]:
+    if check is None:
+        return False
+    state.delete(rows.check_key(check.node, check.id))
+    for link in _check_links(check):
+        state.delete(link)
+    yield from _on_check_changed(state, check)
+    return True
+
+
+def _scan_checks(state: State, node: str, service_id: str) -> Iterator[Check]:
+    """Yield the checks of an instance, or of the node itself. The caller may change them meanwhile."""
+    for _, _, key in state.scan(rows.make_key(rows.CHECKS_BY_SERVICE, node, service_id)):
+        yield rows.decode_check(rows.data_of(state.table, key))
+
+
+def _check_links(check: Check) -> list[bytes]:
+    """Return the keys under which the secondary indexes refer to a check."""
+    links = [rows.make_key(rows.CHECKS_BY_SERVICE, check.node, check.service_id, check.id)]
+    if check.is_managed:
+        links.append(rows.make_key(rows.MANAGED_CHECKS_BY_ID, check.id, check.node))
+    return links
+
+
+def _on_check_changed(state: State, check: Check) -> Steps[None]:
+    _touch(state, rows.CHECKS_INDEX_KEY, rows.node_checks_index_key(check.node))
+    if check.service_id:
+        _touch(state, rows.health_index_key(check.service_name))
+    else:
+        yield from _touch_services(state, check.node, rows.health_index_key)
+    yield 4 * ROW_WORK
+
+
+def _touch_services(state: State, node: str, *index_keys: Callable[[str], bytes]) -> Steps[None]:
+    """Record a change that concerns every service on a node."""
+    for _, _, data in state.scan(rows.make_key(rows.SERVICE_PREFIX, node)):
+        name = rows.decode_service(data).name
+        _touch(state, *[index_key(name) for index_key in index_keys])
+        yield 2 * ROW_WORK
+
+
+def _touch(state: State, *index_keys: bytes) -> None:
+    """Record that the results of these index rows have changed."""
+    for key in index_keys:
+        state.put(key)
+
+
+def _delete_index_rows(state: State, *index_keys: bytes) -> None:
+    for key in index_keys:
+        state.delete(key)
+    _touch(state, rows.DELETION_INDEX_KEY)
+
+
+HANDLERS: Final[Handlers] = MappingProxyType(
+    {
+        Register: register,
+        Deregister: deregister,
+        RegisterAgent: register_agent,
+        SetAgentHealth: set_agent_health,
+        RemoveAgent: remove_agent,
+        AddService: add_service,
+        AddCheck: add_check,
+        RemoveService: remove_service,
+        RemoveCheck: remove_check,
+        UpdateCheck: update_check,
+        RemoveCriticalService: remove_critical_service,
+    }
+)

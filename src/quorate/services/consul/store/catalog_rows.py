@@ -22,6 +22,8 @@ PASSING: Final = "passing"
 WARNING: Final = "warning"
 CRITICAL: Final = "critical"
 
+MAINTENANCE: Final = "maintenance"
+"""The type of the critical check that marks a node or an instance as under maintenance."""
 SERF_CHECK_ID: Final = "serfHealth"
 """The check that tells whether an agent is alive."""
 CONSUL_SERVICE: Final = "consul"
@@ -273,14 +275,14 @@ def keys_under(table: Table, prefix: bytes, limit: int = sys.maxsize) -> list[by
 
 
 def _scan(table: Table, prefix: bytes) -> list[bytes]:
-    return [_data(table, key) for key in keys_under(table, prefix)]
+    return [data_of(table, key) for key in keys_under(table, prefix)]
 
 
 def _follow(table: Table, prefix: bytes) -> list[bytes]:
-    return [_data(table, key) for key in _scan(table, prefix)]
+    return [data_of(table, key) for key in _scan(table, prefix)]
 
 
-def _data(table: Table, key: bytes) -> bytes:
+def data_of(table: Table, key: bytes) -> bytes:
     row = table.get(key)
     assert row is not None
     return row[1]
