@@ -1,11 +1,11 @@
-"""Connects client commands such as `get` and `lock` through the etcd or ZooKeeper API, and maps errors to exit codes.
+"""Connects client commands such as `get` and `lock` through one of the APIs, and maps errors to exit codes.
 
     @click.command()
     @cluster_options
     def size(cluster: ConnectionConfig) -> None:
         entry = run_with_store(cluster, lambda store: store.get("motd"))
 
-Commands access both etcd-style keys and ZooKeeper znodes through the `Store` interface.
+Commands access etcd keys, ZooKeeper znodes and Consul keys through the `Store` interface.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from quorate.cli.common.discovery import DEFAULT_DATA_DIR, local_endpoints
 from quorate.cli.common.errors import CommandError, CommandInterruptedError, OutcomeUnknownError, UnavailableError
 
 if TYPE_CHECKING:
+    import ssl
     from contextlib import AbstractAsyncContextManager
 
     from quorate.client.recipes.wait_queue import Contender
@@ -46,9 +47,10 @@ if TYPE_CHECKING:
         async def holders(self) -> list[Contender]: ...
 
     class Store(Protocol):
-        """The key-value and locking interface that the commands need from an etcd or ZooKeeper client.
+        """The key-value and locking interface that the commands need from a client.
 
-        `AsyncClient` and `ZooKeeperKVClient` implement it. Methods raise the exceptions in `quorate.errors`.
+        `AsyncClient`, `ZooKeeperKVClient` and `ConsulKVClient` implement it. Methods raise
+        the exceptions in `quorate.errors`.
         """
 
         @property
@@ -67,6 +69,8 @@ if TYPE_CHECKING:
 
 URL_ENV_VAR: Final = "QUORATE_URL"
 ZOOKEEPER_SCHEME: Final = "zookeeper://"
+CONSUL_SCHEME: Final = "consul://"
+CONSUL_TOKEN_ENV_VAR: Final = "CONSUL_HTTP_TOKEN"
 CONNECT_TIMEOUT_S: Final = 2.0
 EXIT_CODES_HELP: Final = """\b
 Exit codes:
@@ -103,13 +107,19 @@ class ConnectionConfig:
         """
         try:
             if self.url is not None and self.url.startswith(ZOOKEEPER_SCHEME):
-                from quorate.client.shared.config import tls_context
                 from quorate.client.zookeeper.kv_adapter import ZooKeeperKVClient
 
                 options = self.options
-                tls = tls_context(options) if options.keys() & {"ca", "cert", "key"} else None
                 credentials = f"{options['user']}:{options['password']}" if "user" in options else None
-                return ZooKeeperKVClient(self.url, f"{socket.gethostname()}:{os.getpid()}", tls, credentials)
+                return ZooKeeperKVClient(self.url, f"{socket.gethostname()}:{os.getpid()}", self._tls(), credentials)
+            if self.url is not None and self.url.startswith(CONSUL_SCHEME):
+                from quorate.client.consul.kv_adapter import ConsulKVClient
+
+                if recipes:
+                    raise ValueError("Quorate's locks and elections need the etcd or ZooKeeper API: use `consul lock`")
+                if "user" in self.options:
+                    raise ValueError(f"the Consul API has no users: set {CONSUL_TOKEN_ENV_VAR} instead of --user")
+                return ConsulKVClient(self.url, self._tls(), os.environ.get(CONSUL_TOKEN_ENV_VAR, "").strip())
             # `AsyncKVClient` is `AsyncClient` without the recipes, and takes 25% less time to import.
             module, class_name = ("async_client", "AsyncClient") if recipes else ("kv.keys", "AsyncKVClient")
             client: AbstractAsyncContextManager[Store] = getattr(import_module(f"quorate.client.{module}"), class_name)(
@@ -118,6 +128,11 @@ class ConnectionConfig:
             return client
         except (ValueError, OSError) as error:
             raise click.BadParameter(str(error), param_hint="--url") from error
+
+    def _tls(self) -> ssl.SSLContext | None:
+        from quorate.client.shared.config import tls_context
+
+        return tls_context(self.options) if self.options.keys() & {"ca", "cert", "key"} else None
 
     def unreachable_error(self) -> ClusterUnreachableError:
         """Return the error to raise if no server can be reached, with advice that fits these options."""
@@ -147,8 +162,9 @@ def cluster_options(command: Command) -> Command:
         metavar="URL",
         envvar=URL_ENV_VAR,
         show_envvar=True,
-        help="Cluster address: a comma-separated list of HOST:PORT, https://USER:PASSWORD@HOST:PORT, or "
-        f"{ZOOKEEPER_SCHEME}[USER:PASSWORD@]HOST:PORT/CHROOT for znodes.  [default: the cluster in "
+        help="Cluster address: a comma-separated list of HOST:PORT, https://USER:PASSWORD@HOST:PORT, "
+        f"{ZOOKEEPER_SCHEME}[USER:PASSWORD@]HOST:PORT/CHROOT for znodes, or {CONSUL_SCHEME}HOST:PORT for Consul keys, "
+        f"with the token in {CONSUL_TOKEN_ENV_VAR}.  [default: the cluster in "
         f"./{DEFAULT_DATA_DIR}, or the default address of `quorate up`]",
     )
     @certificate_options

@@ -14,6 +14,7 @@ Examples:
   quorate get config/tls.pem > tls.pem                 save the exact bytes
   quorate get greeting --json                          include the revision
   quorate get /app/config --url zookeeper://db1:2181   read a znode
+  quorate get app/config --url consul://db1:8500       read a Consul key
 
 {EXIT_CODES_HELP}"""
 

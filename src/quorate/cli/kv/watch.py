@@ -26,7 +26,8 @@ Examples:
   quorate watch config/ --json | while read -r change; do ./reload.sh "$change"; done
 
 After a lost connection, the watch resumes without missing changes. If those changes have been compacted, it prints
-an error and exits with code 1. In that case, read the keys again (quorate ls) and start a new watch.
+an error and exits with code 1. In that case, read the keys again (quorate ls) and start a new watch. Znodes and
+Consul keys have no history, so a watch may skip a change that is quickly followed by another.
 
 {EXIT_CODES_HELP}"""
 

@@ -1,0 +1,221 @@
+"""An adapter that exposes Consul's key-value store through the key methods of `AsyncClient`.
+
+A key's leading slashes are ignored, as in `consul kv`. An entry's revision is its ModifyIndex. Writes are transactions,
+because only those return the new index. A read is retried on the next server after any failure. A write is retried only
+if it certainly had no effect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import ssl
+from base64 import b64decode, b64encode
+from collections.abc import AsyncIterator
+from http import HTTPStatus
+from typing import Any, Final, NoReturn, Self
+from urllib.parse import quote, urlsplit
+
+from quorate.client.shared.values import Change, Entry, Value, encode_value
+from quorate.errors import Conflict, OutcomeUnknown, Refused, Unavailable
+from quorate.net.http1.client import ClientResponse, HttpClient
+
+SCHEME: Final = "consul://"
+DEFAULT_PORT: Final = 8500
+LOCAL_CLUSTER: Final = "127.0.0.1:8500,127.0.0.1:8501,127.0.0.1:8502"
+"""The Consul addresses of the cluster that `quorate up` starts."""
+TIMEOUT_S: Final = 10.0
+RETRY_DELAY_S: Final = 0.2
+WATCH_WAIT_S: Final = 30
+"""The duration of one blocking query. It bounds the time for which a watch stays with a server that is stuck."""
+NO_LEADER: Final = "No cluster leader"
+
+
+def parse_address(address: str) -> list[tuple[str, int]]:
+    """Return the hosts and ports in `consul://host:port,host:port`. Raises ValueError."""
+    hosts = address.removeprefix(SCHEME).rstrip("/")
+    if "@" in hosts:
+        raise ValueError("a consul:// URL takes no credentials: set CONSUL_HTTP_TOKEN")
+    parts = [urlsplit(f"//{host}") for host in (hosts or LOCAL_CLUSTER).split(",")]
+    if any(not part.hostname or part.path or part.query or part.fragment for part in parts):
+        raise ValueError(f"expected {SCHEME}HOST:PORT, with commas between several servers and without a path")
+    return [(part.hostname or "", part.port or DEFAULT_PORT) for part in parts]
+
+
+class ConsulKVClient:
+    """A Consul client with the key-value methods of `AsyncClient`.
+
+    As with `AsyncClient`, a failed request raises `Refused` or `OutcomeUnknown`.
+    """
+
+    def __init__(self, address: str, tls: ssl.SSLContext | None = None, token: str = "") -> None:
+        """Create a client without connecting yet. Raises ValueError if the address or the ACL token is invalid."""
+        if not (token.isascii() and token.isprintable()):
+            raise ValueError("the Consul token must consist of printable ASCII characters")
+        self._clients = [HttpClient(host, port, tls) for host, port in parse_address(address)]
+        """The first one is tried first."""
+        self._headers = {"x-consul-token": token} if token else {}
+        self.server = ""
+        """The `host:port` of the server in use, or an empty string if none has accepted a connection."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        for client in self._clients:
+            await client.close()
+
+    # --- keys --------------------------------------------------------------------------------
+
+    async def get(self, key: str, *, revision: int = 0) -> Entry | None:
+        """Return a key's entry, or `None` if it does not exist. A nonzero `revision` raises `Refused`."""
+        if revision:
+            raise Refused("a Consul key has no history: only its current value can be read")
+        return next(iter(_entries(await self._request("GET", _path(key)))), None)
+
+    async def put(self, key: str, value: Value) -> int:
+        """Write a key and return its revision, which stays the same if the value does."""
+        return await self._write(key, value, {"Verb": "set"}, "")
+
+    async def create(self, key: str, value: Value) -> int:
+        """Create a key and return its revision. Raises `Conflict` if it already exists."""
+        return await self._write(key, value, {"Verb": "cas", "Index": 0}, f"{key} already exists")
+
+    async def replace(self, entry: Entry, value: Value) -> int:
+        """Write a key if it is unchanged since `entry` was read, and return its revision. Raises `Conflict` if not."""
+        return await self._write(entry.key, value, {"Verb": "cas", "Index": entry.revision}, f"{entry.key} has changed")
+
+    async def _write(self, key: str, value: Value, operation: dict[str, object], conflict: str) -> int:
+        results = await self._transact(key, "index is stale", {**operation, "Value": _base64(encode_value(value))})
+        if results is None:
+            raise Conflict(conflict)
+        return int(results[0]["KV"]["ModifyIndex"])
+
+    async def delete(self, key: str) -> bool:
+        """Delete a key and return whether it existed."""
+        return await self._transact(key, "doesn't exist", {"Verb": "get"}, {"Verb": "delete"}) is not None
+
+    async def delete_prefix(self, prefix: str) -> int:
+        """Delete all keys with a prefix, and return how many there were just before."""
+        if not prefix.lstrip("/"):
+            raise Refused("the prefix must not be empty")
+        count = len([entry async for entry in self.scan(prefix, keys_only=True)])
+        if count:
+            await self._request("DELETE", f"{_path(prefix)}?recurse")
+        return count
+
+    async def scan(self, prefix: str = "", *, keys_only: bool = False) -> AsyncIterator[Entry]:
+        """Yield the entries with a prefix, in the order of their keys. With `keys_only`, the other fields are empty."""
+        response = await self._request("GET", f"{_path(prefix)}?{'keys' if keys_only else 'recurse'}")
+        for entry in [Entry(key, b"", 0, 0, 0, 0) for key in _decode(response)] if keys_only else _entries(response):
+            yield entry
+
+    async def watch(self, key: str, *, prefix: bool = False, revision: int = 0) -> AsyncIterator[Change]:
+        """Yield the changes of a key or, with `prefix`, of all keys that start with it.
+
+        The changes are the differences between the results of blocking queries. If a key changes several times in
+        quick succession, only the last change may be reported. A deletion has revision 0.
+        """
+        if revision:
+            raise Refused("a Consul key has no history: only future changes can be watched")
+        path = f"{_path(key)}?{'recurse&' * prefix}wait={WATCH_WAIT_S}s"
+        response = await self._request("GET", path)
+        revisions = {entry.key: entry.revision for entry in _entries(response)}
+        while True:
+            index = response.headers.get("x-consul-index", "1")
+            try:
+                response = await self._request("GET", f"{path}&index={quote(index)}", WATCH_WAIT_S + TIMEOUT_S)
+            except Unavailable:
+                continue
+            entries, previous = _entries(response), revisions
+            revisions = {entry.key: entry.revision for entry in entries}
+            for deleted in sorted(previous.keys() - revisions.keys()):
+                yield Change(deleted, None, 0)
+            for entry in sorted(entries, key=lambda entry: entry.revision):
+                if entry.revision != previous.get(entry.key):
+                    yield Change(entry.key, entry, entry.revision)
+
+    def lock(self, name: str, *, ttl: float, timeout: float | None = None) -> NoReturn:
+        """Raise `Refused`. Consul's locks have no queue of waiters, and their sessions outlive the TTL."""
+        raise Refused("locks are not available through the Consul API")
+
+    election = lock
+
+    # --- requests ----------------------------------------------------------------------------
+
+    async def _transact(self, key: str, expected_error: str, *operations: dict[str, object]) -> list[Any] | None:
+        """Run operations on one key atomically. Return their results, or None if they fail with `expected_error`."""
+        try:
+            body = json.dumps(
+                [{"KV": {**each, "Key": key.lstrip("/")}} for each in operations], ensure_ascii=False
+            ).encode()
+        except UnicodeEncodeError:
+            raise Refused("a Consul key must be valid UTF-8") from None
+        response = await self._request("PUT", "/v1/txn", body=body)
+        result = _decode(response)
+        if response.status == HTTPStatus.OK:
+            return list(result["Results"])
+        if response.status != HTTPStatus.CONFLICT:
+            raise Refused("the server does not provide the Consul API")
+        problem = result["Errors"][0]["What"]
+        if expected_error not in problem:
+            raise Refused(problem)
+        return None
+
+    async def _request(self, method: str, path: str, timeout_s: float = TIMEOUT_S, body: bytes = b"") -> ClientResponse:
+        """Return the first response with the status 200, 404 or 409, trying the servers in turn."""
+        loop = asyncio.get_running_loop()
+        deadline_s = loop.time() + timeout_s
+        while True:
+            for _ in range(len(self._clients)):
+                try:
+                    return await self._attempt(method, path, body, timeout_s)
+                except Unavailable as error:
+                    problem = str(error)
+                    self._clients.append(self._clients.pop(0))
+            if not self.server or loop.time() >= deadline_s:
+                raise Unavailable(problem)
+            await asyncio.sleep(RETRY_DELAY_S)
+
+    async def _attempt(self, method: str, path: str, body: bytes, timeout_s: float) -> ClientResponse:
+        """Send a request to the first server. Raises `Unavailable` if it is safe to try another one."""
+        client, failure = self._clients[0], Unavailable if method == "GET" else OutcomeUnknown
+        previous_server, self.server = self.server, client.host
+        try:
+            async with asyncio.timeout(timeout_s):
+                response = await client.request(method, path, self._headers, body)
+        except ConnectionRefusedError as error:
+            self.server = previous_server
+            raise Unavailable(f"{client.host}: {error}") from error
+        except OSError as error:
+            raise failure(f"{client.host}: {str(error) or 'timed out'}") from error
+        if response.status in (HTTPStatus.OK, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT):
+            return response
+        problem = response.body[:500].decode(errors="replace").strip() or f"status {response.status}"
+        if problem == NO_LEADER or response.status == HTTPStatus.TOO_MANY_REQUESTS:
+            raise Unavailable(problem)
+        raise (failure if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR else Refused)(problem)
+
+
+def _path(key: str) -> str:
+    return f"/v1/kv/{quote(key.lstrip('/'), errors='surrogateescape')}"
+
+
+def _base64(data: bytes) -> str:
+    return b64encode(data).decode()
+
+
+def _decode(response: ClientResponse) -> Any:
+    """Return the JSON in a response, or an empty list if the keys were not found."""
+    try:
+        return [] if response.status == HTTPStatus.NOT_FOUND else json.loads(response.body)
+    except ValueError:
+        raise Refused("the server does not provide the Consul API") from None
+
+
+def _entries(response: ClientResponse) -> list[Entry]:
+    """Return the entries in a response. Consul does not count a key's versions, so `version` is 0."""
+    return [
+        Entry(item["Key"], b64decode(item["Value"] or ""), item["ModifyIndex"], item["CreateIndex"], 0, 0)
+        for item in _decode(response)
+    ]
