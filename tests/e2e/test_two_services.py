@@ -186,7 +186,10 @@ def test_commands_printed_by_up_work_verbatim(up: UpCommand) -> None:
     assert row is not None
     assert f"127.0.0.1:{up.ports['zookeeper'] + 2}" in row[0]
     assert f"127.0.0.1:{up.ports['etcd'] + 2}" in row[0]
-    [status, curl] = re.findall(r"^  (.* status.*|curl .*)$", up_output, re.MULTILINE)
+    [consul_put] = re.findall(r"^  (curl -X PUT .*?)  +\(", up_output, re.MULTILINE)
+    assert run_shell(consul_put).strip() == "true"
+    assert f"dig @127.0.0.1 -p {up.ports['dns']} " in up_output and f"127.0.0.1:{up.ports['dns'] + 2}" in row[0]
+    [status, curl] = re.findall(r"^  (.* status.*|curl -H .*)$", up_output, re.MULTILINE)
     assert "3 nodes" in run_shell(status) and json.loads(run_shell(curl))["node"] == 0
     error = fail(quorate("status", "--endpoint", f"127.0.0.1:{up.ports['admin']}"))
     assert (
@@ -202,7 +205,7 @@ def test_commands_printed_by_up_work_verbatim(up: UpCommand) -> None:
     assert up.stop(signal.SIGINT) == 0
     up.start("--services", "etcd")
     assert up.exit_code() == 1
-    assert "serves zookeeper,etcd, not etcd" in up.output()
+    assert "serves zookeeper,etcd,consul, not etcd" in up.output()
     up.start()
     up.wait_until_ready()
     assert run_shell(get) == "hello"

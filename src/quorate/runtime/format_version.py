@@ -35,6 +35,9 @@ SHARDING_FORMAT: Final = 7
 EVENTUAL_FORMAT: Final = 8
 """The format that added eventually consistent objects."""
 
+CONSUL_FORMAT: Final = 8
+"""The format that added the Consul service."""
+
 UNVERSIONED: Final = 3
 """The format that is assumed for entries, snapshots and peers that do not state one."""
 

@@ -14,7 +14,8 @@ from typing import Final
 from tests.support.e2e.cluster import PROTOCOL, READY_TIMEOUT_S, PortReservation, eventually
 
 NODES = 3
-UP_PORTS: Final = MappingProxyType({f"{name}-port": name for name in ("zookeeper", "etcd", "peer", "admin")})
+UP_LISTENERS: Final = ("zookeeper", "etcd", "peer", "admin", "consul", "dns")
+UP_PORTS: Final = MappingProxyType({f"{name}-port": name for name in UP_LISTENERS})
 
 
 class UpCommand:

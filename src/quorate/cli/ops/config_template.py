@@ -85,6 +85,7 @@ def default_template(spec: NodeSpec) -> Settings:
     template: dict[str, Any] = {"node": spec.node, "members": {str(spec.node): str(spec.peer)}, "listen": {}}
     if not is_loopback(spec.peer.host):
         wildcard, defaults = "::" if ":" in spec.peer.host else "0.0.0.0", ListenConfig(spec.peer)
+        # Extra listeners cannot use TLS, so they stay on the loopback address.
         for name in ("admin", *spec.services):
             template["listen"][name] = str(Address(wildcard, defaults[name].port))
         file_stem = f"node-{spec.node}"

@@ -38,7 +38,7 @@ The term column shows the Raft term, ZAB epoch or Paxos ballot (as round.node) i
 term of - means that the last entry before a snapshot was void. Paxos may write indexes out of order, and the last
 entry for an index is the one that counts.
 
-Group 0 is the cluster group, 1 is ZooKeeper, 2 is etcd and 3 is objects. Shards and services that were added later
+Group 0 is the cluster group, 1 is ZooKeeper, 2 is etcd, 3 is objects and 4 is Consul. Shards and services added later
 have groups from 100 on, which `quorate status --json` lists. Groups from 1000000000 on hold this node's
 eventually consistent objects.
 

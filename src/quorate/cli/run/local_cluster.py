@@ -420,7 +420,7 @@ def _format_startup_summary(
                 str(node_directory(cluster_dir, config.node)),
             ]
         )
-    table = render_table(["node", "role", "process", *configs[0].services, "admin", "data"], rows)
+    table = render_table(["node", "role", "process", *configs[0].client_listeners(), "admin", "data"], rows)
     # Prefer the etcd leader, because the locks in the printed examples use the etcd service.
     example = "etcd" if "etcd" in leaders else configs[0].services[0]
     leader_pid = supervisor.process_id(leaders[example if example in leaders else f"{example}/0"])

@@ -19,11 +19,13 @@ from quorate.cli.run.node import parse_settings
 from quorate.node.config.address import Address
 from quorate.node.config.config import MAX_MEMBERS, NodeConfig, SettingValue, parse_services
 from quorate.node.config.protocols import PROTOCOL_NAMES, format_protocols, parse_protocols
-from quorate.services.registry import DEFAULT_SERVICES, SERVICES
+from quorate.services.registry import CLIENT_LISTENERS, SERVICES, listeners_of
 
 DEFAULT_NODES = 3
 LOCAL_SERVICES = tuple(name for name, spec in SERVICES.items() if not spec.launcher)
-"""The services that this command can run. Each has a port, even while it is disabled."""
+"""The services that this command can run, and with which it forms a new cluster. Each has ports even while it is
+disabled.
+"""
 PEER_PORT_OFFSET = 1000
 ADMIN_PORT_OFFSET = 2000
 OVERRIDABLE_SECTIONS = ("timing", "limits", "storage", *LOCAL_SERVICES, "log")
@@ -59,7 +61,8 @@ Examples:
   quorate up --fresh                      delete the data of earlier runs
 
 Nodes are numbered from 0 and listen only on 127.0.0.1. Node I uses each base port + I. With five nodes, ZooKeeper
-uses ports 2181-2185, etcd 2379-2383, peers 3181-3185, and status and metrics 4181-4185.
+uses ports 2181-2185, etcd 2379-2383, Consul 8500-8504, DNS 8600-8604, peers 3181-3185, and status and metrics
+4181-4185.
 
 To run a cluster on several machines, use `quorate node` on each (see docs/operations/deploy.md). To grow a running
 cluster, use `quorate member add` and start the new node manually.
@@ -67,16 +70,16 @@ cluster, use `quorate member add` and start the new node manually.
 
 
 def _client_port_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add an option --NAME-port for each service."""
-    for name in reversed(LOCAL_SERVICES):
+    """Add an option --NAME-port for each listener of the services."""
+    for name in reversed(listeners_of(LOCAL_SERVICES)):
         command = click.option(
             f"--{name}-port",
             name,
             type=click.IntRange(1, 65535),
-            default=SERVICES[name].port,
+            default=CLIENT_LISTENERS[name].port,
             show_default=True,
             metavar="PORT",
-            help=f"{SERVICES[name].title} client port of node 0.",
+            help=f"{CLIENT_LISTENERS[name].title} client port of node 0.",
         )(command)
     return command
 
@@ -101,13 +104,13 @@ def _client_port_options(command: Callable[..., None]) -> Callable[..., None]:
     metavar="NAME",
     help=f"Consensus protocol: {', '.join(PROTOCOL_NAMES)}, or one per group, as in etcd=raft,zookeeper=zab. paxos:4+2 "
     "uses an election quorum of 4 and a write quorum of 2.  [default: "
-    f"{format_protocols(parse_protocols(None, DEFAULT_SERVICES))}, or that of the existing cluster]",
+    f"{format_protocols(parse_protocols(None, LOCAL_SERVICES))}, or that of the existing cluster]",
 )
 @click.option(
     "--services",
     callback=lambda context, option, value: None if value is None else _parse_services(value),
     metavar="NAMES",
-    help=f"Comma-separated services to run.  [default: {','.join(DEFAULT_SERVICES)}, or those of the existing cluster]",
+    help=f"Comma-separated services to run.  [default: {','.join(LOCAL_SERVICES)}, or those of the existing cluster]",
 )
 @_client_port_options
 @click.option(
@@ -150,7 +153,7 @@ def up(
 
     def base_ports(enabled_services: tuple[str, ...]) -> BasePorts:
         return BasePorts(
-            {service: client_ports[service] for service in enabled_services if service in client_ports},
+            {name: client_ports[name] for name in listeners_of(enabled_services) if name in client_ports},
             peer_port if peer_port is not None else zookeeper_port + PEER_PORT_OFFSET,
             admin_port if admin_port is not None else zookeeper_port + ADMIN_PORT_OFFSET,
         )
@@ -164,9 +167,17 @@ def up(
     with locked_directory(data):
         if fresh:
             # Check the ports first, so that the data of nodes that are still running is not deleted.
-            check_ports(base_ports(services or DEFAULT_SERVICES), nodes or DEFAULT_NODES)
+            check_ports(base_ports(services or LOCAL_SERVICES), nodes or DEFAULT_NODES)
             remove_cluster(data)
-        metadata = open_cluster(data, nodes, protocol, services, default_nodes=DEFAULT_NODES, validate=validate)
+        metadata = open_cluster(
+            data,
+            nodes,
+            protocol,
+            services,
+            default_nodes=DEFAULT_NODES,
+            default_services=LOCAL_SERVICES,
+            validate=validate,
+        )
         stopped_cleanly = asyncio.run(
             run_cluster(data, metadata, ports, format_next_steps, settings=settings, restart=not no_restart)
         )
@@ -199,7 +210,7 @@ def format_next_steps(configs: Sequence[NodeConfig], leader_pid: int | None, dat
     status_command = f"{program_name()} status{_endpoint_flag(admin)}{token_flag(data)}"
     curl_command = f'curl -H "Authorization: Bearer $(cat {token_file})" http://{admin}/status'
     client_addresses = {
-        service: [str(config.client_listeners()[service]) for config in configs] for service in configs[0].services
+        name: [str(config.listen[name]) for config in configs] for name in configs[0].client_listeners()
     }
     commands, program = [status_command, curl_command], ""
     if "etcd" in client_addresses:
@@ -211,6 +222,10 @@ def format_next_steps(configs: Sequence[NodeConfig], leader_pid: int | None, dat
     if "zookeeper" in client_addresses:
         commands.append(f"zkCli.sh -server {client_addresses['zookeeper'][0]}        (or any other ZooKeeper client)")
         program = program or KAZOO_EXAMPLE.format(hosts=",".join(client_addresses["zookeeper"]))
+    if "consul" in client_addresses:
+        key_url, dns = f"http://{client_addresses['consul'][0]}/v1/kv/motd", configs[0].listen["dns"]
+        commands.append(f"curl -X PUT -d hello {key_url}        (or any Consul client)")
+        commands.append(f"dig @{dns.host} -p {dns.port} consul.service.consul SRV")
     lines = "\n".join(f"  {command}" for command in commands)
     failover = f"{program}then kill the leader and see the lock survive" if program else "then kill the leader"
     return f"""\

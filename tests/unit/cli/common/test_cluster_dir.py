@@ -208,7 +208,7 @@ def test_regular_file_is_rejected_as_directory(tmp_path: Path) -> None:
     [
         ("x = ", "is corrupt"),
         ("x = 1", "is not the metadata file of a Quorate cluster"),
-        (METADATA.replace('"etcd"', '"consul"'), 'invalid `services` setting: unknown service "consul"'),
+        (METADATA.replace('"etcd"', '"redis"'), 'invalid `services` setting: unknown service "redis"'),
         (METADATA.replace('services = ["etcd"]', ""), "`services` setting: must be a list of at least one of"),
         ("format = 1", "has format 1, but this version of Quorate only supports formats up to 3"),
     ],

@@ -71,19 +71,36 @@ def free_ports(count: int) -> list[int]:
         return [server.getsockname()[1] for server in servers]
 
 
-LISTENERS = (*BOTH_SERVICES, "peer", "admin")
+LISTENERS = (*BOTH_SERVICES, "consul", "dns", "peer", "admin")
 
 
 @pytest.mark.parametrize("option", LISTENERS)
 def test_port_in_use_is_reported_with_its_option(tmp_path: Path, busy_port: int, option: str) -> None:
     ports = dict(zip(LISTENERS, free_ports(len(LISTENERS)), strict=True)) | {option: busy_port}
     arguments = [argument for name, port in ports.items() for argument in (f"--{name}-port", str(port))]
-    result = up("--nodes", "1", "--services", "etcd,zookeeper", "--data", str(tmp_path / "lab"), *arguments)
+    result = up("--nodes", "1", "--data", str(tmp_path / "lab"), *arguments)
     assert result.exit_code == 1
     assert f"port {busy_port} (--{option}-port, node 0) is in use by another program" in result.output
     assert result.output.count("in use") == 1
     assert not (tmp_path / "lab" / "node-0").exists(), "no node must have been started"
     assert not (tmp_path / "lab" / "cluster.toml").exists(), "the node count and services must not have been saved"
+
+
+def test_udp_port_in_use_is_reported_for_dns(tmp_path: Path) -> None:
+    dns, peer, admin = free_ports(3)
+    with socket.socket(type=socket.SOCK_DGRAM) as other:
+        other.bind(("127.0.0.1", dns))
+        check_ports(BasePorts({"consul": dns}, peer, admin), 1)
+        with pytest.raises(CommandError, match=r"\(--dns-port, node 0\) is in use"):
+            check_ports(BasePorts({"dns": dns}, peer, admin), 1)
+
+
+def test_existing_directory_keeps_its_services(tmp_path: Path, busy_port: int) -> None:
+    with locked_directory(tmp_path):
+        open_cluster(tmp_path, 1, services=BOTH_SERVICES, default_nodes=1)
+    result = up("--data", str(tmp_path), *(f"--{name}-port={busy_port}" for name in ("etcd", "consul", "dns")))
+    assert "--etcd-port" in result.output
+    assert "--consul-port" not in result.output and "--dns-port" not in result.output
 
 
 def test_nothing_is_deleted_while_a_port_is_in_use(tmp_path: Path, busy_port: int) -> None:
@@ -198,7 +215,9 @@ def test_set_option_is_validated_and_applied(tmp_path: Path) -> None:
     rejected = up("--data", str(tmp_path / "lab"), "--set", "listen.etcd=0.0.0.0:2379")
     assert rejected.exit_code == 2 and "listen.etcd cannot be set here" in rejected.output
     ports = [
-        part for name, port in zip(LISTENERS, free_ports(4), strict=True) for part in (f"--{name}-port", str(port))
+        part
+        for name, port in zip(LISTENERS, free_ports(len(LISTENERS)), strict=True)
+        for part in (f"--{name}-port", str(port))
     ]
     invalid = up("--data", str(tmp_path / "lab"), "--nodes", "1", *ports, "--set", "log.level=loud")
     assert invalid.output == 'Error: --set: log.level = "loud": must be one of info, warning, error\n'
@@ -243,7 +262,7 @@ def test_next_steps_mention_only_enabled_services(tmp_path: Path) -> None:
     assert "zkCli" not in only_etcd
 
 
-@pytest.mark.parametrize("services", ["", "consul", "etcd,"])
+@pytest.mark.parametrize("services", ["", "redis", "etcd,"])
 def test_unknown_services_are_rejected(services: str) -> None:
     result = up("--services", services)
     assert result.exit_code == 2

@@ -21,6 +21,8 @@ from quorate.node.config.config import (
     StorageConfig,
     TimingConfig,
     TlsConfig,
+    check_exposed_listeners,
+    enable_problem,
     load_config,
     make_config,
     render_config,
@@ -147,7 +149,9 @@ def test_error_names_the_file_and_lists_the_problems(tmp_path: Path) -> None:
         ({"limits": {"max_request_bytes": 8 << 20}}, "limits.max_output_buffer_bytes = 4194304: must be at least"),
         ({"services": []}, "services = []: must be a list of at least one of: zookeeper, etcd"),
         ({"services": 3}, "services = 3: must be a list of at least one of: zookeeper, etcd"),
-        ({"services": ["etcd", "consul"]}, 'unknown service "consul": expected one of zookeeper, etcd'),
+        ({"services": ["etcd", "redis"]}, 'unknown service "redis": expected one of zookeeper, etcd'),
+        ({"services": ["consul"], "listen": {"dns": "127.0.0.1:8500"}}, "conflicts with listen.consul"),
+        ({"tls": {"dns": {"cert": "a", "key": "b"}}}, "tls.dns: no such setting"),
         ({"services": [["etcd"]]}, "unknown service"),
         ({"service": ["etcd"]}, "service: no such setting; did you mean services?"),
         ({"listen": {"etcd": "127.0.0.1:2181"}}, "conflicts with listen.zookeeper (127.0.0.1:2181)"),
@@ -319,3 +323,16 @@ def test_renamed_key_is_rejected_with_its_new_name(old: str, new: str) -> None:
 
     value = "1048576" if new.endswith("max_request_bytes") else "134217728" if new.endswith("_bytes") else "1000"
     make_config(minimal(), {new: value})
+
+
+def test_dns_listener_belongs_to_consul_and_never_uses_tls() -> None:
+    settings = {"cluster": "lab", "node": 0, "data": "data", "members": {"0": "127.0.0.1:3181"}}
+    settings |= {"listen": {"consul": "0.0.0.0:8500", "dns": "0.0.0.0:53"}, "tls": {"cert": "a", "key": "b"}}
+    config = make_config(settings)
+    assert [*config.client_listeners()] == ["zookeeper", "etcd"]
+    assert 'listen.dns = "0.0.0.0:53": other machines can connect' in (enable_problem(config, "consul") or "")
+    assert enable_problem(make_config(settings, {"insecure": "dns"}), "consul") is None
+    enabled = make_config(settings, {"services": "consul"})
+    assert [*enabled.client_listeners()] == ["consul", "dns"] and enabled.tls_for("dns") is None
+    with pytest.raises(ConfigError, match="cannot use TLS"):
+        check_exposed_listeners(enabled, "test")
