@@ -89,6 +89,7 @@ campaigns: compile-simulator
 	for protocol in $(SOAK_PROTOCOLS); do for service in zookeeper etcd; do \
 		$(BIN)/quorate simulate --protocol $$protocol --service $$service --seeds 30 --keep-going $(ARGS) || exit; \
 	done; done
+	$(BIN)/quorate simulate --service consul --seeds 30 --keep-going $(ARGS)
 	$(BIN)/quorate simulate --service recipes --seeds 30 --keep-going $(ARGS)
 	$(BIN)/quorate simulate --service objects --seeds 30 --keep-going $(ARGS)
 	$(BIN)/quorate simulate --service objects --nodes 3-9 --shards 2-8 --rate 50 --duration 40 --seeds 30 --keep-going $(ARGS)

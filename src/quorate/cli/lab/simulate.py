@@ -202,7 +202,7 @@ class CountRange(click.ParamType[range]):
     default="zookeeper",
     show_default=True,
     metavar="LIST",
-    help="Comma-separated services that the cluster hosts together: zookeeper, etcd, objects, recipes "
+    help="Comma-separated services that the cluster hosts together: zookeeper, etcd, consul, objects, recipes "
     "(quorate.AsyncClient on the etcd service), or eventual (eventually consistent objects on the objects service). "
     "`all` selects every service.",
 )

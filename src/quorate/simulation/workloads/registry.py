@@ -7,6 +7,7 @@ from types import MappingProxyType
 
 from quorate.simulation.harness.workload import SimulatedService
 from quorate.simulation.tracing.labels import describe_http2, describe_zookeeper
+from quorate.simulation.workloads.consul.workload import CONSUL
 from quorate.simulation.workloads.etcd.observed_store import make_observed_etcd
 from quorate.simulation.workloads.etcd.workload import EtcdClients
 from quorate.simulation.workloads.eventual.workload import EVENTUAL
@@ -63,6 +64,13 @@ _RECIPES = SimulatedService(
 )
 
 SERVICES: Mapping[str, SimulatedService] = MappingProxyType(
-    {"zookeeper": _ZOOKEEPER, "etcd": _ETCD, "recipes": _RECIPES, "objects": OBJECTS, "eventual": EVENTUAL}
+    {
+        "zookeeper": _ZOOKEEPER,
+        "etcd": _ETCD,
+        "recipes": _RECIPES,
+        "objects": OBJECTS,
+        "eventual": EVENTUAL,
+        "consul": CONSUL,
+    }
 )
 """Has an entry for every service that a node can host, and one for each additional workload."""

@@ -26,6 +26,7 @@ FIRST_INDEX: Final = 1
 """The index of the empty store. Clients treat 0 as "do not block"."""
 ROW_WORK: Final = 3
 """The work of writing one row, in the units of `Steps`."""
+MAX_TOMBSTONES: Final = 10_000
 _SCAN_BATCH_KEYS: Final = 256
 
 encode: Final = msgspec.msgpack.Encoder().encode
@@ -64,6 +65,8 @@ class State:
         """The lowest index that a read reports. A restore raises it, because any result may have changed."""
         self.time_ms = 0
         """The replicated Unix time of the current command. Use it only while applying one."""
+        self.max_tombstones = MAX_TOMBSTONES
+        """The limit for each kind of row. It must be the same on all replicas, and only tests change it."""
         self.has_changed = False
         """Whether the current command has changed a row."""
         self.on_change: Callable[[bytes, Row | None], None] | None = None

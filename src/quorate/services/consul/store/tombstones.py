@@ -10,7 +10,6 @@ from typing import Final
 
 from quorate.services.consul.store.state import State
 
-MAX_TOMBSTONES: Final = 10_000
 _INDEX_BYTES: Final = 8
 
 
@@ -28,7 +27,7 @@ class Tombstones:
         self.discard(state, name)
         state.put(self.by_name + name)
         state.put(self._age_key(state.next_index, name))
-        if state.count(self._by_age) > MAX_TOMBSTONES:
+        if state.count(self._by_age) > state.max_tombstones:
             oldest = state.keys(self._by_age, 1)[0]
             state.put(self._floor_key, index=state.index_of(oldest))
             self.discard(state, oldest[len(self._by_age) + _INDEX_BYTES :])
