@@ -128,13 +128,20 @@ class HttpConnection:
     """One persistent HTTP/1.1 client connection, which carries one request at a time."""
 
     def __init__(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, max_body_bytes: int = MAX_RESPONSE_BYTES
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        max_body_bytes: int = MAX_RESPONSE_BYTES,
+        *,
+        truncate: bool = False,
     ) -> None:
+        """A body of more than `max_body_bytes` is an error, or with `truncate` is returned without the unread rest."""
         self.writer = writer
         self.is_reusable = False
         """Whether the connection can carry another request."""
         self._reader = reader
         self._max_body_bytes = max_body_bytes
+        self._truncate = truncate
 
     @property
     def is_closed(self) -> bool:
@@ -209,10 +216,14 @@ class HttpConnection:
             elif isinstance(event, h11.Data):
                 body += event.data
                 if len(body) > self._max_body_bytes:
+                    if self._truncate:
+                        break
                     raise ConnectionError(f"the response is larger than {self._max_body_bytes} bytes")
             elif isinstance(event, h11.EndOfMessage):
                 break
             elif isinstance(event, h11.ConnectionClosed):
                 raise ConnectionError("the server closed the connection")
+            elif event is h11.PAUSED:
+                raise ConnectionError("the server switched to another protocol")
         self.is_reusable = parser.our_state is h11.DONE and parser.their_state is h11.DONE
         return ClientResponse(status, headers, bytes(body))

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from quorate.services.config import ServiceConfig
+from quorate.services.consul.agent.allow_list import AllowList
 from quorate.services.settings import int_setting
 
 
@@ -18,3 +21,34 @@ class ConsulConfig(ServiceConfig):
     """The maximum size of a value, in bytes. `limits.max_request_bytes` also applies."""
     request_timeout_ms: int = int_setting(7_000, 100, 600_000)
     """Milliseconds that a request may wait for a leader or a quorum."""
+    node_name: str = ""
+    """The name of this node's agent in the catalog, which must be unique unless `shared_agent` is set. The default is
+    `node-N`, or `quorate` for the shared agent. Changing it drops the services that were registered with the agent.
+    """
+    shared_agent: bool = False
+    """Whether all nodes act as one agent, for clusters behind a load balancer. Services and sessions then outlive the
+    node that received them, and the leader sends all probes.
+    """
+    node_timeout_ms: int = int_setting(5_000, 2_000, 600_000)
+    """Milliseconds of silence after which a node's `serfHealth` check becomes critical."""
+    check_allow_list: tuple[str, ...] = ()
+    """The hosts that HTTP and TCP checks may connect to: addresses, CIDR networks, names and `*.domain` patterns. An
+    empty list allows every host.
+    """
+    dns_enable_truncate: bool = False
+    """Whether a UDP response that omits answers has the TC flag, which makes clients repeat the query over TCP."""
+
+    def agent_name(self, node: int) -> str:
+        return self.node_name or ("quorate" if self.shared_agent else f"node-{node}")
+
+    def problems(self, max_command_bytes: int) -> Iterator[tuple[str, object, str]]:
+        if not re.fullmatch(r"[\w.-]{0,128}", self.node_name, re.ASCII):
+            yield (
+                "consul.node_name",
+                self.node_name,
+                "must have at most 128 letters, digits and . - _",
+            )
+        try:
+            AllowList(self.check_allow_list)
+        except ValueError:
+            yield "consul.check_allow_list", list(self.check_allow_list), "must list addresses, networks or host names"

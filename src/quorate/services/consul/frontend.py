@@ -10,11 +10,15 @@ from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.common.browse import DataBrowser
 from quorate.services.common.table import Row
+from quorate.services.consul.agent.check_runner import CheckRunner
+from quorate.services.consul.agent.liveness import Liveness
+from quorate.services.consul.agent.timers import Timers
 from quorate.services.consul.api.blocking import BlockingQueries
 from quorate.services.consul.api.routes import Router
 from quorate.services.consul.authorizer import ALLOW_ALL
 from quorate.services.consul.backend import Backend, Component, PendingWrite
 from quorate.services.consul.config import ConsulConfig
+from quorate.services.consul.dns.service import DnsService
 from quorate.services.consul.store.store import Store
 
 KEEP_ALIVE_S: Final = 120.0
@@ -32,6 +36,9 @@ class ConsulFrontend:
         self._queries = BlockingQueries(backend)
         self._components: list[Component] = backend.components
         self._components.append(self._queries)
+        timers = Timers(backend)  # It must hear of a restore before the components that set timers.
+        self._components += [timers, Liveness(backend, timers), CheckRunner(backend, timers)]
+        self._components.append(DnsService(backend, lambda: ALLOW_ALL))
         self.router: Final = Router(backend, lambda request: ALLOW_ALL)
         options = HttpOptions(
             config.limits.max_connections,
@@ -55,10 +62,10 @@ class ConsulFrontend:
             await component.start()
 
     async def open(self) -> None:
-        await self.server.listener.start_serving()
         for component in self._components:
             await self.backend.readable()
             await component.open()
+        await self.server.listener.start_serving()
 
     async def stop(self) -> None:
         self.backend.stop()

@@ -1,0 +1,181 @@
+"""Keeps every Quorate node in the catalog as an agent, and its serfHealth check up to date.
+
+Consul learns of failures by gossip. Here each node renews a timer that the leader runs (see `timers`):
+
+- A node registers itself whenever its rows are missing, outdated or critical. That is also how it recovers.
+- If the timer fires, the leader marks the agent critical, which ends the sessions that are bound to it.
+- The leader removes a critical agent whose node is no longer a member. A renamed node removes its former agent.
+
+With `consul.shared_agent`, all nodes renew the timer of one agent. The leader is one of them, so that agent never
+becomes critical. It has the leader's address.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import logging
+import uuid
+from collections.abc import Sequence
+from typing import Final
+
+from quorate.consensus.api.replica import NodeId
+from quorate.runtime.log_throttle import LogLimiter
+from quorate.services.consul.agent.timers import Timer, Timers
+from quorate.services.consul.backend import Backend, Component
+from quorate.services.consul.errors import ConsulError
+from quorate.services.consul.store import catalog_rows as rows
+from quorate.services.consul.store.catalog import RegisterAgent, RemoveAgent, SetAgentHealth
+
+LOG: Final = logging.getLogger("quorate.consul")
+
+RENEW_INTERVAL_MS: Final = 500
+MIN_TIMEOUT_ELECTIONS: Final = 5
+"""A node's timer lasts at least this many election timeouts, so that the node has time to find a new leader."""
+OPEN_TIMEOUT_S: Final = 2.0
+SHARED_OWNER: Final = (1 << 64) - 1
+"""Takes the place of a member's ID in the shared agent's ID."""
+
+
+class Liveness(Component):
+    """Registers this node's agent, proves that it is alive and, on the leader, detects failed and removed agents."""
+
+    watched_prefixes = (rows.health_index_key(rows.CONSUL_SERVICE),)
+
+    def __init__(self, backend: Backend, timers: Timers) -> None:
+        super().__init__(backend)
+        self._timers = timers
+        self._owner = SHARED_OWNER if backend.settings.shared_agent else backend.group.node_id
+        self._timeout_ms = max(
+            backend.settings.node_timeout_ms, MIN_TIMEOUT_ELECTIONS * backend.config.election_timeout_ms
+        )
+        self._agents: dict[str, tuple[rows.Node, bool]] = {}
+        """Each agent and whether it is alive, by lowercase name."""
+        self._is_open = False
+        self._next_renewal_ms = 0
+        self._repair: asyncio.Task[None] | None = None
+        self._log_limiter = LogLimiter(interval_ms=60_000, max_lines=1)
+
+    async def start(self) -> None:
+        self.backend.when_readable(self.on_restored)
+
+    async def open(self) -> None:
+        """Register before clients are served, because a session needs its node. `tick` retries after a failure."""
+        self._is_open = True
+        self._start_repair()
+        if self._repair is not None:
+            await asyncio.wait([self._repair], timeout=OPEN_TIMEOUT_S)
+
+    async def stop(self) -> None:
+        self._is_open = False
+        if self._repair is not None:
+            self._repair.cancel()
+
+    def on_restored(self) -> None:
+        self.on_rows_changed(())
+
+    def on_rows_changed(self, keys: Sequence[bytes]) -> None:
+        agents = {
+            node.name.lower(): (node, any(c.id == rows.SERF_CHECK_ID and c.status == rows.PASSING for c in checks))
+            for node, _, checks in rows.instances(self.backend.store.table, rows.CONSUL_SERVICE)
+            if node.is_agent
+        }
+        for name in self._agents:
+            if name not in agents:
+                self._timers.set(rows.node_key(name), None)
+        for name, (node, is_alive) in agents.items():
+            timer = Timer(self._timeout_ms, SetAgentHealth(node.name, is_alive=False))
+            self._timers.set(rows.node_key(name), timer if is_alive else None)
+        self._agents = agents
+
+    def tick(self, now_ms: int) -> None:
+        if now_ms >= self._next_renewal_ms:
+            self._next_renewal_ms = now_ms + RENEW_INTERVAL_MS
+            if not self._is_name_taken():
+                self._timers.touch(rows.node_key(self.backend.node_name))
+            elif self._log_limiter.allow(None, now_ms) is not None:
+                LOG.error("another node has the name %r; give each its own consul.node_name", self.backend.node_name)
+            if self._is_open:
+                self._start_repair()
+
+    def is_idle(self) -> bool:
+        return False
+
+    def _is_name_taken(self) -> bool:
+        node, is_alive = self._agents.get(self.backend.node_name.lower(), (None, False))
+        return node is not None and is_alive and _owner_of(node) != self._owner
+
+    def _start_repair(self) -> None:
+        if (self._repair is None or self._repair.done()) and (self._registration() or self._obsolete_agents()):
+            self._repair = asyncio.get_running_loop().create_task(self._repair_catalog())
+
+    async def _repair_catalog(self) -> None:
+        backend, cluster = self.backend, self.backend.config.cluster
+        with contextlib.suppress(ConsulError):
+            if (registration := self._registration()) is not None:
+                await backend.submit(registration)
+            # A removal destroys registrations, so it must not rest on an outdated membership or catalog.
+            if self._obsolete_agents() and (cluster is None or await cluster.sync_members()):
+                await backend.sync()
+                for name in self._obsolete_agents()[:1]:
+                    LOG.info("removing the agent %r, whose node was removed or renamed, from the catalog", name)
+                    await backend.submit(RemoveAgent(name))
+
+    def _registration(self) -> RegisterAgent | None:
+        """Return the command that brings this node's agent up to date, or None if none is needed."""
+        backend, address = self.backend, self._address()
+        if address is None or self._is_name_taken():
+            return None
+        name, (host, port) = backend.node_name, address
+        id_ = agent_id(backend.config.cluster_id, self._owner)
+        node, is_alive = self._agents.get(name.lower(), (None, False))
+        can_update = self._owner != SHARED_OWNER or self._is_leader()
+        if node is not None and is_alive and (not can_update or (node.id, node.address) == (id_, host)):
+            return None
+        family = "ipv6" if ":" in host else "ipv4"
+        addresses = dict.fromkeys(("lan", f"lan_{family}", "wan", f"wan_{family}"), host)
+        return RegisterAgent(
+            rows.Node(name, host, id_, addresses, {"consul-network-segment": ""}, is_agent=True),
+            rows.Service(name, rows.CONSUL_SERVICE, rows.CONSUL_SERVICE, port=port),
+        )
+
+    def _address(self) -> tuple[str, int] | None:
+        """Return this node's peer address, or None while it is not a member."""
+        config = self.backend.config
+        if config.cluster is None:
+            return config.host, config.port
+        for member in config.cluster.members():
+            host, _, port = member.address.rpartition(":")
+            if member.node == self.backend.group.node_id and port.isdigit():
+                return host.strip("[]"), int(port)
+        return None
+
+    def _obsolete_agents(self) -> list[str]:
+        """Return the critical agents that this node should remove."""
+        group, cluster = self.backend.group, self.backend.config.cluster
+        obsolete = []
+        for name, (node, is_alive) in self._agents.items():
+            if is_alive or name == self.backend.node_name.lower():
+                continue
+            owner = _owner_of(node)
+            if owner in (group.node_id, self._owner) or (
+                self._is_leader() and cluster is not None and all(m.node != owner for m in cluster.members())
+            ):
+                obsolete.append(node.name)
+        return obsolete
+
+    def _is_leader(self) -> bool:
+        return self.backend.group.leadership.leader == self.backend.group.node_id
+
+
+def agent_id(cluster_id: str, member: NodeId) -> str:
+    """Return the catalog's node ID for a member. Its second half is the member's ID."""
+    return str(uuid.UUID(bytes=hashlib.sha256(cluster_id.encode()).digest()[:8] + member.to_bytes(8)))
+
+
+def _owner_of(agent: rows.Node) -> NodeId | None:
+    try:
+        return int.from_bytes(uuid.UUID(agent.id).bytes[8:])
+    except ValueError:
+        return None

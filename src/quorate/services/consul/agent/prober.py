@@ -1,0 +1,101 @@
+"""Repeats the HTTP and TCP checks for which this node is responsible, and reports their outcomes.
+
+Each check has one task. Its first probe starts at a random point of the interval, so that checks which were registered
+together, or resumed after a restart, spread their load. An outcome is compared with the replicated row rather than with
+the previous outcome, so the next probe repairs a write that was lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from quorate.runtime.random_source import RandomSource
+from quorate.runtime.scheduler import Priority, Scheduler
+from quorate.services.consul.agent.allow_list import AllowList
+from quorate.services.consul.agent.probes import HttpProbe, Outcome, TcpProbe, run_probe
+from quorate.services.consul.store.catalog_rows import CRITICAL, WARNING, CheckDefinition
+
+MIN_INTERVAL_MS: Final = 1_000
+DEFAULT_TIMEOUT_S: Final = 10.0
+MAX_CONCURRENT_PROBES: Final = 512
+"""Bounds the file descriptors that unresponsive targets can occupy. A probe's timeout starts when it gets its turn."""
+PROBE_WORK: Final = 300
+
+
+class Prober:
+    """Runs probes periodically, and passes each outcome to `report` together with the key of the check's row."""
+
+    def __init__(
+        self,
+        report: Callable[[bytes, Outcome], Awaitable[None]],
+        allow_list: AllowList,
+        scheduler: Scheduler,
+        random: RandomSource,
+    ) -> None:
+        self.probe_count = 0
+        self._report = report
+        self._allow_list = allow_list
+        self._scheduler = scheduler
+        self._random = random
+        self._tasks: dict[bytes, tuple[CheckDefinition, asyncio.Task[None]]] = {}
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_PROBES)
+
+    def __len__(self) -> int:
+        return len(self._tasks)
+
+    def set(self, key: bytes, definition: CheckDefinition | None) -> None:
+        """Start, replace or (with None) stop the probes of a check. An unchanged definition keeps its schedule."""
+        if (current := self._tasks.get(key)) is not None:
+            if current[0] == definition:
+                return
+            del self._tasks[key]
+            current[1].cancel()
+        if definition is not None:
+            self._tasks[key] = (definition, asyncio.get_running_loop().create_task(self._repeat(key, definition)))
+
+    def clear(self) -> None:
+        for key in [*self._tasks]:
+            self.set(key, None)
+
+    async def _repeat(self, key: bytes, definition: CheckDefinition) -> None:
+        probe = _probe_of(definition)
+        interval_ms = max(definition.interval_ns // 1_000_000, MIN_INTERVAL_MS)
+        timeout_s = definition.timeout_ns / 1e9 if definition.timeout_ns > 0 else DEFAULT_TIMEOUT_S
+        successes = failures = 0
+        await asyncio.sleep(self._random.randrange(0, interval_ms) / 1000)
+        while True:
+            async with self._slots:
+                if not self._scheduler.has_time(PROBE_WORK):  # After a stall, many probes are due together.
+                    await self._scheduler.turn(Priority.BULK, self, PROBE_WORK)
+                outcome = await run_probe(probe, timeout_s, self._allow_list)
+            self.probe_count += 1
+            if outcome is not None:
+                successes, failures = (0, failures + 1) if outcome.status == CRITICAL else (successes + 1, 0)
+                if (status := _damped_status(definition, outcome.status, successes, failures)) is not None:
+                    await self._report(key, Outcome(status, outcome.output))
+            await asyncio.sleep(interval_ms / 1000)
+
+
+def _damped_status(definition: CheckDefinition, status: str, successes: int, failures: int) -> str | None:
+    """Return the status to report after so many consecutive successes or failures, or None to keep the current one."""
+    if successes:
+        return status if successes >= definition.success_before_passing else None
+    if failures >= definition.failures_before_critical:
+        return CRITICAL
+    return WARNING if 0 < definition.failures_before_warning <= failures else None
+
+
+def _probe_of(definition: CheckDefinition) -> HttpProbe | TcpProbe:
+    if not definition.http:
+        return TcpProbe(definition.tcp)
+    return HttpProbe(
+        definition.http,
+        definition.method or "GET",
+        definition.header or {},
+        definition.body.encode(),
+        definition.tls_skip_verify,
+        definition.tls_server_name,
+        not definition.disable_redirects,
+    )

@@ -1,0 +1,175 @@
+"""Performs one HTTP or TCP health check and turns its outcome into a status and an output text.
+
+Every probe opens a new connection, as in Consul, because a server that accepts no more connections is not healthy.
+
+Probes let a caller reach whatever the node can reach. The allow list is therefore applied to each connection, including
+those of redirects, and to the address that is dialed: a name cannot resolve to one address for the test and to another
+for the connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import errno
+import ipaddress
+import os
+import socket
+import ssl
+from collections.abc import Mapping, Sequence
+from functools import cache
+from http.client import responses
+from typing import Final, NamedTuple
+from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
+
+import h11
+
+from quorate.net.http1.client import READ_BYTES, ClientResponse, HttpConnection
+from quorate.services.consul.agent.allow_list import AllowList
+
+MAX_OUTPUT_BYTES: Final = 4096
+MAX_REDIRECTS: Final = 10
+_REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
+_DEFAULT_HEADERS: Final = {"user-agent": "Consul Health Check", "accept": "text/plain, text/*, */*"}
+_FRAMING_HEADERS: Final = frozenset({"content-length", "transfer-encoding", "expect"})
+_ORIGIN_HEADERS: Final = frozenset({"authorization", "cookie", "host"})
+"""The header fields that a redirect to another server must not receive."""
+_LOCAL_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
+"""Errors that say nothing about the target."""
+
+
+class Outcome(NamedTuple):
+    """The result of one probe."""
+
+    status: str
+    output: str
+
+
+class HttpProbe(NamedTuple):
+    """The request of an HTTP check."""
+
+    url: str
+    method: str = "GET"
+    headers: Mapping[str, Sequence[str]] = {}
+    body: bytes = b""
+    skip_verify: bool = False
+    server_name: str = ""
+    follow_redirects: bool = True
+
+
+class TcpProbe(NamedTuple):
+    """The target of a TCP check."""
+
+    address: str
+
+
+async def run_probe(probe: HttpProbe | TcpProbe, timeout_s: float, allow_list: AllowList) -> Outcome | None:
+    """Return the outcome of one probe, or None if this node lacks the resources to perform it."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            if isinstance(probe, HttpProbe):
+                return await _probe_http(probe, allow_list)
+            return await _probe_tcp(probe, allow_list)
+    except TimeoutError:
+        problem = f"timeout after {timeout_s:g}s"
+    except OSError as error:
+        if error.errno in _LOCAL_ERRORS:
+            return None
+        problem = os.strerror(error.errno).lower() if isinstance(error, ConnectionError) and error.errno else str(error)
+    except (ValueError, h11.ProtocolError) as error:
+        problem = str(error)
+    action = f"{probe.method} {_redact(probe.url)}" if isinstance(probe, HttpProbe) else f"dial tcp {probe.address}"
+    return Outcome("critical", f"{action}: {problem}"[:MAX_OUTPUT_BYTES])
+
+
+async def _probe_tcp(probe: TcpProbe, allow_list: AllowList) -> Outcome:
+    target = urlsplit(f"//{probe.address}")
+    if target.port is None:
+        raise ValueError("missing port in address")
+    _, writer = await _connect(target.hostname or "localhost", target.port, None, "", allow_list)
+    writer.transport.abort()
+    return Outcome("passing", f"TCP connect {probe.address}: Success")
+
+
+async def _probe_http(probe: HttpProbe, allow_list: AllowList) -> Outcome:
+    headers = dict(_DEFAULT_HEADERS)
+    for name, values in probe.headers.items():
+        if name.lower() not in _FRAMING_HEADERS:
+            headers[name.lower()] = ", ".join(values)
+    url, request = urlsplit(probe.url), probe
+    for _ in range(MAX_REDIRECTS + 1):
+        response = await _exchange(url, request, headers, allow_list)
+        if response.status not in _REDIRECTS or "location" not in response.headers or not probe.follow_redirects:
+            status = "passing" if 200 <= response.status < 300 else "warning" if response.status == 429 else "critical"
+            body = response.body[:MAX_OUTPUT_BYTES].decode(errors="replace")
+            status_line = f"{response.status} {responses.get(response.status, '')}"
+            return Outcome(status, f"HTTP {probe.method} {_redact(probe.url)}: {status_line} Output: {body}")
+        previous, url = url, urlsplit(urljoin(url.geturl(), response.headers["location"]))
+        if url.hostname != previous.hostname:
+            headers = {name: value for name, value in headers.items() if name not in _ORIGIN_HEADERS}
+            request = request._replace(server_name="")
+        if response.status <= 303 and request.method != "HEAD":
+            request = request._replace(method="GET", body=b"")
+    raise ValueError(f"stopped after {MAX_REDIRECTS} redirects")
+
+
+async def _exchange(
+    url: SplitResult, probe: HttpProbe, headers: Mapping[str, str], allow_list: AllowList
+) -> ClientResponse:
+    if url.scheme not in ("http", "https") or not url.hostname:
+        raise ValueError("expected a URL that starts with http:// or https:// and names a host")
+    tls = _tls_context(probe.skip_verify) if url.scheme == "https" else None
+    fields = {"host": url.netloc.rpartition("@")[2]}
+    if url.username is not None:
+        credentials = unquote(f"{url.username}:{url.password or ''}").encode()
+        fields["authorization"] = f"Basic {base64.b64encode(credentials).decode()}"
+    target = quote((url.path or "/") + (f"?{url.query}" if url.query else ""), safe="!$%&'()*+,/:;=?@[]")
+    reader, writer = await _connect(url.hostname, url.port or (443 if tls else 80), tls, probe.server_name, allow_list)
+    try:
+        connection = HttpConnection(reader, writer, MAX_OUTPUT_BYTES, truncate=True)
+        return await connection.exchange(probe.method, target, {**fields, **headers}, probe.body)
+    finally:
+        writer.transport.abort()  # An orderly TLS shutdown would wait for the target.
+
+
+async def _connect(
+    host: str, port: int, tls: ssl.SSLContext | None, server_name: str, allow_list: AllowList
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect to the first address of `host` that is allowed and accepts the connection."""
+    addresses = [host]
+    if not allow_list.allows(host):
+        addresses = [address for address in await _resolve(host, port) if allow_list.allows(address)]
+    options = {"ssl": tls, "server_hostname": server_name or host} if tls else {}
+    failure: OSError = PermissionError(f"{host} is not in consul.check_allow_list")
+    for address in addresses:
+        try:
+            return await asyncio.open_connection(address, port, limit=READ_BYTES, **options)
+        except OSError as error:
+            failure = error
+    raise failure
+
+
+async def _resolve(host: str, port: int) -> list[str]:
+    try:
+        return [str(ipaddress.ip_address(host))]
+    except ValueError:
+        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        return [str(info[4][0]) for info in found]
+
+
+@cache
+def _tls_context(skip_verify: bool) -> ssl.SSLContext:
+    """Return a shared context, because loading the system's certificates takes many milliseconds."""
+    if not skip_verify:
+        return ssl.create_default_context()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+def _redact(url: str) -> str:
+    """Remove the credentials from a URL, because every reader of the catalog sees the output."""
+    scheme, separator, rest = url.partition("://")
+    authority, slash, path = rest.partition("/")
+    return f"{scheme}{separator}{authority.rpartition('@')[2]}{slash}{path}"

@@ -1,0 +1,122 @@
+"""Serves DNS queries over UDP and TCP on one address.
+
+Every query is a scheduler job, and all queries of a transport share one flow, so a flood cannot delay heartbeats or the
+HTTP API. Memory is bounded too. Datagrams beyond `MAX_PENDING_DATAGRAMS` are dropped, and resolvers retry them. A TCP
+connection carries one query at a time, and at `MAX_CONNECTIONS` the oldest connection makes room for a new one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Any, Final, cast
+
+from quorate.net.listener import Listener
+from quorate.net.server.input_scheduler import InputScheduler
+from quorate.runtime.scheduler import Priority
+from quorate.runtime.steps import Steps
+
+MAX_QUERY_BYTES: Final = 1024
+"""A question has at most 259 bytes. The limit bounds the time that parsing a hostile message takes."""
+MAX_PENDING_DATAGRAMS: Final = 256
+MAX_UNSENT_BYTES: Final = 1 << 20
+MAX_CONNECTIONS: Final = 64
+TCP_TIMEOUT_S: Final = 10.0
+"""The time in which a TCP client must send a complete query and read the response."""
+
+
+class DnsServer(asyncio.DatagramProtocol):
+    """Passes each query to `respond`, with whether it came over TCP, and sends the response if there is one."""
+
+    def __init__(self, respond: Callable[[bytes, bool], Steps[bytes | None]], input_scheduler: InputScheduler) -> None:
+        self.query_count = 0
+        self.dropped_count = 0
+        self._respond = respond
+        self._scheduler = input_scheduler.scheduler
+        self._listener = Listener(self._create_protocol, input_scheduler, TCP_TIMEOUT_S)
+        self._udp: asyncio.DatagramTransport | None = None
+        self._is_open = False
+        self._pending_datagrams = 0
+        self._connections: dict[asyncio.StreamWriter, None] = {}
+        """The open TCP connections, oldest first."""
+
+    @property
+    def port(self) -> int:
+        return self._listener.port
+
+    async def bind(self, host: str, port: int) -> None:
+        """Bind both sockets, or raise `OSError`. No query is answered until `open` is called."""
+        await self._listener.bind(host, port, start_serving=False)
+        try:
+            loop = asyncio.get_running_loop()
+            self._udp, _ = await loop.create_datagram_endpoint(lambda: self, local_addr=(host, self.port))
+        except BaseException:
+            self._listener.close()
+            raise
+
+    async def open(self) -> None:
+        await self._listener.start_serving()
+        self._is_open = True
+
+    def close(self) -> None:
+        self._is_open = False
+        self._listener.close()
+        if self._udp is not None:
+            self._udp.abort()
+        for writer in self._connections:
+            writer.transport.abort()
+
+    def datagram_received(self, data: bytes, addr: Any) -> None:
+        if not self._is_open or len(data) > MAX_QUERY_BYTES or self._pending_datagrams >= MAX_PENDING_DATAGRAMS:
+            self.dropped_count += 1
+            return
+        self.query_count += 1
+        self._pending_datagrams += 1
+        self._scheduler.spawn(self._serve_datagram(data, addr), Priority.FOREGROUND, self)
+
+    def _serve_datagram(self, query: bytes, address: Any) -> Steps[None]:
+        try:
+            response = yield from self._respond(query, False)
+        finally:
+            self._pending_datagrams -= 1
+        # A forged datagram can have the source port 0, to which nothing can be sent.
+        if response is not None and self._is_open and self._udp is not None and address[1]:
+            if cast(asyncio.Transport, self._udp).get_write_buffer_size() < MAX_UNSENT_BYTES:
+                self._udp.sendto(response, address)
+            else:
+                self.dropped_count += 1
+
+    def _create_protocol(self) -> asyncio.Protocol:
+        return asyncio.StreamReaderProtocol(asyncio.StreamReader(MAX_QUERY_BYTES), self._serve_connection)
+
+    async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if len(self._connections) >= MAX_CONNECTIONS:
+            oldest = next(iter(self._connections))
+            del self._connections[oldest]
+            oldest.transport.abort()
+        self._connections[writer] = None
+        try:
+            writer.transport.set_write_buffer_limits(0)  # `drain` then waits until the whole response has been sent.
+            with contextlib.suppress(OSError, EOFError):
+                while self._is_open and await self._serve_query(reader, writer):
+                    pass
+        finally:
+            self._connections.pop(writer, None)
+            writer.transport.abort()
+
+    async def _serve_query(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
+        """Answer the next query of a connection. Return whether the connection can carry another one."""
+        async with asyncio.timeout(TCP_TIMEOUT_S):
+            size = int.from_bytes(await reader.readexactly(2))
+            if size > MAX_QUERY_BYTES:
+                self.dropped_count += 1
+                return False
+            query = await reader.readexactly(size)
+            self.query_count += 1
+            response = await self._scheduler.run(self._respond(query, True), Priority.FOREGROUND, self._listener)
+            if response is None or writer.is_closing():
+                return False
+            writer.write(len(response).to_bytes(2) + response)
+            await writer.drain()
+            return True

@@ -1,0 +1,59 @@
+"""Connects the DNS listener to the catalog and to the frontend's life cycle."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from dns.name import Name
+from dns.rdatatype import RdataType
+
+from quorate.net.server.input_scheduler import InputScheduler
+from quorate.runtime.steps import STEP_ITEMS, Steps
+from quorate.services.consul.authorizer import Authorizer
+from quorate.services.consul.backend import Backend, Component
+from quorate.services.consul.dns.messages import Resolution, respond
+from quorate.services.consul.dns.server import DnsServer
+from quorate.services.consul.dns.zone import Lookup
+
+
+class DnsService(Component):
+    """Serves DNS on `listen.dns`. A query carries no token, so it has the permissions of `default_authorizer()`."""
+
+    def __init__(self, backend: Backend, default_authorizer: Callable[[], Authorizer]) -> None:
+        super().__init__(backend)
+        self._default_authorizer = default_authorizer
+        self._address = backend.config.extra_addresses.get("dns")
+        self.respond = partial(respond, self._resolve, backend.settings.dns_enable_truncate)
+        self.server = DnsServer(self.respond, InputScheduler(backend.config.scheduler, backend.config.memory))
+
+    async def start(self) -> None:
+        if self._address is not None:
+            await self.server.bind(*self._address)
+
+    async def open(self) -> None:
+        if self._address is not None:
+            await self.server.open()
+
+    async def stop(self) -> None:
+        self.server.close()
+
+    def stats(self) -> dict[str, int]:
+        return {"dns_queries": self.server.query_count, "dns_queries_dropped": self.server.dropped_count}
+
+    def _resolve(self, name: Name, type_: RdataType, limit: int) -> Steps[Resolution]:
+        """Advance a lookup, but only while no command is partly applied."""
+        backend, steps = self.backend, None
+        while True:
+            while backend.store.is_applying:
+                yield STEP_ITEMS
+            if steps is None:
+                lookup = Lookup(
+                    backend.store.table, backend.group, backend.settings.datacenter, self._default_authorizer()
+                )
+                steps = lookup.resolve(name, type_, limit)
+            try:
+                yield next(steps)
+            except StopIteration as stop:
+                resolution: Resolution = stop.value
+                return resolution

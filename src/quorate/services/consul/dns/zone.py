@@ -1,0 +1,275 @@
+"""Answers DNS questions about the `consul.` domain, and reverse lookups, from this node's copy of the catalog.
+
+    NODE.node[.DC].consul              A, AAAA, CNAME, TXT
+    [TAG.]NAME.service[.DC].consul     A, AAAA, CNAME, SRV
+    _NAME._TAG[.service][.DC].consul   the same (RFC 2782); the tag `tcp` matches every instance
+    HEX.addr[.DC].consul               A, AAAA; the target of an SRV record whose instance has its own address
+    consul                             SOA, NS
+
+Reads are stale, so DNS works without a leader. A lookup visits a service's instances in random order, in steps, and
+stops when it has enough. Its cost therefore depends on the size of the response more than on that of the service.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterator
+from typing import Final, TypeAlias
+
+import dns.exception
+import dns.name
+import dns.reversename
+import dns.rrset
+from dns.name import Name
+from dns.rcode import Rcode
+from dns.rdata import Rdata
+from dns.rdataclass import IN
+from dns.rdatatype import RdataType
+from dns.rdtypes.ANY.CNAME import CNAME
+from dns.rdtypes.ANY.NS import NS
+from dns.rdtypes.ANY.PTR import PTR
+from dns.rdtypes.ANY.SOA import SOA
+from dns.rdtypes.ANY.TXT import TXT
+from dns.rdtypes.IN.A import A
+from dns.rdtypes.IN.AAAA import AAAA
+from dns.rdtypes.IN.SRV import SRV
+from dns.rrset import RRset
+
+from quorate.runtime.steps import TURN_WORK, Steps
+from quorate.services.api import Group
+from quorate.services.common.table import Table
+from quorate.services.consul.authorizer import Authorizer, Resource
+from quorate.services.consul.dns.messages import RECORD_WORK, Answer, Resolution
+from quorate.services.consul.store import catalog_rows as rows
+from quorate.services.consul.store.catalog_rows import Instance
+
+IpAddress: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
+
+DOMAIN: Final = dns.name.from_text("consul")
+MAX_CNAME_DEPTH: Final = 3
+MAX_NAME_SERVERS: Final = 3
+_KINDS: Final = ("service", "node", "addr")
+
+
+class Lookup:
+    """Resolves one query against the catalog. Names that `authorizer` may not read do not exist."""
+
+    def __init__(self, table: Table, group: Group, datacenter: str, authorizer: Authorizer) -> None:
+        self._table = table
+        self._group = group
+        self._datacenter = datacenter.lower()
+        self._authorizer = authorizer
+        self._cname_depth = 0
+
+    def resolve(self, name: Name, type_: RdataType, limit: int) -> Steps[Resolution]:
+        """Answer a question with at most `limit` answers."""
+        answers: list[Answer] | None
+        if name == DOMAIN:
+            answers = yield from self._apex(type_)
+        elif name.is_subdomain(DOMAIN):
+            labels = [label.decode(errors="replace").lower() for label in name.labels[: -len(DOMAIN)]]
+            kind, subject, datacenter = _split(labels)
+            if datacenter not in ("", self._datacenter):
+                return Resolution(Rcode.SERVFAIL)
+            answers = yield from self._subdomain(name, type_, kind, subject, limit)
+        else:
+            target = (yield from self._reverse(name)) if type_ in (RdataType.PTR, RdataType.ANY) else None
+            if target is None:
+                return Resolution(Rcode.SERVFAIL)  # This server does not recurse, and a resolver then tries another.
+            answers = [Answer([_record(name, PTR(IN, RdataType.PTR, target))])]
+        if answers:
+            return Resolution(Rcode.NOERROR, answers)
+        return Resolution(Rcode.NXDOMAIN if answers is None else Rcode.NOERROR, authority=self._soa())
+
+    def _subdomain(
+        self, name: Name, type_: RdataType, kind: str, subject: list[str], limit: int
+    ) -> Steps[list[Answer] | None]:
+        """Return the answers, or None if the name does not exist."""
+        if not subject or any("\0" in label for label in subject):
+            return None
+        if kind == "node":
+            return (yield from self._node(name, type_, ".".join(subject)))
+        if kind == "addr":
+            try:
+                address = ipaddress.ip_address(bytes.fromhex(".".join(subject)))
+            except ValueError:
+                return None
+            return (yield from self._host(name, type_, str(address)))
+        if _is_rfc2782(subject):
+            service, tag = subject[0][1:], "" if subject[1] == "_tcp" else subject[1][1:]
+        else:
+            service, tag = subject[-1], ".".join(subject[:-1])
+        return (yield from self._service(name, type_, service, tag, limit))
+
+    def _node(self, name: Name, type_: RdataType, node_name: str) -> Steps[list[Answer] | None]:
+        node = rows.get_node(self._table, node_name)
+        if node is None or not self._can_read("node", node.name):
+            return None
+        answers = yield from self._host(name, type_, node.address)
+        if type_ in (RdataType.TXT, RdataType.ANY):
+            for key, value in (node.meta or {}).items():
+                text = (value if key.startswith("rfc1035-") else f"{key}={value}").encode()
+                strings = [text[start : start + 255] for start in range(0, len(text) or 1, 255)]
+                answers.append(Answer([_record(name, TXT(IN, RdataType.TXT, strings))]))
+        return answers
+
+    def _host(self, name: Name, type_: RdataType, host: str) -> Steps[list[Answer]]:
+        """Return the address record for an IP address, or the CNAME record for a host name."""
+        if (address := _parse_ip(host)) is not None:
+            record = _address_record(name, address)
+            return [Answer([record])] if type_ in (record.rdtype, RdataType.ANY) else []
+        if (target := _parse_name(host)) is None:
+            return []
+        answers = [Answer([_record(name, CNAME(IN, RdataType.CNAME, target))])]
+        if target.is_subdomain(DOMAIN) and target != name and self._cname_depth < MAX_CNAME_DEPTH:
+            self._cname_depth += 1
+            answers += (yield from self.resolve(target, type_, MAX_NAME_SERVERS)).answers
+        return answers
+
+    def _service(self, name: Name, type_: RdataType, service: str, tag: str, limit: int) -> Steps[list[Answer] | None]:
+        answers: dict[object, Answer] = {}
+        exists, alias = False, ""
+        for instance in self._healthy_instances(service, tag):
+            yield RECORD_WORK
+            if instance is None:
+                continue
+            exists = True
+            host = instance.service.address or instance.node.address
+            if type_ == RdataType.SRV:
+                if (answer := self._srv(name, instance)) is not None:
+                    answers[answer.records[0][0]] = answer
+            elif (address := _parse_ip(host)) is None:
+                alias = host
+            elif type_ in (RdataType.A if address.version == 4 else RdataType.AAAA, RdataType.ANY):
+                answers[address] = Answer([_address_record(name, address)])
+            if len(answers) == limit:
+                break
+        if alias and not answers:  # A name with a CNAME record must have no other record.
+            return (yield from self._host(name, type_, alias))
+        return list(answers.values()) if exists else None
+
+    def _srv(self, name: Name, instance: Instance) -> Answer | None:
+        node, service, checks = instance
+        host = service.address or node.address
+        if (address := _parse_ip(host)) is None:
+            target = _parse_name(host)
+        elif host == node.address:
+            target = self._name_of(node.name, "node")
+        else:
+            target = self._name_of(address.packed.hex(), "addr")
+        if target is None or not 0 <= service.port <= 0xFFFF:
+            return None
+        weight = service.passing_weight if rows.worst_status(checks) == rows.PASSING else service.warning_weight
+        record = _record(name, SRV(IN, RdataType.SRV, 1, max(0, min(weight, 0xFFFF)), service.port, target))
+        return Answer([record], [] if address is None else [_address_record(target, address)])
+
+    def _healthy_instances(self, name: str, tag: str) -> Iterator[Instance | None]:
+        """Yield a service's instances in random order, and None in place of each that must not be returned."""
+        keys = rows.keys_under(self._table, rows.make_key(rows.SERVICES_BY_NAME, name))
+        while keys:
+            position = self._group.random.randrange(0, len(keys))
+            keys[position], keys[-1] = keys[-1], keys[position]
+            reference = self._table.get(keys.pop())  # The row may have been deleted since the previous step.
+            row = None if reference is None else self._table.get(reference[1])
+            yield None if row is None else self._if_healthy(rows.decode_service(row[1]), tag)
+
+    def _if_healthy(self, service: rows.Service, tag: str) -> Instance | None:
+        node = rows.get_node(self._table, service.node)
+        if node is None or (tag and not rows.has_tag(service, tag)) or not self._can_see(service):
+            return None
+        checks = rows.checks_of_service(self._table, node.name, "")
+        checks += rows.checks_of_service(self._table, node.name, service.id)
+        return None if rows.worst_status(checks) == rows.CRITICAL else Instance(node, service, checks)
+
+    def _can_read(self, resource: Resource, name: str) -> bool:
+        return self._authorizer.allows(resource, name, "read")
+
+    def _can_see(self, service: rows.Service) -> bool:
+        return self._can_read("service", service.name) and self._can_read("node", service.node)
+
+    def _apex(self, type_: RdataType) -> Steps[list[Answer]]:
+        if type_ != RdataType.NS:
+            return [Answer([self._soa()])] if type_ in (RdataType.SOA, RdataType.ANY) else []
+        servers = yield from self._service(DOMAIN, RdataType.SRV, rows.CONSUL_SERVICE, "", MAX_NAME_SERVERS)
+        return [
+            Answer([_record(DOMAIN, NS(IN, RdataType.NS, server.records[0][0].target))], server.additional)
+            for server in servers or ()
+        ]
+
+    def _reverse(self, name: Name) -> Steps[Name | None]:
+        """Return the name of a node, or else of a service, that has the address of a reverse lookup."""
+        try:
+            address = ipaddress.ip_address(dns.reversename.to_address(name))
+        except (dns.exception.DNSException, ValueError):
+            return None
+        for prefix in (rows.NODE_PREFIX, rows.SERVICE_PREFIX):
+            start = prefix
+            while keys := self._table.keys(start, prefix + b"\xff", TURN_WORK):
+                for key in keys:
+                    if (target := self._name_if_at(key, address)) is not None:
+                        return target
+                start = keys[-1] + b"\0"
+                yield len(keys)
+        return None
+
+    def _name_if_at(self, key: bytes, address: IpAddress) -> Name | None:
+        _, data = self._table.get(key) or (0, b"")
+        if key.startswith(rows.NODE_PREFIX):
+            node = rows.decode_node(data)
+            is_match = _is_same(node.address, address) and self._can_read("node", node.name)
+            return self._name_of(node.name, "node") if is_match else None
+        service = rows.decode_service(data)
+        is_match = _is_same(service.address, address) and self._can_see(service)
+        return self._name_of(service.name, "service") if is_match else None
+
+    def _name_of(self, subject: str, kind: str) -> Name | None:
+        return _parse_name(f"{subject}.{kind}.{self._datacenter}.consul")
+
+    def _soa(self) -> RRset:
+        serial = self._group.wall_ms() // 1000 & 0xFFFFFFFF
+        server, mailbox = Name([b"ns", *DOMAIN]), Name([b"hostmaster", *DOMAIN])
+        return _record(DOMAIN, SOA(IN, RdataType.SOA, server, mailbox, serial, 3600, 600, 86400, 0))
+
+
+def _split(labels: list[str]) -> tuple[str, list[str], str]:
+    """Return the kind of lookup, the labels before it, and the datacenter. An unknown form has no labels."""
+    if labels[-1] in _KINDS:
+        return labels[-1], labels[:-1], ""
+    if len(labels) > 1 and labels[-2] in _KINDS:
+        return labels[-2], labels[:-2], labels[-1]
+    if len(labels) <= 3 and _is_rfc2782(labels[:2]):
+        return "service", labels[:2], "".join(labels[2:])
+    return "", [], ""
+
+
+def _is_rfc2782(labels: list[str]) -> bool:
+    return len(labels) == 2 and labels[0].startswith("_") and labels[1].startswith("_")
+
+
+def _parse_ip(host: str) -> IpAddress | None:
+    try:
+        return ipaddress.ip_address(host.partition("%")[0])
+    except ValueError:
+        return None
+
+
+def _is_same(host: str, address: IpAddress) -> bool:
+    return host == str(address) if address.version == 4 else ":" in host and _parse_ip(host) == address
+
+
+def _parse_name(host: str) -> Name | None:
+    """Return `host` as an absolute name, or None if DNS cannot represent it."""
+    try:
+        return Name([*host.removesuffix(".").encode().split(b"."), b""])
+    except dns.exception.DNSException:
+        return None
+
+
+def _address_record(name: Name, address: IpAddress) -> RRset:
+    if address.version == 4:
+        return _record(name, A(IN, RdataType.A, str(address)))
+    return _record(name, AAAA(IN, RdataType.AAAA, str(address)))
+
+
+def _record(name: Name, data: Rdata) -> RRset:
+    return dns.rrset.from_rdata(name, 0, data)
