@@ -19,6 +19,7 @@ from quorate.services.consul.authorizer import ALLOW_ALL
 from quorate.services.consul.backend import Backend, Component, PendingWrite
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.dns.service import DnsService
+from quorate.services.consul.session_timers import SessionTimers
 from quorate.services.consul.store.store import Store
 
 KEEP_ALIVE_S: Final = 120.0
@@ -39,6 +40,7 @@ class ConsulFrontend:
         timers = Timers(backend)  # It must hear of a restore before the components that set timers.
         self._components += [timers, Liveness(backend, timers), CheckRunner(backend, timers)]
         self._components.append(DnsService(backend, lambda: ALLOW_ALL))
+        self._components.append(SessionTimers(backend))
         self.router: Final = Router(backend, lambda request: ALLOW_ALL)
         options = HttpOptions(
             config.limits.max_connections,

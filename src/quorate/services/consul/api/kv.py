@@ -16,7 +16,7 @@ from quorate.runtime.steps import Steps, run_to_completion
 from quorate.services.consul.api.blocking import Found, Scan, View
 from quorate.services.consul.api.request import JSON, NOT_FOUND, Request, Route
 from quorate.services.consul.errors import ConsulError
-from quorate.services.consul.store import kv
+from quorate.services.consul.store import kv, sessions
 from quorate.services.consul.store.kv_rows import ENTRIES, TOMBSTONES, Entry, decode_entry, row_key
 from quorate.services.consul.store.state import State
 
@@ -118,8 +118,10 @@ def put(request: Request) -> HandlerResult:
     if len(value) > (limit := request.backend.settings.max_value_bytes):
         raise ConsulError(413, f"Value exceeds {limit} byte limit")
     request.authorizer.require("key", key, "write")
-    if "acquire" in request.query or "release" in request.query:
-        raise ConsulError(500, "invalid session")
+    if "acquire" in request.query:
+        return request.write(sessions.AcquireLock(key, value, flags, request.query["acquire"]))
+    if "release" in request.query:
+        return request.write(sessions.ReleaseLock(key, value, flags, request.query["release"]))
     return request.write(kv.SetKey(key, value, flags, cas))
 
 

@@ -10,14 +10,17 @@ from urllib.parse import unquote
 from quorate.net.http1 import messages
 from quorate.net.http1.messages import AnyResponse, DeferredResponse, HandlerResult, Response, text_response
 from quorate.security.principal import OBSERVER_DENIED_MESSAGE
-from quorate.services.consul.api import kv
+from quorate.services.consul.api import kv, sessions
 from quorate.services.consul.api.blocking import BlockingQueries
 from quorate.services.consul.api.request import TEXT, Request, Route
 from quorate.services.consul.authorizer import Authorizer
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.errors import ConsulError
 
-ROUTES: Final[tuple[Route, ...]] = (*kv.ROUTES,)
+ROUTES: Final[tuple[Route, ...]] = (
+    *kv.ROUTES,
+    *sessions.ROUTES,
+)
 _MAX_PREFIX_SEGMENTS: Final = 6
 
 

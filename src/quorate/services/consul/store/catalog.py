@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from quorate.runtime.steps import Steps
 from quorate.services.common.table import Table
 from quorate.services.consul.store import catalog_rows as rows
+from quorate.services.consul.store import sessions
 from quorate.services.consul.store.catalog_rows import (
     CONSUL_SERVICE,
     CRITICAL,
@@ -312,6 +313,7 @@ def _delete_node(state: State, name: str) -> Steps[bool]:
         yield from _delete_service(state, rows.decode_service(data))
     for check in _scan_checks(state, name, ""):
         yield from _delete_check(state, check)
+    yield from sessions.invalidate_node(state, name)
     state.delete(rows.node_key(name))
     _touch(state, rows.NODES_INDEX_KEY)
     _delete_index_rows(state, rows.node_index_key(name), rows.node_checks_index_key(name))
@@ -398,6 +400,8 @@ def _put_check(state: State, check: Check) -> Steps[None]:
         if old is not None:
             yield from _on_check_changed(state, old)
     yield from _on_check_changed(state, check)
+    if check.status == CRITICAL:
+        yield from sessions.invalidate_check(state, check.node, check.id)
 
 
 def _delete_check(state: State, check: Check | None) -> Steps[bool]:
@@ -407,6 +411,7 @@ def _delete_check(state: State, check: Check | None) -> Steps[bool]:
     for link in _check_links(check):
         state.delete(link)
     yield from _on_check_changed(state, check)
+    yield from sessions.invalidate_check(state, check.node, check.id)
     return True
 
 
