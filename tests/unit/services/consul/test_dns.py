@@ -1,0 +1,108 @@
+"""Tests DNS responses against a small catalog. The expected answers are those of Consul 1.7.3."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import dns.flags
+import dns.message
+import dns.rcode
+import pytest
+
+from quorate.runtime.steps import run_to_completion
+from quorate.services.consul.dns.service import DnsService
+from quorate.services.consul.store.catalog import Register
+from quorate.services.consul.store.catalog_rows import Check, Node, Service
+from tests.support.consul_cluster import Cluster
+
+
+@pytest.fixture(scope="module")
+def service() -> DnsService:
+    """Return the DNS service of a node that has lost its quorum."""
+    cluster = Cluster()
+    cluster.sleep(1)
+    backend = cluster.frontend(0).backend
+
+    def add(id_: str, name: str, status: str = "passing", **fields: Any) -> None:
+        check = Check("n1", id_, status=status, service_id=id_)
+        node = Node("n1", "10.9.0.1", meta={"rack": "7"})
+        cluster.run(0, backend.submit(Register(node, Service("n1", id_, name, port=80, **fields), (check,))))
+
+    add("a", "web", tags=("v1", "x.y"), address="10.0.0.1", passing_weight=5)
+    add("b", "web", "warning", warning_weight=2)
+    add("c", "web", "critical", address="10.0.0.3")
+    add("down", "down", "critical")
+    add("ext", "ext", address="example.com")
+    add("alias", "alias", address="n1.node.consul")
+    add("invalid", "invalid", address="a..b")
+    add("six", "six", address="2001:db8::1")
+    for number in range(40):
+        add(f"many{number}", "many", address=f"10.1.0.{number}")
+    cluster.nodes.kill(1)
+    cluster.nodes.kill(2)
+    cluster.sleep(1)
+    return backend.component(DnsService)
+
+
+def ask(service: DnsService, name: str, type_: str, is_tcp: bool = False, **options: Any) -> dns.message.Message:
+    query = dns.message.make_query(name, type_, **options)
+    wire = run_to_completion(service.respond(query.to_wire(), is_tcp))
+    assert wire is not None and (is_tcp or len(wire) <= options.get("payload", 512))
+    response = dns.message.from_wire(wire, one_rr_per_rrset=True)
+    assert query.is_response(response)
+    return response
+
+
+@pytest.mark.parametrize(
+    ("name", "type_", "expected"),
+    [
+        ("WEB.service.DC1.consul", "A", ["10.0.0.1", "10.9.0.1"]),
+        ("web.service.consul", "SRV", ["1 2 80 n1.node.dc1.consul.", "1 5 80 0a000001.addr.dc1.consul."]),
+        ("web.service.consul", "AAAA", []),
+        ("x.y.web.service.consul", "A", ["10.0.0.1"]),
+        ("_web._V1.consul", "A", ["10.0.0.1"]),
+        ("_web._tcp.service.dc1.consul", "A", ["10.0.0.1", "10.9.0.1"]),
+        ("_web._udp.consul", "SRV", "NXDOMAIN"),
+        ("down.service.consul", "A", "NXDOMAIN"),
+        ("service.consul", "A", "NXDOMAIN"),
+        ("web.service.dc2.consul", "A", "SERVFAIL"),
+        ("example.com", "A", "SERVFAIL"),
+        ("ext.service.consul", "AAAA", ["example.com."]),
+        ("ext.service.consul", "SRV", ["1 1 80 example.com."]),
+        ("alias.service.consul", "A", ["10.9.0.1", "n1.node.consul."]),
+        ("invalid.service.consul", "SRV", []),
+        ("six.service.consul", "AAAA", ["2001:db8::1"]),
+        ("n1.node.consul", "ANY", ['"rack=7"', "10.9.0.1"]),
+        ("n1.node.consul", "SRV", []),
+        ("0a000001.addr.dc1.consul", "A", ["10.0.0.1"]),
+        ("1.0.9.10.in-addr.arpa", "PTR", ["n1.node.dc1.consul."]),
+        ("1.0.0.10.in-addr.arpa", "PTR", ["web.service.dc1.consul."]),
+        ("consul", "NS", [f"node-{node}.node.dc1.consul." for node in range(3)]),
+    ],
+)
+def test_lookup(service: DnsService, name: str, type_: str, expected: str | list[str]) -> None:
+    response = ask(service, name, type_)
+    records = sorted(record[0].to_text() for record in response.answer)
+    assert (dns.rcode.to_text(response.rcode()) if response.rcode() else records) == expected
+
+
+def test_responses_fit_the_transport_and_keep_the_addresses_of_their_targets(service: DnsService) -> None:
+    assert len(ask(service, "many.service.consul", "SRV").answer) == 3
+    assert len(ask(service, "many.service.consul", "SRV", is_tcp=True).additional) == 40
+    first, second = (ask(service, "many.service.consul", "SRV", use_edns=0, payload=1232) for _ in range(2))
+    assert 3 < len(first.answer) == len(first.additional) < 40
+    assert first.edns == 0 and not first.flags & dns.flags.TC
+    assert first.answer != second.answer
+    assert ask(service, "consul", "SOA", use_edns=1, payload=512).rcode() == dns.rcode.BADVERS
+
+
+def test_corrupt_queries_get_a_response_or_none(service: DnsService) -> None:
+    generator = random.Random(0)
+    for name in ("_web._v1.service.consul", "0a000001.addr.consul", "1.0.0.10.in-addr.arpa"):
+        valid = dns.message.make_query(name, "ANY", use_edns=0, id=1).to_wire()
+        for _ in range(200):
+            wire = bytearray(valid[: generator.choice([None, None, generator.randrange(1, len(valid))])])
+            wire[generator.randrange(len(wire))] = generator.choice([0, 0xC0, generator.randrange(256)])
+            response = run_to_completion(service.respond(bytes(wire), False))
+            assert response is None or (response[:2] == wire[:2] and not wire[2] & 0x80)

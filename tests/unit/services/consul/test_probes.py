@@ -1,0 +1,73 @@
+"""Tests HTTP and TCP probes against a server on the loopback interface."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from quorate.services.consul.agent.allow_list import AllowList
+from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES, HttpProbe, Outcome, TcpProbe, run_probe
+
+RESPONSES = {
+    b"/busy": b"HTTP/1.1 429 Busy\r\ncontent-length: 0\r\n\r\n",
+    b"/broken": b"HTTP/1.0 500 Oops\r\nconnection: close\r\ncontent-length: 4\r\n\r\noops",
+    b"/moved": b"HTTP/1.1 307 Moved\r\nlocation: /echo\r\ncontent-length: 0\r\n\r\n",
+    b"/loop": b"HTTP/1.1 302 Moved\r\nlocation: /loop\r\ncontent-length: 0\r\n\r\n",
+    b"/away": b"HTTP/1.1 302 Moved\r\nlocation: http://169.254.169.254/\r\ncontent-length: 0\r\n\r\n",
+    b"/endless": b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * 20_000,
+    b"/upgrade": b"HTTP/1.1 101 Switching\r\nupgrade: other\r\n\r\n",
+    b"/garbage": b"\0\1\2\r\n\r\n",
+    b"/silent": b"",
+}
+
+
+async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    try:
+        if request := await reader.read(10_000):
+            echo = b"HTTP/1.1 200 OK\r\ncontent-length: %d\r\n\r\n%b" % (len(request), request)
+            writer.write(RESPONSES.get(request.split()[1], echo))
+            await reader.read()
+    except ConnectionError:
+        pass
+    finally:
+        writer.close()
+
+
+def probe(path: str | None, allowed: str = "127.0.0.0/8", timeout_s: float = 10, **options: Any) -> Outcome:
+    async def run() -> Outcome | None:
+        async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+            address = f"localhost:{server.sockets[0].getsockname()[1]}"
+            target = TcpProbe(address) if path is None else HttpProbe(f"http://me:secret@{address}{path}", **options)
+            return await run_probe(target, timeout_s, AllowList([allowed]))
+
+    outcome = asyncio.run(run())
+    assert outcome is not None and "secret" not in outcome.output
+    return outcome
+
+
+@pytest.mark.parametrize(
+    ("path", "options", "status", "text"),
+    [
+        (None, {}, "passing", "Success"),
+        (None, {"allowed": "localhost"}, "passing", "Success"),
+        (None, {"allowed": "*.example.com"}, "critical", "not in consul.check_allow_list"),
+        ("/busy", {}, "warning", "429 Too Many Requests"),
+        ("/broken", {}, "critical", "500 Internal Server Error Output: oops"),
+        ("/moved", {"method": "POST", "body": b"hi"}, "passing", "Output: POST /echo HTTP/1.1"),
+        ("/moved", {"follow_redirects": False}, "critical", "307"),
+        ("/echo", {"headers": {"X-Test": ["a", "b"]}}, "passing", "x-test: a, b"),
+        ("/echo", {"headers": {"X-Test": ["a\r\nb: c"]}}, "critical", "line break"),
+        ("/loop", {}, "critical", "10 redirects"),
+        ("/away", {}, "critical", "169.254.169.254 is not in consul.check_allow_list"),
+        ("/endless", {}, "passing", "xxx"),
+        ("/upgrade", {"headers": {"Upgrade": ["other"]}}, "critical", "another protocol"),
+        ("/garbage", {}, "critical", "GET http://localhost"),
+        ("/silent", {"timeout_s": 0.05}, "critical", "timeout"),
+    ],
+)
+def test_outcome(path: str | None, options: dict[str, Any], status: str, text: str) -> None:
+    outcome = probe(path, **options)
+    assert outcome.status == status and text in outcome.output
+    assert len(outcome.output) < MAX_OUTPUT_BYTES + 100
