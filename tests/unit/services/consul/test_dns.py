@@ -29,7 +29,7 @@ def service() -> DnsService:
         node = Node("n1", "10.9.0.1", meta={"rack": "7"})
         cluster.run(0, backend.submit(Register(node, Service("n1", id_, name, port=80, **fields), (check,))))
 
-    add("a", "web", tags=("v1", "x.y"), address="10.0.0.1", passing_weight=5)
+    add("a", "web", tags=("v1", "x.y"), address="10.8.0.1", passing_weight=5)
     add("b", "web", "warning", warning_weight=2)
     add("c", "web", "critical", address="10.0.0.3")
     add("down", "down", "critical")
@@ -57,12 +57,12 @@ def ask(service: DnsService, name: str, type_: str, is_tcp: bool = False, **opti
 @pytest.mark.parametrize(
     ("name", "type_", "expected"),
     [
-        ("WEB.service.DC1.consul", "A", ["10.0.0.1", "10.9.0.1"]),
-        ("web.service.consul", "SRV", ["1 2 80 n1.node.dc1.consul.", "1 5 80 0a000001.addr.dc1.consul."]),
+        ("WEB.service.DC1.consul", "A", ["10.8.0.1", "10.9.0.1"]),
+        ("web.service.consul", "SRV", ["1 2 80 n1.node.dc1.consul.", "1 5 80 0a080001.addr.dc1.consul."]),
         ("web.service.consul", "AAAA", []),
-        ("x.y.web.service.consul", "A", ["10.0.0.1"]),
-        ("_web._V1.consul", "A", ["10.0.0.1"]),
-        ("_web._tcp.service.dc1.consul", "A", ["10.0.0.1", "10.9.0.1"]),
+        ("x.y.web.service.consul", "A", ["10.8.0.1"]),
+        ("_web._V1.consul", "A", ["10.8.0.1"]),
+        ("_web._tcp.service.dc1.consul", "A", ["10.8.0.1", "10.9.0.1"]),
         ("_web._udp.consul", "SRV", "NXDOMAIN"),
         ("down.service.consul", "A", "NXDOMAIN"),
         ("service.consul", "A", "NXDOMAIN"),
@@ -75,9 +75,9 @@ def ask(service: DnsService, name: str, type_: str, is_tcp: bool = False, **opti
         ("six.service.consul", "AAAA", ["2001:db8::1"]),
         ("n1.node.consul", "ANY", ['"rack=7"', "10.9.0.1"]),
         ("n1.node.consul", "SRV", []),
-        ("0a000001.addr.dc1.consul", "A", ["10.0.0.1"]),
+        ("0a080001.addr.dc1.consul", "A", ["10.8.0.1"]),
         ("1.0.9.10.in-addr.arpa", "PTR", ["n1.node.dc1.consul."]),
-        ("1.0.0.10.in-addr.arpa", "PTR", ["web.service.dc1.consul."]),
+        ("1.0.8.10.in-addr.arpa", "PTR", ["web.service.dc1.consul."]),
         ("consul", "NS", [f"node-{node}.node.dc1.consul." for node in range(3)]),
     ],
 )
@@ -99,7 +99,7 @@ def test_responses_fit_the_transport_and_keep_the_addresses_of_their_targets(ser
 
 def test_corrupt_queries_get_a_response_or_none(service: DnsService) -> None:
     generator = random.Random(0)
-    for name in ("_web._v1.service.consul", "0a000001.addr.consul", "1.0.0.10.in-addr.arpa"):
+    for name in ("_web._v1.service.consul", "0a080001.addr.consul", "1.0.8.10.in-addr.arpa"):
         valid = dns.message.make_query(name, "ANY", use_edns=0, id=1).to_wire()
         for _ in range(200):
             wire = bytearray(valid[: generator.choice([None, None, generator.randrange(1, len(valid))])])

@@ -114,7 +114,7 @@ def _render(renderer: Renderer, resolution: Resolution, max_answers: int) -> Ste
                 is_complete = False
                 break
             new = {(record.name, record.rdtype): record for record in answer.additional}
-            # An additional record follows all answers, so its space is set aside. Its name is usually compressed.
+            # An additional record follows all answers, so its space is set aside.
             renderer.max_size -= sum(_size(record) for key, record in new.items() if key not in additional)
             for record in answer.records:
                 renderer.add_rrset(ANSWER, record)
@@ -135,5 +135,5 @@ def _render(renderer: Renderer, resolution: Resolution, max_answers: int) -> Ste
 
 
 def _size(record: RRset) -> int:
-    """Return the size of an address record whose name is compressed."""
-    return 12 + (4 if record.rdtype == RdataType.A else 16)
+    """Return the size of an address record without name compression."""
+    return sum(len(label) + 1 for label in record.name.labels) + 10 + (4 if record.rdtype == RdataType.A else 16)
