@@ -300,7 +300,7 @@ def _put_node(state: State, node: Node) -> Steps[Node]:
     _touch(state, rows.NODES_INDEX_KEY, rows.node_index_key(node.name))
     if old is None:
         _touch(state, rows.node_checks_index_key(node.name))
-    elif old.meta != node.meta:  # Listings can be filtered by node-meta.
+    else:  # These listings can be filtered by the node's fields.
         _touch(state, rows.SERVICES_INDEX_KEY, rows.CHECKS_INDEX_KEY)
     yield from _touch_services(state, node.name, rows.service_index_key, rows.health_index_key)
     return node

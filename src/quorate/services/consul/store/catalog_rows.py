@@ -12,7 +12,7 @@ index of the latest such deletion, which is never lower than the index of the de
 from __future__ import annotations
 
 import sys
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -120,6 +120,8 @@ class Instance(NamedTuple):
     service: Service
     checks: list[Check]
 
+
+EncodedInstance: TypeAlias = tuple[bytes, bytes, list[bytes]]
 
 decode_node: Final = msgspec.msgpack.Decoder(Node).decode
 decode_service: Final = msgspec.msgpack.Decoder(Service).decode
@@ -247,16 +249,27 @@ def managed_checks_with_id(table: Table, check_id: str) -> list[Check]:
 
 def instances(table: Table, name: str) -> list[Instance]:
     """Return the instances of a service with their nodes and checks, ordered by node and ID."""
-    result: list[Instance] = []
-    node: Node | None = None
-    node_checks: list[Check] = []
-    for service in services_named(table, name):
-        if node is None or node.name != service.node:
-            node = get_node(table, service.node)
-            node_checks = checks_of_service(table, service.node, "")
-        assert node is not None
-        result.append(Instance(node, service, node_checks + checks_of_service(table, service.node, service.id)))
+    return [decode_instance(encoded) for encoded in encoded_instances(table, name)]
+
+
+def encoded_instances(table: Table, name: str, *, with_checks: bool = True) -> list[EncodedInstance]:
+    """Return the rows of `instances`. Fetching them is quick, and they can be decoded after the table has changed."""
+    result: list[EncodedInstance] = []
+    last_node, node_data = b"", b""
+    node_checks: list[bytes] = []
+    for key in _scan(table, make_key(SERVICES_BY_NAME, name)):
+        node_and_id = key[len(SERVICE_PREFIX) :]
+        node = node_and_id[: node_and_id.index(0) + 1]
+        if node != last_node:
+            last_node, node_data = node, data_of(table, NODE_PREFIX + node)
+            node_checks = _follow(table, CHECKS_BY_SERVICE + node + b"\0") if with_checks else []
+        checks = node_checks + _follow(table, CHECKS_BY_SERVICE + node_and_id) if with_checks else []
+        result.append((node_data, data_of(table, key), checks))
     return result
+
+
+def decode_instance(encoded: EncodedInstance) -> Instance:
+    return Instance(decode_node(encoded[0]), decode_service(encoded[1]), [decode_check(data) for data in encoded[2]])
 
 
 def worst_status(checks: list[Check]) -> str:

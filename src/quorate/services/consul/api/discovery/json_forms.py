@@ -1,0 +1,144 @@
+"""The JSON forms of nodes, service instances and checks.
+
+Consul has several forms of one instance, which differ in their field names and in whether an empty map is null.
+"""
+
+from __future__ import annotations
+
+from typing import Any, TypeAlias
+
+from quorate.services.consul.durations import format_duration
+from quorate.services.consul.store.catalog_rows import Check, CheckDefinition, Instance, Node, Service
+
+Json: TypeAlias = dict[str, Any]
+
+
+def node_json(node: Node, datacenter: str) -> Json:
+    return {
+        "ID": node.id,
+        "Node": node.name,
+        "Address": node.address,
+        "Datacenter": datacenter,
+        "TaggedAddresses": node.tagged_addresses,
+        "Meta": node.meta,
+        "CreateIndex": node.create_index,
+        "ModifyIndex": node.modify_index,
+    }
+
+
+def agent_service_json(service: Service) -> Json:
+    """Return an instance as the /v1/agent endpoints show it."""
+    result: Json = {
+        "ID": service.id,
+        "Service": service.name,
+        "Tags": list(service.tags),
+        "Meta": service.meta or {},
+        "Port": service.port,
+        "Address": service.address,
+        "Weights": _weights_json(service),
+        "EnableTagOverride": service.enable_tag_override,
+    }
+    if service.tagged_addresses:
+        result["TaggedAddresses"] = _tagged_addresses_json(service.tagged_addresses)
+    return result
+
+
+def service_json(service: Service) -> Json:
+    """Return an instance as it appears next to its node, in /v1/health/service and /v1/catalog/node."""
+    return agent_service_json(service) | {
+        "Meta": service.meta,
+        "Proxy": _proxy_json(),
+        "Connect": {},
+        "CreateIndex": service.create_index,
+        "ModifyIndex": service.modify_index,
+    }
+
+
+def catalog_service_json(node: Node, service: Service, datacenter: str) -> Json:
+    """Return an instance and its node as one flat object, for /v1/catalog/service."""
+    result: Json = {
+        "ID": node.id,
+        "Node": node.name,
+        "Address": node.address,
+        "Datacenter": datacenter,
+        "TaggedAddresses": node.tagged_addresses,
+        "NodeMeta": node.meta,
+        "ServiceKind": "",
+        "ServiceID": service.id,
+        "ServiceName": service.name,
+        "ServiceTags": list(service.tags),
+        "ServiceAddress": service.address,
+        "ServiceWeights": _weights_json(service),
+        "ServiceMeta": service.meta or {},
+        "ServicePort": service.port,
+        "ServiceEnableTagOverride": service.enable_tag_override,
+        "ServiceProxy": _proxy_json(),
+        "ServiceConnect": {},
+        "CreateIndex": service.create_index,
+        "ModifyIndex": service.modify_index,
+    }
+    if service.tagged_addresses:
+        result["ServiceTaggedAddresses"] = _tagged_addresses_json(service.tagged_addresses)
+    return result
+
+
+def check_json(check: Check) -> Json:
+    return {
+        "Node": check.node,
+        "CheckID": check.id,
+        "Name": check.name,
+        "Status": check.status,
+        "Notes": check.notes,
+        "Output": check.output,
+        "ServiceID": check.service_id,
+        "ServiceName": check.service_name,
+        "ServiceTags": list(check.service_tags),
+        "Type": check.type,
+        # An agent does not publish its definitions, whose URLs and headers may contain credentials.
+        "Definition": {} if check.is_managed else _definition_json(check.definition),
+        "CreateIndex": check.create_index,
+        "ModifyIndex": check.modify_index,
+    }
+
+
+def agent_check_json(check: Check) -> Json:
+    """Return a check as the /v1/agent endpoints show it. A Consul agent does not know its checks' indexes."""
+    return check_json(check) | {"CreateIndex": 0, "ModifyIndex": 0}
+
+
+def instance_json(instance: Instance, datacenter: str) -> Json:
+    return {
+        "Node": node_json(instance.node, datacenter),
+        "Service": service_json(instance.service),
+        "Checks": [check_json(check) for check in instance.checks],
+    }
+
+
+def _weights_json(service: Service) -> Json:
+    return {"Passing": service.passing_weight, "Warning": service.warning_weight}
+
+
+def _proxy_json() -> Json:
+    return {"MeshGateway": {}, "Expose": {}}
+
+
+def _tagged_addresses_json(addresses: dict[str, tuple[str, int]]) -> Json:
+    return {tag: {"Address": address, "Port": port} for tag, (address, port) in addresses.items()}
+
+
+def _definition_json(definition: CheckDefinition) -> Json:
+    durations_ns = {
+        "Interval": definition.interval_ns,
+        "Timeout": definition.timeout_ns,
+        "DeregisterCriticalServiceAfter": definition.deregister_after_ns,
+    }
+    fields: Json = {name: format_duration(value) for name, value in durations_ns.items() if value} | {
+        "HTTP": definition.http,
+        "Header": definition.header,
+        "Method": definition.method,
+        "Body": definition.body,
+        "TLSSkipVerify": definition.tls_skip_verify,
+        "TLSServerName": definition.tls_server_name,
+        "TCP": definition.tcp,
+    }
+    return {name: value for name, value in fields.items() if value}

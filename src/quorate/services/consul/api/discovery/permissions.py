@@ -1,0 +1,40 @@
+"""The permissions that a change to a service instance or a check requires.
+
+They depend on the rows that the change replaces. As in Consul, those are read before the command is proposed, so call
+`Backend.sync` first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from quorate.services.consul.api.request import Request
+from quorate.services.consul.store import catalog_rows as rows
+from quorate.services.consul.store.catalog_rows import Check, Service
+
+
+def authorize_check(request: Request, check: Check) -> None:
+    """Require write access to the service of a stored check, or to its node if it has none."""
+    if check.service_id:
+        request.authorizer.require("service", check.service_name, "write")
+    else:
+        request.authorizer.require("node", check.node, "write")
+
+
+def authorize_registration(request: Request, service: Service | None, checks: Iterable[Check]) -> None:
+    """Require write access to a new instance and new checks, and to those with the same IDs that they replace."""
+    table, require = request.backend.store.table, request.authorizer.require
+    if service is not None:
+        require("service", service.name, "write")
+        if old_service := rows.get_service(table, service.node, service.id):
+            require("service", old_service.name, "write")
+    for check in checks:
+        if old_check := rows.get_check(table, check.node, check.id):
+            authorize_check(request, old_check)
+        if service is not None and check.service_id.lower() == service.id.lower():
+            continue
+        if owner := rows.get_service(table, check.node, check.service_id):
+            require("service", owner.name, "write")
+        else:
+            node = rows.get_node(table, check.node)
+            require("node", check.node if node is None else node.name, "write")
