@@ -1,0 +1,360 @@
+"""The endpoints under `/v1/agent/` that register, list and update an agent's services and checks.
+
+A Consul agent keeps its registrations in its own memory. Here they are managed rows of the catalog, so these endpoints
+need a quorum, and their reads are linearizable.
+
+A request that names an instance or a check by its ID means the one on this agent. If this agent has none and exactly
+one other agent does, it means that one. Clients behind a load balancer can therefore send heartbeats and deregister.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+from collections.abc import Callable, Iterator
+from functools import partial
+from http import HTTPStatus
+from typing import Any, Final, TypeVar
+from urllib.parse import quote, urlsplit
+
+import msgspec
+
+from quorate.net.http1.messages import HandlerResult, Response
+from quorate.runtime.steps import Steps
+from quorate.services.consul import filters
+from quorate.services.consul.agent.allow_list import AllowList
+from quorate.services.consul.agent.check_runner import CheckRunner
+from quorate.services.consul.api.blocking import Found
+from quorate.services.consul.api.discovery.definitions import STATUSES, AgentCheckBody, Name, ServiceBody, find_meta_error, limit_checks
+from quorate.services.consul.api.discovery.json_forms import Json, agent_check_json, agent_health_json, agent_service_json
+from quorate.services.consul.api.discovery.listing import Source, data_under, find, parse_bool, require_tail, to_map
+from quorate.services.consul.api.discovery.permissions import authorize_check, authorize_registration
+from quorate.services.consul.api.request import EMPTY, TEXT, Request, Route
+from quorate.services.consul.errors import ConsulError
+from quorate.services.consul.store import catalog
+from quorate.services.consul.store import catalog_rows as rows
+from quorate.services.consul.store.catalog_rows import CRITICAL, MAINTENANCE, PASSING, WARNING, Check, Service
+from quorate.services.consul.store.state import State
+
+R = TypeVar("R", Service, Check)
+
+NODE_MAINTENANCE_ID: Final = "_node_maintenance"
+SERVICE_MAINTENANCE_PREFIX: Final = "_service_maintenance:"
+_HEALTH_STATUS: Final = {PASSING: 200, WARNING: 429, CRITICAL: 503, MAINTENANCE: 503}
+
+
+class AgentServiceBody(ServiceBody):
+    """The body of /v1/agent/service/register."""
+
+    name: Name = ""
+    check: AgentCheckBody | None = None
+    checks: tuple[AgentCheckBody | None, ...] = ()
+
+
+class UpdateBody(msgspec.Struct):
+    """The body of /v1/agent/check/update."""
+
+    status: str = ""
+    output: str = ""
+
+
+# --- Finding the target of a request -------------------------------------------------------------
+
+
+def _find_service(request: Request, service_id: str) -> Service | None:
+    table = request.backend.store.table
+    return _choose(request, "service", rows.managed_services_with_id(table, service_id))
+
+
+def _find_check(request: Request, check_id: str) -> Check | None:
+    checks = rows.managed_checks_with_id(request.backend.store.table, check_id)
+    if check_id.lower() == NODE_MAINTENANCE_ID:  # Every agent uses this ID for itself.
+        checks = [check for check in checks if _is_local(request, check)]
+    return _choose(request, "check", checks)
+
+
+def _choose(request: Request, kind: str, candidates: list[R]) -> R | None:
+    """Return this agent's candidate, or else the only one."""
+    for candidate in candidates:
+        if _is_local(request, candidate):
+            return candidate
+    if len(candidates) > 1:
+        raise ConsulError(
+            409,
+            f'The {kind} ID "{candidates[0].id}" is unknown to this agent and registered with {len(candidates)} others;'
+            " send the request to the agent that received the registration",
+        )
+    return candidates[0] if candidates else None
+
+
+def _is_local(request: Request, row: Service | Check) -> bool:
+    return row.node.lower() == request.backend.node_name.lower()
+
+
+# --- Registration --------------------------------------------------------------------------------
+
+
+async def register_service(request: Request) -> Response:
+    body, node = request.decode(AgentServiceBody), request.backend.node_name
+    if not body.name:
+        raise ConsulError(400, "Missing service name")
+    service = _with_default_addresses(body.to_service(node, body.name, 400))
+    if error := find_meta_error(body.meta):
+        raise ConsulError(400, f"Invalid Service Meta: {error}")
+    limit_checks(body.checks)
+    bodies = [check for check in (body.check, *body.checks) if check not in (None, AgentCheckBody())]
+    checks = []
+    for number, check in enumerate(filter(None, bodies), 1):
+        default_id = f"service:{service.id}:{number}" if len(bodies) > 1 else f"service:{service.id}"
+        checks.append(check.to_check(node, check.check_id or default_id, f"Service '{body.name}' check", service.id))
+        if check.status and check.status not in STATUSES:
+            raise ConsulError(400, "Status for checks must 'passing', 'warning', 'critical'")
+    replace_checks = request.query.get("replace-existing-checks") in ("", "true")
+    await request.backend.sync()
+    authorize_registration(request, service, checks)
+    _require_allowed_targets(request, checks)
+    await request.submit(catalog.AddService(service, tuple(checks), replace_checks))
+    return EMPTY
+
+
+def _with_default_addresses(service: Service) -> Service:
+    """Add the tagged addresses that Consul derives from an IP address."""
+    try:
+        version = ipaddress.ip_address(service.address).version
+    except ValueError:
+        return service
+    defaults = {f"{network}_ipv{version}": (service.address, service.port) for network in ("lan", "wan")}
+    return msgspec.structs.replace(service, tagged_addresses=defaults | (service.tagged_addresses or {}))
+
+
+def _require_allowed_targets(request: Request, checks: list[Check]) -> None:
+    """Refuse probes that the allow-list would block. The prober enforces it again, also for redirects."""
+    if not (entries := request.backend.settings.check_allow_list):
+        return
+    allow_list = AllowList(entries)
+    for check in checks:
+        if check.type in ("http", "tcp"):
+            try:
+                host = urlsplit(check.definition.http or f"//{check.definition.tcp}").hostname
+            except ValueError as error:
+                raise ConsulError(400, f"Invalid check: {error}") from None
+            if host and not allow_list.allows(host):
+                raise ConsulError(400, f'Invalid check: the host "{host}" is not in consul.check_allow_list')
+
+
+async def register_check(request: Request) -> Response:
+    body = request.decode(AgentCheckBody)
+    if not body.name:
+        raise ConsulError(400, "Missing check name")
+    if body.status and body.status not in STATUSES:
+        raise ConsulError(400, "Bad check status")
+    check = body.to_check(request.backend.node_name, body.id or body.check_id or body.name, body.name, body.service_id)
+    await request.backend.sync()
+    if body.service_id:
+        if (service := _find_service(request, body.service_id)) is None:
+            raise ConsulError(500, f'ServiceID "{body.service_id}" does not exist')
+        check = msgspec.structs.replace(check, node=service.node)
+    authorize_registration(request, None, [check])
+    _require_allowed_targets(request, [check])
+    await request.submit(catalog.AddCheck(check))
+    return EMPTY
+
+
+async def deregister_service(request: Request) -> Response:
+    if not request.tail:
+        raise ConsulError(500, "ServiceID missing")
+    await request.backend.sync()
+    if service := _find_service(request, require_tail(request, "service ID")):
+        request.authorizer.require("service", service.name, "write")
+        await request.submit(catalog.RemoveService(service.node, service.id))
+    return EMPTY
+
+
+async def deregister_check(request: Request) -> Response:
+    if not request.tail:
+        raise ConsulError(500, "CheckID missing")
+    await request.backend.sync()
+    if check := _find_check(request, require_tail(request, "check ID")):
+        authorize_check(request, check)
+        await request.submit(catalog.RemoveCheck(check.node, check.id))
+    return EMPTY
+
+
+# --- Heartbeats and maintenance ------------------------------------------------------------------
+
+
+async def set_status(status: str, request: Request) -> Response:
+    return await _heartbeat(request, status, request.query.get("note", ""))
+
+
+async def update_check(request: Request) -> Response:
+    body = request.decode(UpdateBody)
+    if body.status not in STATUSES:
+        raise ConsulError(400, f"Invalid check status: '{body.status}'")
+    return await _heartbeat(request, body.status, body.output)
+
+
+async def _heartbeat(request: Request, status: str, output: str) -> Response:
+    await request.backend.sync()
+    check = _find_check(request, require_tail(request, "check ID")) if request.tail else None
+    if check is not None:
+        authorize_check(request, check)
+    if check is None or not check.definition.ttl_ns:
+        raise ConsulError(500, f'CheckID "{request.tail}" does not have associated TTL')
+    await request.backend.component(CheckRunner).heartbeat(check, status, output)
+    return EMPTY
+
+
+async def node_maintenance(request: Request) -> Response:
+    is_enabled, node = _parse_enable(request), request.backend.node_name
+    request.authorizer.require("node", node, "write")
+    await request.backend.sync()
+    return await _set_maintenance(request, Check(node, NODE_MAINTENANCE_ID, "Node Maintenance Mode"), is_enabled)
+
+
+async def service_maintenance(request: Request) -> Response:
+    service_id, is_enabled = require_tail(request, "service ID"), _parse_enable(request)
+    await request.backend.sync()
+    if (service := _find_service(request, service_id)) is None:
+        raise ConsulError(404, f'No service registered with ID "{service_id}"')
+    request.authorizer.require("service", service.name, "write")
+    check_id = SERVICE_MAINTENANCE_PREFIX + service.id
+    check = Check(service.node, check_id, "Service Maintenance Mode", service_id=service.id)
+    return await _set_maintenance(request, check, is_enabled)
+
+
+def _parse_enable(request: Request) -> bool:
+    if "enable" not in request.query:
+        raise ConsulError(400, "Missing value for enable")
+    if (is_enabled := parse_bool(request.query["enable"])) is None:
+        raise ConsulError(400, f'Invalid value for enable: "{request.query["enable"]}"')
+    return is_enabled
+
+
+async def _set_maintenance(request: Request, check: Check, is_enabled: bool) -> Response:
+    """Add or remove the critical check that marks maintenance. Enabling it again keeps the first reason."""
+    if not is_enabled:
+        await request.submit(catalog.RemoveCheck(check.node, check.id))
+    elif rows.get_check(request.backend.store.table, check.node, check.id) is None:
+        subject = "service" if check.service_id else "node"
+        default = f"Maintenance mode is enabled for this {subject}, but no reason was provided. This is a default message."
+        reason = request.query.get("reason") or default
+        await request.submit(catalog.AddCheck(msgspec.structs.replace(check, notes=reason, type=MAINTENANCE)))
+    return EMPTY
+
+
+# --- Reads ---------------------------------------------------------------------------------------
+
+
+def services(request: Request) -> HandlerResult:
+    prefix = rows.make_key(rows.SERVICE_PREFIX, request.backend.node_name)
+
+    def items(source: Source) -> Iterator[Json | None]:
+        for service in map(rows.decode_service, data_under(source, prefix)):
+            is_listed = service.is_managed and request.authorizer.allows("service", service.name, "read")
+            yield agent_service_json(service) if is_listed else None
+
+    return _read_map(request, prefix, lambda source: to_map(request, filters.SERVICE, items(source), "ID"))
+
+
+def checks(request: Request) -> HandlerResult:
+    prefix = rows.make_key(rows.CHECK_PREFIX, request.backend.node_name)
+
+    def items(source: Source) -> Iterator[Json | None]:
+        allows = request.authorizer.allows
+        for check in map(rows.decode_check, data_under(source, prefix)):
+            can_read = allows("service", check.service_name, "read") if check.service_id else allows("node", check.node, "read")
+            yield agent_check_json(check) if check.is_managed and can_read else None
+
+    return _read_map(request, prefix, lambda source: to_map(request, filters.CHECK, items(source), "CheckID"))
+
+
+def _read_map(request: Request, prefix: bytes, build: Callable[[Source], Steps[Any]]) -> HandlerResult:
+    index_key = rows.node_index_key(request.backend.node_name)
+    return request.read(lambda state: find(state, index_key, build, (prefix,)), can_block=False, has_index=False)
+
+
+def service(request: Request) -> HandlerResult:
+    def query(state: State) -> Found:
+        found = _find_service(request, require_tail(request, "service ID")) if request.tail else None
+        if found is None:
+            raise ConsulError(404, f"unknown service ID: {request.tail}")
+        request.authorizer.require("service", found.name, "read")
+        item = agent_service_json(found)
+        content_hash = hashlib.sha256(msgspec.json.encode(item)).hexdigest()[:16]
+        response = request.respond(item | {"ContentHash": content_hash})
+        return Found(_with_header(response, "X-Consul-ContentHash", content_hash), 0)
+
+    if request.query.get("hash"):
+        raise ConsulError(400, "Blocking on a content hash is not supported; block on /v1/catalog/node instead")
+    return request.read(query, can_block=False, has_index=False)
+
+
+def health_by_id(request: Request) -> HandlerResult:
+    if not request.tail:
+        raise ConsulError(500, "Bad request: Missing serviceID")
+
+    def query(state: State) -> Found:
+        found = _find_service(request, require_tail(request, "service ID"))
+        if found is None:
+            item = {"AggregatedStatus": CRITICAL, "Service": None, "Checks": None}
+            return _health(request, 404, f"ServiceId {quote(request.tail)} not found", item)
+        request.authorizer.require("service", found.name, "read")
+        status, health = _service_health(state, found)
+        return _health(request, _HEALTH_STATUS[status], status, health)
+
+    return request.read(query, can_block=False, has_index=False)
+
+
+def health_by_name(request: Request) -> HandlerResult:
+    if not request.tail:
+        raise ConsulError(500, "Bad request: Missing service Name")
+
+    def query(state: State) -> Found:
+        name = require_tail(request, "service name")
+        request.authorizer.require("service", name, "read")
+        named = rows.services_named(state.table, name, request.backend.node_name)
+        results = [_service_health(state, each) for each in named if each.is_managed and each.name == name]
+        if not results:
+            return _health(request, 404, f"ServiceName {quote(name)} Not Found", [])
+        status = max((status for status, _ in results), key=_HEALTH_STATUS.__getitem__)
+        return _health(request, _HEALTH_STATUS[status], status, [health for _, health in results])
+
+    return request.read(query, can_block=False, has_index=False)
+
+
+def _service_health(state: State, service: Service) -> tuple[str, Json]:
+    """Return the combined status of the managed checks of an instance and its node, and the JSON that shows them."""
+    own, of_node = (rows.checks_of_service(state.table, service.node, owner) for owner in (service.id, ""))
+    checks = [check for check in own + of_node if check.is_managed]
+    status = MAINTENANCE if any(check.type == MAINTENANCE for check in checks) else rows.worst_status(checks)
+    return status, agent_health_json(status, service, checks)
+
+
+def _health(request: Request, status: int, reason: str, value: Any) -> Found:
+    wants_text = request.query.get("format") == "text" or request.http.headers.get("accept", "").startswith("text/plain")
+    response = Response(HTTPStatus(status), TEXT, reason.encode()) if wants_text else request.respond(value, status)
+    return Found(_with_header(response, "X-Consul-Reason", reason), 0)
+
+
+def _with_header(response: Response, name: str, value: str) -> Response:
+    return Response(response.status, response.content_type, response.body, ((name, value),))
+
+
+ROUTES: Final = (
+    Route("GET", "/v1/agent/services", services),
+    Route("GET", "/v1/agent/checks", checks),
+    Route("GET", "/v1/agent/service/", service),
+    Route("GET", "/v1/agent/health/service/id/", health_by_id),
+    Route("GET", "/v1/agent/health/service/name/", health_by_name),
+    Route("PUT", "/v1/agent/service/register", register_service),
+    Route("PUT", "/v1/agent/service/deregister/", deregister_service),
+    Route("PUT", "/v1/agent/service/maintenance/", service_maintenance),
+    Route("PUT", "/v1/agent/maintenance", node_maintenance),
+    Route("PUT", "/v1/agent/check/register", register_check),
+    Route("PUT", "/v1/agent/check/deregister/", deregister_check),
+    Route("PUT", "/v1/agent/check/pass/", partial(set_status, PASSING)),
+    Route("PUT", "/v1/agent/check/warn/", partial(set_status, WARNING)),
+    Route("PUT", "/v1/agent/check/fail/", partial(set_status, CRITICAL)),
+    Route("PUT", "/v1/agent/check/update/", update_check),
+)

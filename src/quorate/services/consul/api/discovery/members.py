@@ -1,0 +1,96 @@
+"""The endpoints that describe the agents: `/v1/agent/self` and `/v1/agent/members`.
+
+Both answer from this node's state, also without a quorum. Quorate has no gossip, so a member's status is that of its
+serfHealth check, and the gossip protocol's versions are constants that clients expect to find.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorate.net.http1.messages import Response
+from quorate.services.consul.api.discovery.json_forms import Json
+from quorate.services.consul.api.request import Request, Route
+from quorate.services.consul.errors import NO_LEADER, ConsulError
+from quorate.services.consul.store import catalog_rows as rows
+from quorate.services.consul.store.catalog_rows import Instance
+
+CONSUL_VERSION: Final = "1.7.3"
+"""The version of Consul whose behavior this service follows. Clients choose their requests by it."""
+_ALIVE: Final = 1
+_FAILED: Final = 4
+
+
+def describe_self(request: Request) -> Response:
+    backend = request.backend
+    name, datacenter = backend.node_name, backend.settings.datacenter
+    request.authorizer.require("agent", name, "read")
+    agents = _agents(request)
+    agent = next((each for each in agents if each.node.name.lower() == name.lower()), None)
+    if agent is None:  # This node has not had a leader since it first started.
+        raise ConsulError(500, NO_LEADER)
+    config = {"Datacenter": datacenter, "NodeName": name, "NodeID": agent.node.id, "Version": CONSUL_VERSION}
+    is_leader = backend.group.leadership.leader == backend.group.node_id
+    return request.respond(
+        {
+            "Config": config | {"PrimaryDatacenter": datacenter, "Revision": "quorate", "Server": True},
+            "DebugConfig": config | {"ServerMode": True, "AdvertiseAddrLAN": agent.node.address},
+            "Coord": {"Vec": [0] * 8, "Error": 1.5, "Adjustment": 0, "Height": 1e-05},
+            "Member": _member_json(agent, datacenter),
+            "Stats": {
+                "build": {"version": CONSUL_VERSION, "revision": "quorate", "prerelease": ""},
+                "consul": {"server": "true", "leader": str(is_leader).lower(), "known_datacenters": "1"},
+                "serf_lan": {"members": str(len(agents))},
+            },
+            "Meta": agent.node.meta or {},
+        }
+    )
+
+
+def members(request: Request) -> Response:
+    datacenter = request.backend.settings.datacenter
+    if request.query.get("segment", "") not in ("", "_all"):
+        raise ConsulError(400, "Network segments are not supported")
+    suffix = f".{datacenter}" if "wan" in request.query else ""
+    return request.respond(
+        [
+            _member_json(agent, datacenter, suffix)
+            for agent in _agents(request)
+            if request.authorizer.allows("node", agent.node.name, "read")
+        ]
+    )
+
+
+def _agents(request: Request) -> list[Instance]:
+    return [each for each in rows.instances(request.backend.store.table, rows.CONSUL_SERVICE) if each.node.is_agent and each.service.id == rows.CONSUL_SERVICE]
+
+
+def _member_json(agent: Instance, datacenter: str, name_suffix: str = "") -> Json:
+    is_alive = any(check.id == rows.SERF_CHECK_ID and check.status == rows.PASSING for check in agent.checks)
+    return {
+        "Name": agent.node.name + name_suffix,
+        "Addr": agent.node.address,
+        "Port": agent.service.port,
+        "Tags": {
+            "build": f"{CONSUL_VERSION}:quorate",
+            "dc": datacenter,
+            "id": agent.node.id,
+            "port": str(agent.service.port),
+            "raft_vsn": "3",
+            "role": "consul",
+            "segment": "",
+            "vsn": "2",
+            "vsn_max": "3",
+            "vsn_min": "2",
+        },
+        "Status": _ALIVE if is_alive else _FAILED,
+        "ProtocolMin": 1,
+        "ProtocolMax": 5,
+        "ProtocolCur": 2,
+        "DelegateMin": 2,
+        "DelegateMax": 5,
+        "DelegateCur": 4,
+    }
+
+
+ROUTES: Final = (Route("GET", "/v1/agent/self", describe_self), Route("GET", "/v1/agent/members", members))
