@@ -178,12 +178,15 @@ class Request:
             raise ConsulError(400, "Cannot specify ?stale with ?consistent, conflicting semantics.")
         return "stale" in self.query
 
-    def read(self, function: Callable[[State], Found | Scan], *, can_block: bool = True) -> DeferredResponse:
+    def read(
+        self, function: Callable[[State], Found | Scan], *, can_block: bool = True, has_index: bool = True
+    ) -> DeferredResponse:
         """Respond with the result of `function`, in the requested consistency mode, and block if `index` is given.
 
         `function` may run many times, and may raise `ConsulError`. It should check the caller's permissions itself.
+        Without `has_index`, the response lacks the `X-Consul-Index` and leader headers, like those of Consul's agents.
         """
-        read = _Read(self, function)
+        read = _Read(self, function, has_index)
         query = Query(self._queries, read, self.is_stale)
         seen_index, wait_s = self._parse_blocking() if self.query and can_block else (0, 0.0)
         read.response.on_abandoned = query.cancel
@@ -209,9 +212,10 @@ class Request:
 class _Read:
     """Connects a `Query` to its HTTP request. Implements `Reader`."""
 
-    __slots__ = ("_function", "_request", "response")
+    __slots__ = ("_function", "_has_index", "_request", "response")
 
-    def __init__(self, request: Request, function: Callable[[State], Found | Scan]) -> None:
+    def __init__(self, request: Request, function: Callable[[State], Found | Scan], has_index: bool) -> None:
+        self._has_index = has_index
         self._request = request
         self._function = function
         self.response = DeferredResponse()
@@ -226,6 +230,9 @@ class _Read:
             response = request.respond(found.value)
         except Exception as error:
             self.fail(error)
+            return
+        if not self._has_index:
+            self.response.resolve(response)
             return
         headers = (
             ("X-Consul-Index", str(found.index)),

@@ -12,6 +12,7 @@ from quorate.net.http1.messages import AnyResponse, DeferredResponse, HandlerRes
 from quorate.security.principal import OBSERVER_DENIED_MESSAGE
 from quorate.services.consul.api import kv, sessions
 from quorate.services.consul.api.blocking import BlockingQueries
+from quorate.services.consul.api.discovery import agent, catalog, health, members
 from quorate.services.consul.api.request import TEXT, Request, Route
 from quorate.services.consul.authorizer import Authorizer
 from quorate.services.consul.backend import Backend
@@ -19,6 +20,10 @@ from quorate.services.consul.errors import ConsulError
 
 ROUTES: Final[tuple[Route, ...]] = (
     *kv.ROUTES,
+    *catalog.ROUTES,
+    *health.ROUTES,
+    *members.ROUTES,
+    *agent.ROUTES,
     *sessions.ROUTES,
 )
 _MAX_PREFIX_SEGMENTS: Final = 6

@@ -232,9 +232,9 @@ def checks_of_service(table: Table, node: str, service_id: str) -> list[Check]:
     return [decode_check(data) for data in _follow(table, make_key(CHECKS_BY_SERVICE, node, service_id))]
 
 
-def services_named(table: Table, name: str) -> list[Service]:
-    """Return the instances of a service, ordered by node and ID."""
-    return [decode_service(data) for data in _follow(table, make_key(SERVICES_BY_NAME, name))]
+def services_named(table: Table, name: str, *node: str) -> list[Service]:
+    """Return the instances of a service, ordered by node and ID. If a node is given, return only those on it."""
+    return [decode_service(data) for data in _follow(table, make_key(SERVICES_BY_NAME, name, *node))]
 
 
 def managed_services_with_id(table: Table, service_id: str) -> list[Service]:

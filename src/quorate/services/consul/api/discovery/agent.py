@@ -25,8 +25,20 @@ from quorate.services.consul import filters
 from quorate.services.consul.agent.allow_list import AllowList
 from quorate.services.consul.agent.check_runner import CheckRunner
 from quorate.services.consul.api.blocking import Found
-from quorate.services.consul.api.discovery.definitions import STATUSES, AgentCheckBody, Name, ServiceBody, find_meta_error, limit_checks
-from quorate.services.consul.api.discovery.json_forms import Json, agent_check_json, agent_health_json, agent_service_json
+from quorate.services.consul.api.discovery.definitions import (
+    STATUSES,
+    AgentCheckBody,
+    Name,
+    ServiceBody,
+    find_meta_error,
+    limit_checks,
+)
+from quorate.services.consul.api.discovery.json_forms import (
+    Json,
+    agent_check_json,
+    agent_health_json,
+    agent_service_json,
+)
 from quorate.services.consul.api.discovery.listing import Source, data_under, find, parse_bool, require_tail, to_map
 from quorate.services.consul.api.discovery.permissions import authorize_check, authorize_registration
 from quorate.services.consul.api.request import EMPTY, TEXT, Request, Route
@@ -237,7 +249,9 @@ async def _set_maintenance(request: Request, check: Check, is_enabled: bool) -> 
         await request.submit(catalog.RemoveCheck(check.node, check.id))
     elif rows.get_check(request.backend.store.table, check.node, check.id) is None:
         subject = "service" if check.service_id else "node"
-        default = f"Maintenance mode is enabled for this {subject}, but no reason was provided. This is a default message."
+        default = (
+            f"Maintenance mode is enabled for this {subject}, but no reason was provided. This is a default message."
+        )
         reason = request.query.get("reason") or default
         await request.submit(catalog.AddCheck(msgspec.structs.replace(check, notes=reason, type=MAINTENANCE)))
     return EMPTY
@@ -263,7 +277,11 @@ def checks(request: Request) -> HandlerResult:
     def items(source: Source) -> Iterator[Json | None]:
         allows = request.authorizer.allows
         for check in map(rows.decode_check, data_under(source, prefix)):
-            can_read = allows("service", check.service_name, "read") if check.service_id else allows("node", check.node, "read")
+            can_read = (
+                allows("service", check.service_name, "read")
+                if check.service_id
+                else allows("node", check.node, "read")
+            )
             yield agent_check_json(check) if check.is_managed and can_read else None
 
     return _read_map(request, prefix, lambda source: to_map(request, filters.CHECK, items(source), "CheckID"))
@@ -332,7 +350,9 @@ def _service_health(state: State, service: Service) -> tuple[str, Json]:
 
 
 def _health(request: Request, status: int, reason: str, value: Any) -> Found:
-    wants_text = request.query.get("format") == "text" or request.http.headers.get("accept", "").startswith("text/plain")
+    wants_text = request.query.get("format") == "text" or request.http.headers.get("accept", "").startswith(
+        "text/plain"
+    )
     response = Response(HTTPStatus(status), TEXT, reason.encode()) if wants_text else request.respond(value, status)
     return Found(_with_header(response, "X-Consul-Reason", reason), 0)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import Annotated, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -12,12 +12,28 @@ from quorate.net.http1.messages import HandlerResult, Response
 from quorate.runtime.steps import Steps
 from quorate.services.consul import filters
 from quorate.services.consul.api.blocking import Found, Scan
-from quorate.services.consul.api.discovery.definitions import limit_checks, CatalogCheckBody, Name, ServiceBody, find_meta_error
+from quorate.services.consul.api.discovery.definitions import (
+    CatalogCheckBody,
+    Name,
+    ServiceBody,
+    find_meta_error,
+    limit_checks,
+)
 from quorate.services.consul.api.discovery.json_forms import Json, catalog_service_json, node_json, service_json
-from quorate.services.consul.api.discovery.listing import NodeMetaFilter, Source, data_under, find, require_tail, select, to_list, to_map, visible_instances
+from quorate.services.consul.api.discovery.listing import (
+    NodeMetaFilter,
+    Source,
+    data_under,
+    find,
+    require_tail,
+    select,
+    to_list,
+    to_map,
+    visible_instances,
+)
+from quorate.services.consul.api.discovery.permissions import authorize_check, authorize_registration
 from quorate.services.consul.api.request import Request, Route
 from quorate.services.consul.errors import PERMISSION_DENIED, ConsulError
-from quorate.services.consul.api.discovery.permissions import authorize_check, authorize_registration
 from quorate.services.consul.store import catalog
 from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.catalog_rows import Node, Service
@@ -168,7 +184,10 @@ def service(request: Request) -> HandlerResult:
 
     def query(state: State) -> Found | Scan:
         encoded = rows.encoded_instances(state.table, name, with_checks=False)
-        items = (each and catalog_service_json(each.node, each.service, datacenter) for each in visible_instances(request, encoded))
+        items = (
+            each and catalog_service_json(each.node, each.service, datacenter)
+            for each in visible_instances(request, encoded)
+        )
         steps = to_list(request, filters.CATALOG_SERVICE, items)
         return find(state, rows.service_index_key(name), lambda _: steps, (), len(encoded))
 

@@ -10,7 +10,17 @@ from quorate.runtime.steps import Steps
 from quorate.services.consul import filters
 from quorate.services.consul.api.blocking import Found, Scan
 from quorate.services.consul.api.discovery.json_forms import Json, check_json, instance_json
-from quorate.services.consul.api.discovery.listing import NodeMetaFilter, Source, can_read_check, data_under, find, parse_bool, require_tail, to_list, visible_instances
+from quorate.services.consul.api.discovery.listing import (
+    NodeMetaFilter,
+    Source,
+    can_read_check,
+    data_under,
+    find,
+    parse_bool,
+    require_tail,
+    to_list,
+    visible_instances,
+)
 from quorate.services.consul.api.request import Request, Route
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import catalog_rows as rows

@@ -106,6 +106,21 @@ def agent_check_json(check: Check) -> Json:
     return check_json(check) | {"CreateIndex": 0, "ModifyIndex": 0}
 
 
+def agent_health_json(status: str, service: Service, checks: list[Check]) -> Json:
+    """Return an instance for /v1/agent/health, where Consul shows an empty type and definition for each check."""
+    definition = {
+        **dict.fromkeys(("Interval", "Timeout", "DeregisterCriticalServiceAfter"), "0s"),
+        **dict.fromkeys(("HTTP", "Method", "Body", "TCP"), ""),
+        "Header": None,
+        "TLSSkipVerify": False,
+    }
+    return {
+        "AggregatedStatus": status,
+        "Service": agent_service_json(service),
+        "Checks": [agent_check_json(check) | {"Type": "", "Definition": definition} for check in checks],
+    }
+
+
 def instance_json(instance: Instance, datacenter: str) -> Json:
     return {
         "Node": node_json(instance.node, datacenter),

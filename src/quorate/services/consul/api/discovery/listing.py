@@ -27,7 +27,11 @@ Source: TypeAlias = State | View
 
 
 def find(
-    state: State, index_key: bytes, build: Callable[[Source], Steps[Any]], prefixes: Sequence[bytes], item_count: int = 0
+    state: State,
+    index_key: bytes,
+    build: Callable[[Source], Steps[Any]],
+    prefixes: Sequence[bytes],
+    item_count: int = 0,
 ) -> Found | Scan:
     """Return the result of `build` with the index of an index row.
 
@@ -84,7 +88,9 @@ def require_tail(request: Request, subject: str) -> str:
 
 def can_read_check(request: Request, check: Check) -> bool:
     allows = request.authorizer.allows
-    return allows("node", check.node, "read") and (not check.service_id or allows("service", check.service_name, "read"))
+    return allows("node", check.node, "read") and (
+        not check.service_id or allows("service", check.service_name, "read")
+    )
 
 
 class NodeMetaFilter:

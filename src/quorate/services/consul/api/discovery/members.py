@@ -62,7 +62,11 @@ def members(request: Request) -> Response:
 
 
 def _agents(request: Request) -> list[Instance]:
-    return [each for each in rows.instances(request.backend.store.table, rows.CONSUL_SERVICE) if each.node.is_agent and each.service.id == rows.CONSUL_SERVICE]
+    return [
+        each
+        for each in rows.instances(request.backend.store.table, rows.CONSUL_SERVICE)
+        if each.node.is_agent and each.service.id == rows.CONSUL_SERVICE
+    ]
 
 
 def _member_json(agent: Instance, datacenter: str, name_suffix: str = "") -> Json:
