@@ -48,7 +48,7 @@ from quorate.node.security.authorizer import (
 from quorate.node.security.browser_sessions import SESSION_TTL_S
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.security.principal import ANONYMOUS
-from quorate.services.common.browse import DataBrowser, DataUnavailable, as_bytes
+from quorate.services.common.browse import CatalogBrowser, DataBrowser, DataUnavailable, as_bytes
 from quorate.web import load_page
 
 Body = dict[str, Any] | None
@@ -201,6 +201,8 @@ class Console:
                 result = browser.wait_queues()
             case "sessions":
                 result = browser.sessions()
+            case "services" if isinstance(browser, CatalogBrowser):
+                result = browser.catalog(include_values)
             case _:
                 raise BadRequestError(f"unknown view {view!r}: expected entries, item, locks or sessions")
         try:

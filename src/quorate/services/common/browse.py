@@ -9,7 +9,7 @@ client requests.
 
 from __future__ import annotations
 
-from typing import Final, Protocol
+from typing import Final, Protocol, runtime_checkable
 
 import msgspec
 
@@ -24,6 +24,8 @@ MAX_CLAIMS_PER_QUEUE: Final = 50
 MAX_SESSIONS: Final = 200
 MAX_KEYS_PER_SESSION: Final = 20
 """Maximum number of keys that are listed for one session."""
+MAX_SERVICES: Final = 200
+MAX_INSTANCES_PER_SERVICE: Final = 25
 
 HOLDER_CHANGED: Final = "this client no longer holds it, so nothing was released"
 
@@ -127,6 +129,47 @@ class SessionOverview(msgspec.Struct):
     watches: list[WatchView]
 
 
+class CheckView(msgspec.Struct):
+    """A health check, as the console's Services view shows it."""
+
+    name: str
+    status: str
+    """One of passing, warning or critical."""
+    output: str
+    """The beginning of the check's output. It is empty if the caller is not allowed to see values."""
+
+
+class InstanceView(msgspec.Struct):
+    """An instance of a registered service with its checks, as the console's Services view shows it."""
+
+    id: str
+    node: str
+    address: str
+    tags: list[str]
+    status: str
+    """The worst status of the checks."""
+    checks: list[CheckView]
+
+
+class ServiceView(msgspec.Struct):
+    """A service that clients have registered, as the console's Services view shows it. Its text is not encoded."""
+
+    name: str
+    instances: list[InstanceView]
+    """Up to `MAX_INSTANCES_PER_SERVICE` instances, the least healthy first."""
+    counts: dict[str, int]
+    """The number of instances with each status, including those that are not listed."""
+
+
+class CatalogOverview(msgspec.Struct):
+    """The registered services, as the console's Services view lists them."""
+
+    services: list[ServiceView]
+    """Up to `MAX_SERVICES` services, the least healthy first."""
+    count: int
+    """Total number of services, including those that are not listed."""
+
+
 class DataUnavailable(Exception):
     """Raised by a `DataBrowser` if part of the data is on other nodes and cannot be reached."""
 
@@ -163,6 +206,15 @@ class DataBrowser(Protocol):
         Returns:
             None on success, otherwise the reason.
         """
+        ...
+
+
+@runtime_checkable
+class CatalogBrowser(Protocol):
+    """The additional interface of a `DataBrowser` whose service has a catalog for service discovery."""
+
+    async def catalog(self, with_output: bool) -> CatalogOverview:
+        """Return the registered services. The output of their checks is included only if `with_output` is true."""
         ...
 
 

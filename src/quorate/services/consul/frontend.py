@@ -17,6 +17,7 @@ from quorate.services.consul.api.blocking import BlockingQueries
 from quorate.services.consul.api.routes import Router
 from quorate.services.consul.authorizer import ALLOW_ALL
 from quorate.services.consul.backend import Backend, Component, PendingWrite
+from quorate.services.consul.browse import ConsulBrowser
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.dns.service import DnsService
 from quorate.services.consul.session_timers import SessionTimers
@@ -79,6 +80,10 @@ class ConsulFrontend:
     def port(self) -> int:
         return self.server.listener.port
 
+    @property
+    def dns_port(self) -> int:
+        return self.backend.component(DnsService).server.port
+
     def _on_row_change(self, key: bytes, old_row: Row | None) -> None:
         self._queries.on_row_change(key, old_row)
         if key.startswith(self._watched_prefixes):
@@ -135,4 +140,4 @@ class ConsulFrontend:
         return stats
 
     def data_browser(self) -> DataBrowser | None:
-        return None
+        return ConsulBrowser(self.backend)

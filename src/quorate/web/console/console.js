@@ -6,12 +6,14 @@ import { showData } from "./data.js";
 import { hasEventualObjects, showEventual } from "./eventual.js";
 import { showLocks } from "./locks.js";
 import { addressOf, followStream, logIn, logOut } from "./node.js";
+import { hasCatalog, showServices } from "./services.js";
 import { showSessions } from "./sessions.js";
 import { showShards } from "./shards.js";
 import { scheduleRender, canModify, localReport, setRenderer, state } from "./state.js";
 import { LANGUAGES, language, preferredLanguage, loadLanguage, t } from "./words.js";
 
-const VIEWS = { cluster: showCluster, shards: showShards, eventual: showEventual, data: showData, locks: showLocks, sessions: showSessions };
+const VIEWS = { cluster: showCluster, shards: showShards, eventual: showEventual, services: showServices, data: showData, locks: showLocks, sessions: showSessions };
+const IS_LISTED = { eventual: hasEventualObjects, services: hasCatalog };
 const LOGIN_LINK = /^#[\w-]{40}$/;
 const SCHEMES = ["auto", "light", "dark"];
 
@@ -27,7 +29,7 @@ function setScheme(scheme) {
 function header() {
   const scheme = localStorage.getItem("quorate-scheme") ?? "auto";
   const next = SCHEMES[(SCHEMES.indexOf(scheme) + 1) % SCHEMES.length];
-  const views = Object.keys(VIEWS).filter((view) => view !== "eventual" || hasEventualObjects());
+  const views = Object.keys(VIEWS).filter((view) => IS_LISTED[view]?.() ?? true);
   return [
     make("a", { className: "brand", href: "#/cluster" }, make("img", { src: "/-/icon.svg", alt: "" }), make("b", {}, "Quorate"), make("span", { className: "quiet" }, state.hello?.cluster ?? "")),
     make(

@@ -6,9 +6,9 @@ import { scheduleRender, localReport, services, shardedRouter, state } from "./s
 const cache = new Map(); // view and service -> { appliedIndex, data, isLoading }
 
 /** Return { service: data } from the cache, and refresh stale entries in the background. */
-export function fetchView(view) {
+export function fetchView(view, names = services(), right = "look") {
   const results = {};
-  for (const service of services()) {
+  for (const service of names) {
     // This node does not see every write of a sharded service, so its views are refreshed with each report.
     const appliedIndex = shardedRouter(localReport(), service) ? state.at : localReport().groups.find((group) => group.service === service).applied_index;
     const key = `${view} ${service}`;
@@ -16,7 +16,7 @@ export function fetchView(view) {
     cache.set(key, entry);
     if (appliedIndex !== entry.appliedIndex && !entry.isLoading) {
       entry.isLoading = true;
-      request(`/-/data?${new URLSearchParams({ service, view })}`)
+      request(`/-/data?${new URLSearchParams({ service, view })}`, { right })
         .then((data) => Object.assign(entry, { data, appliedIndex }))
         .catch(() => {})
         .finally(() => {

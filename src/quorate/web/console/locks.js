@@ -20,9 +20,9 @@ function nameOf(claim) {
 /** Release the claim that the operator selected. The node rejects the request if the holder has changed since. */
 async function unlock(service, recipe, claim) {
   const { path, token, session } = claim;
-  const endsSession = service === "zookeeper" || path.endsWith(`/${session}`);
+  const endsSession = service === "zookeeper" || service === "consul" || path.endsWith(`/${session}`);
   const values = { name: readable(recipe.name), holder: nameOf(claim), token: String(token) };
-  const text = ["unlock.text", endsSession ? "unlock.session" : "unlock.key", "unlock.next"].map((key) => t(key, values)).join(" ");
+  const text = ["unlock.text", endsSession ? "unlock.session" : "unlock.key", service === "consul" ? "unlock.delay" : "unlock.next"].map((key) => t(key, values)).join(" ");
   if (!(await confirm(t("unlock"), text, t("unlock.do")))) return;
   if (await runAction(() => request("/unlock", { body: { service, path, token }, right: "change" }))) scheduleRender();
 }

@@ -32,7 +32,7 @@ export function showSessions() {
                 "tr",
                 { "data-key": session.session },
                 make("td", { className: "mono" }, session.session),
-                make("td", {}, duration(session.timeout_ms)),
+                make("td", {}, session.timeout_ms ? duration(session.timeout_ms) : t("nothing")),
                 session.node !== null && make("td", {}, nodeName(session.node)),
                 make("td", {}, make("div", { className: "paths" }, session.keys.map((path) => link(service, path)), session.count > session.keys.length && make("span", { className: "quiet" }, t("others", { count: session.count - session.keys.length })), !session.count && make("span", { className: "quiet" }, t("nothing")))),
               ),

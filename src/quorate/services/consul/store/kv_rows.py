@@ -16,6 +16,7 @@ from quorate.services.consul.store.state import ROW_WORK, State, encode
 from quorate.services.consul.store.tombstones import Tombstones
 
 ENTRIES: Final = b"kv"
+_LOCKS: Final = b"kl"
 TOMBSTONES: Final = Tombstones(b"kt")
 DELETE_WORK: Final = 6 * ROW_WORK
 """The work of `delete_entry`."""
@@ -84,5 +85,16 @@ def keys_held_by(state: State, session: str) -> Iterator[str]:
         yield key[len(prefix) :].decode()
 
 
+def count_held_by(state: State, session: str) -> int:
+    return state.count(_locks_prefix(session))
+
+
+def held_locks(state: State) -> Iterator[tuple[str, str]]:
+    """Yield the session and the key of every lock that is held."""
+    for row, _, _ in state.scan(_LOCKS):
+        session, _, key = row[len(_LOCKS) :].decode().partition("/")
+        yield session, key
+
+
 def _locks_prefix(session: str) -> bytes:
-    return b"kl%b/" % session.encode()
+    return b"%b%b/" % (_LOCKS, session.encode())

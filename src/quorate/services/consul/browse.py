@@ -1,0 +1,206 @@
+"""Lets the web console browse Consul's keys, sessions, locks and catalog, delete keys and release locks.
+
+The console has its own roles, so ACL tokens do not apply. A lock is a key that a session has acquired. Consul keeps no
+queue of waiters, so only the holder is shown, with the key's ModifyIndex as its token.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import islice
+from typing import Final
+
+from quorate.runtime.scheduler import Priority
+from quorate.runtime.steps import STEP_ITEMS
+from quorate.services.common.browse import (
+    HOLDER_CHANGED,
+    MAX_INSTANCES_PER_SERVICE,
+    MAX_KEYS_PER_SESSION,
+    MAX_SERVICES,
+    MAX_SESSIONS,
+    MAX_VALUE_BYTES,
+    MAX_WAIT_QUEUES,
+    PAGE_SIZE,
+    CatalogOverview,
+    CheckView,
+    ClaimView,
+    InstanceView,
+    KeyDetails,
+    ListingEntry,
+    ListingPage,
+    ServiceView,
+    SessionOverview,
+    SessionView,
+    WaitQueueView,
+    as_text,
+)
+from quorate.services.consul.backend import Backend
+from quorate.services.consul.errors import ConsulError
+from quorate.services.consul.store import catalog_rows, kv_rows, sessions
+from quorate.services.consul.store.kv import DeleteKey
+from quorate.services.consul.store.kv_rows import ENTRIES
+from quorate.services.consul.store.state import Command, prefix_end
+
+MAX_OUTPUT_CHARS: Final = 300
+MAX_DETAILS_PER_INSTANCE: Final = 20
+"""The maximum number of tags, and of checks, that are listed for one instance."""
+ITEM_WORK: Final = 20
+"""The work of describing one lock, session or instance, in the units of `Steps`."""
+_WORST_FIRST: Final = (catalog_rows.CRITICAL, catalog_rows.WARNING, catalog_rows.PASSING)
+
+
+class ConsulBrowser:
+    """Computes one view of the web console, or performs one action. Implements `DataBrowser` and `CatalogBrowser`."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._store = backend.store
+        self._work = 0
+
+    async def _pace(self, work: int = 0) -> None:
+        """Let other tasks run if a step's worth of work is done, and wait until the store is readable."""
+        self._work += work
+        if self._work >= STEP_ITEMS:
+            self._work = 0
+            await self._backend.config.scheduler.turn(Priority.BACKGROUND, self._store)
+        await self._backend.readable()
+
+    async def _submit(self, command: Command) -> str | None:
+        try:
+            await self._backend.submit(command)
+        except ConsulError as error:
+            return error.message
+        return None
+
+    # --- keys --------------------------------------------------------------------------------
+
+    async def entries(self, directory: bytes, start: bytes, search: bytes) -> ListingPage:
+        page, end = ListingPage([]), prefix_end(ENTRIES + directory)
+        position: bytes | None = ENTRIES + max(directory, start)
+        await self._pace()
+        while position is not None and (keys := self._store.table.keys(position, end, 1)):
+            path, position = keys[0][len(ENTRIES) :], keys[0] + b"\0"
+            if len(page.entries) == PAGE_SIZE:
+                page.next = as_text(path)
+                break
+            name, slash, _ = path[len(directory) :].partition(b"/")
+            if search:
+                if search in path:
+                    page.entries.append(ListingEntry(as_text(path), as_text(path)))
+            elif slash:
+                path = directory + name + slash
+                count, position = self._store.count(ENTRIES + path), prefix_end(ENTRIES + path)
+                page.entries.append(ListingEntry(as_text(name + slash), as_text(path), count, has_value=False))
+            else:
+                page.entries.append(ListingEntry(as_text(name), as_text(path)))
+            await self._pace(4)
+        return page
+
+    async def item(self, path: bytes, with_value: bool) -> KeyDetails | None:
+        await self._pace()
+        row = self._store.get(ENTRIES + path)
+        if row is None:
+            return None
+        entry = kv_rows.decode_entry(row[1])
+        metadata: dict[str, int | str] = {
+            "modify_index": str(row[0]),
+            "create_index": str(entry.create_index),
+            "lock_index": entry.lock_index,
+            "flags": str(entry.flags),  # JavaScript's numbers have fewer than 64 bits.
+        }
+        if entry.session:
+            metadata["session"] = entry.session
+        value = as_text(entry.value[:MAX_VALUE_BYTES]) if with_value else None
+        return KeyDetails(as_text(path), len(entry.value), value, metadata)
+
+    async def delete(self, path: bytes) -> str | None:
+        await self._pace()
+        if self._store.get(ENTRIES + path) is None:
+            return "the key does not exist"
+        return await self._submit(DeleteKey(path.decode()))
+
+    # --- locks and sessions ------------------------------------------------------------------
+
+    async def wait_queues(self) -> list[WaitQueueView]:
+        locks = []
+        await self._pace()
+        for session_id, key in islice(kv_rows.held_locks(self._store), MAX_WAIT_QUEUES):
+            session, path = sessions.get_session(self._store, session_id), as_text(key.encode())
+            owner = "" if session is None else as_text(session.name[:200].encode())
+            claim = ClaimView(owner, path, kv_rows.modify_index(self._store, key), session_id)
+            locks.append(WaitQueueView("lock", path, path, [claim], holders=1, length=1))
+            await self._pace(ITEM_WORK)
+        return sorted(locks, key=lambda lock: lock.path)
+
+    async def unlock(self, path: bytes, token: int) -> str | None:
+        # Destroying the session also applies its lock delay, which protects against a holder that has not stopped yet.
+        try:
+            await self._backend.sync()
+        except ConsulError as error:
+            return error.message
+        row = self._store.get(ENTRIES + path)
+        session_id = kv_rows.decode_entry(row[1]).session if row is not None and row[0] == token else ""
+        return await self._submit(sessions.DestroySession(session_id)) if session_id else HOLDER_CHANGED
+
+    async def sessions(self) -> SessionOverview:
+        listed = []
+        await self._pace()
+        for _, _, data in islice(self._store.scan(sessions.SESSIONS), MAX_SESSIONS):
+            session = sessions.decode_session(data)
+            keys = islice(kv_rows.keys_held_by(self._store, session.id), MAX_KEYS_PER_SESSION)
+            count = kv_rows.count_held_by(self._store, session.id)
+            listed.append(SessionView(session.id, session.ttl_ms, [as_text(key.encode()) for key in keys], count))
+            await self._pace(ITEM_WORK)
+        return SessionOverview(listed, self._store.count(sessions.SESSIONS), [])
+
+    # --- the catalog -------------------------------------------------------------------------
+
+    async def catalog(self, with_output: bool) -> CatalogOverview:
+        """Count the instances of every service first, and then describe only those that are listed."""
+        names: dict[str, str] = {}
+        counts: dict[str, Counter[str]] = {}
+        worst: dict[str, list[tuple[int, bytes]]] = {}
+        """The rank and row key of each service's least healthy instances."""
+        await self._pace()
+        for key in (key for _, _, key in self._store.scan(catalog_rows.SERVICES_BY_NAME)):
+            if (instance := self._instance(key)) is not None:
+                name = names.setdefault(instance.service.name.lower(), instance.service.name)
+                status = catalog_rows.worst_status(instance.checks)
+                counts.setdefault(name, Counter())[status] += 1
+                candidates = [*worst.get(name, ()), (_WORST_FIRST.index(status), key)]
+                worst[name] = sorted(candidates)[:MAX_INSTANCES_PER_SERVICE]
+            await self._pace(ITEM_WORK)
+        views = []
+        for name in sorted(worst, key=lambda name: worst[name][0][0])[:MAX_SERVICES]:
+            instances = filter(None, (self._instance(key) for _, key in worst[name]))
+            views.append(ServiceView(name, [_describe(each, with_output) for each in instances], dict(counts[name])))
+            await self._pace(ITEM_WORK * len(worst[name]))
+        return CatalogOverview(views, len(worst))
+
+    def _instance(self, key: bytes) -> catalog_rows.Instance | None:
+        table = self._store.table
+        if (row := table.get(key)) is None:
+            return None
+        service = catalog_rows.decode_service(row[1])
+        node = catalog_rows.get_node(table, service.node)
+        assert node is not None
+        checks = [check for own in ("", service.id) for check in catalog_rows.checks_of_service(table, node.name, own)]
+        return catalog_rows.Instance(node, service, checks)
+
+
+def _describe(instance: catalog_rows.Instance, with_output: bool) -> InstanceView:
+    node, service, checks = instance
+    address = service.address or node.address
+    if service.port:
+        address = f"[{address}]:{service.port}" if ":" in address else f"{address}:{service.port}"
+    views = [
+        CheckView(
+            check.name or check.id,
+            catalog_rows.worst_status([check]),
+            check.output[:MAX_OUTPUT_CHARS] if with_output else "",
+        )
+        for check in checks
+    ]
+    views.sort(key=lambda view: _WORST_FIRST.index(view.status))
+    tags, status = list(service.tags[:MAX_DETAILS_PER_INSTANCE]), catalog_rows.worst_status(checks)
+    return InstanceView(service.id, node.name, address, tags, status, views[:MAX_DETAILS_PER_INSTANCE])
