@@ -52,14 +52,14 @@ def simulate(request: pytest.FixtureRequest) -> Simulate:
 
 @pytest.fixture
 def quorate_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
-    """Provide an empty in-process `quorate.Server` that accepts etcd and ZooKeeper clients.
+    """Provide an empty in-process `quorate.Server` that accepts etcd, ZooKeeper, Consul and DNS clients.
 
-    During the test, `quorate.Client()` without an address connects to it.
+    During the test, `quorate.Client()` without an address connects to it, and `CONSUL_HTTP_ADDR` names it.
     """
     from quorate.testing.server import Server
 
     with Server() as server:
-        _redirect_clients(monkeypatch, server.address)
+        _redirect_clients(monkeypatch, server.address, server.consul)
         yield server
 
 
@@ -67,19 +67,19 @@ def quorate_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
 def quorate_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     """Provide a new cluster of three node processes that can be killed, restarted and partitioned.
 
-    During the test, `quorate.Client()` without an address connects to it.
+    During the test, `quorate.Client()` without an address connects to it, and `CONSUL_HTTP_ADDR` names it.
     """
     from quorate.testing.cluster import Cluster
 
     with Cluster() as cluster:
-        _redirect_clients(monkeypatch, cluster.address)
+        _redirect_clients(monkeypatch, cluster.address, cluster.consul[0])
         yield cluster
 
 
-def _redirect_clients(monkeypatch: pytest.MonkeyPatch, address: str) -> None:
+def _redirect_clients(monkeypatch: pytest.MonkeyPatch, address: str, consul_address: str) -> None:
     from quorate.testing.environment import client_environment
 
-    for name, value in client_environment(address).items():
+    for name, value in client_environment(address, consul_address).items():
         monkeypatch.setenv(name, value)
 
 

@@ -19,6 +19,7 @@ from typing import Any, Final, Self
 from quorate.errors import CannotStart
 from quorate.node.config.config import NodeConfig, make_config, render_config
 from quorate.runtime.loop_thread import LoopThread
+from quorate.services.registry import listeners_of
 from quorate.statemachine.embedded import loopback_ports
 from quorate.testing.proxy import PartitionProxy
 
@@ -32,11 +33,11 @@ POLL_INTERVAL_S: Final = 0.02
 class Cluster:
     """A local cluster of three node processes, for testing how an application handles failures.
 
-    The nodes are numbered 0, 1 and 2 and serve both etcd and ZooKeeper clients. Their data is stored in temporary
-    directories and survives a restart of the node. The nodes never outlive this process.
+    The nodes are numbered 0, 1 and 2 and serve etcd, ZooKeeper, Consul and DNS clients. Their data is stored in
+    temporary directories and survives a restart of the node. The nodes never outlive this process.
 
     Each service has its own leader, so some methods take a `service`: "etcd", which `quorate.Client` also uses,
-    "zookeeper", or "objects" if the cluster serves objects.
+    "zookeeper", "consul", or "objects" if the cluster serves objects.
 
     Example:
         ```python
@@ -61,8 +62,8 @@ class Cluster:
                 `{"zookeeper.max_session_timeout_ms": 90_000}`.
         """
         self._code = None if objects is None else Path(objects).absolute()
-        self._services = ("etcd", "zookeeper") if objects is None else ("etcd", "zookeeper", "objects")
-        self._listeners = ("peer", "admin", *self._services)
+        self._services = ("etcd", "zookeeper", "consul", *(() if objects is None else ("objects",)))
+        self._listeners = ("peer", "admin", *listeners_of(self._services))
         self._settings = settings
         self._nodes: list[_NodeProcess] = []
         self._isolated: set[int] = set()
@@ -121,6 +122,16 @@ class Cluster:
         return ",".join(str(node.config.listen["zookeeper"]) for node in self._nodes)
 
     @property
+    def consul(self) -> Sequence[str]:
+        """Each node's address for Consul clients, as "127.0.0.1:PORT"."""
+        return [str(node.config.listen["consul"]) for node in self._nodes]
+
+    @property
+    def dns(self) -> Sequence[str]:
+        """Each node's address for DNS queries about Consul services, as "127.0.0.1:PORT"."""
+        return [str(node.config.listen["dns"]) for node in self._nodes]
+
+    @property
     def objects(self) -> Sequence[str]:
         """Each node's URL for `quorate.Objects`, as "http://127.0.0.1:PORT". Empty if the cluster serves no objects."""
         return [f"http://{node.config.listen['objects']}" for node in self._nodes if self._code is not None]
@@ -131,7 +142,7 @@ class Cluster:
         """Wait until the cluster is ready, and return the leader's node number.
 
         Args:
-            service: "etcd", "zookeeper" or "objects".
+            service: "etcd", "zookeeper", "consul" or "objects".
 
         Raises:
             TimeoutError: The cluster was not ready within a minute.
@@ -143,7 +154,7 @@ class Cluster:
         """Wait until the cluster is ready, and then `kill` the leader.
 
         Args:
-            service: "etcd", "zookeeper" or "objects".
+            service: "etcd", "zookeeper", "consul" or "objects".
 
         Returns:
             The number of the killed node.
@@ -177,7 +188,7 @@ class Cluster:
         Clients can still reach every node. Call `wait_ready` to wait until the other nodes have elected a new leader.
 
         Args:
-            service: "etcd", "zookeeper" or "objects".
+            service: "etcd", "zookeeper", "consul" or "objects".
 
         Returns:
             The partition, which lasts until `Partition.heal` is called or its `with` block ends.

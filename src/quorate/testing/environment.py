@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 
-def client_environment(address: str) -> dict[str, str]:
-    """Return the variables under which `quorate.Client()` connects to `address` and to nothing else."""
+def client_environment(address: str, consul_address: str) -> dict[str, str]:
+    """Return the variables under which `quorate.Client()` and Consul clients connect only to these addresses."""
     return {
         "QUORATE_URL": address,
         # The test servers do not use TLS.  An empty variable counts as unset.
         "QUORATE_CA": "",
         "QUORATE_CERT": "",
         "QUORATE_KEY": "",
+        "CONSUL_HTTP_ADDR": consul_address,
         # Without this variable, `quorate.Objects()` would use localhost:8000, which may be a real cluster too.
         "QUORATE_OBJECTS_URL": invalid_address("this test's server has no objects; pass an address to Objects()"),
     }

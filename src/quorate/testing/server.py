@@ -1,4 +1,4 @@
-"""`quorate.Server`, an in-process, single-node server for tests, which serves etcd, ZooKeeper and object clients."""
+"""`quorate.Server`, an in-process, single-node server for tests, which serves the clients of every service."""
 
 from __future__ import annotations
 
@@ -28,12 +28,16 @@ from quorate.objects.worker.inline import InlineWorker
 from quorate.runtime.format_version import UnknownFormatError
 from quorate.runtime.loop_thread import LoopThread
 from quorate.services.config import ServiceConfig
+from quorate.services.consul.backend import Backend
+from quorate.services.consul.errors import ConsulError
+from quorate.services.consul.frontend import ConsulFrontend
+from quorate.services.consul.store.sessions import SESSIONS, DestroySession, decode_session
 from quorate.services.etcd.frontend import EtcdFrontend
 from quorate.services.etcd.store.store import Store as EtcdStore
 from quorate.services.objects.http import HttpListener
 from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.service import make_service
-from quorate.services.registry import SERVICES
+from quorate.services.registry import DEFAULT_SERVICES, SERVICES
 from quorate.services.zookeeper.frontend import ZooKeeperFrontend
 from quorate.storage.datadir.metadata import IdentityMismatchError
 from quorate.storage.disk.memory import MemoryDisk
@@ -41,6 +45,7 @@ from quorate.storage.disk.posix import PosixDisk
 from quorate.storage.wal.errors import WalSyncError
 
 HOST: Final = "127.0.0.1"
+ALL_SERVICES: Final = (*DEFAULT_SERVICES, "consul")
 POLL_INTERVAL_S: Final = 0.001
 _UNUSED_PEER_ADDRESS: Final = Address(HOST, 1)
 """Every member needs a peer address. This one is never used, because the only member has no peers."""
@@ -48,7 +53,7 @@ _STARTUP_ERRORS: Final = (*CORRUPTION_ERRORS, IdentityMismatchError, UnknownForm
 
 
 class Server:
-    """An in-process, single-node server for etcd and ZooKeeper clients, intended for tests and small programs.
+    """An in-process, single-node server for etcd, ZooKeeper and Consul clients, for tests and small programs.
 
     The server listens only on 127.0.0.1. It runs its event loop on its own thread, so both blocking and asynchronous
     programs can use it, and its methods can be called from any thread. It does not change signal handlers, garbage
@@ -70,6 +75,8 @@ class Server:
         *,
         port: int = 0,
         zookeeper_port: int = 0,
+        consul_port: int = 0,
+        dns_port: int = 0,
         objects: Sequence[object] = (),
         settings: Mapping[str, Any] | None = None,
     ) -> None:
@@ -80,9 +87,11 @@ class Server:
                 memory.
             port: Port for `quorate.Client` and etcd clients. 0 picks a free port.
             zookeeper_port: Port for ZooKeeper clients. 0 picks a free port.
+            consul_port: Port for Consul clients. 0 picks a free port.
+            dns_port: Port for DNS queries about Consul services. 0 picks a free port.
             objects: Object classes and transactions to serve, as with `quorate serve`. They run in this process, so a
                 method that never returns blocks the server.
-            settings: Values for the `[etcd]` and `[zookeeper]` sections of the configuration by dotted name, such as
+            settings: Values for the `[etcd]`, `[zookeeper]` and `[consul]` sections by dotted name, such as
                 `{"zookeeper.max_session_timeout_ms": 90_000}`.
 
         Raises:
@@ -93,8 +102,8 @@ class Server:
         self._objects_address = Address(HOST, 0)
         self._data_dir = None if data_dir is None else Path(data_dir).absolute()
         self._disk: MemoryDisk | PosixDisk = MemoryDisk()
-        self._etcd_address = Address(HOST, port)
-        self._zookeeper_address = Address(HOST, zookeeper_port)
+        self._ports = {"etcd": port, "zookeeper": zookeeper_port, "consul": consul_port, "dns": dns_port}
+        self._services: tuple[str, ...] = ALL_SERVICES
         self._thread: LoopThread | None = None
         """`None` while the server is not running."""
         self._node: Node | None = None
@@ -108,7 +117,7 @@ class Server:
         Raises:
             NodeStopped: The port is not known because the server has not been started.
         """
-        return _bound_address(self._etcd_address)
+        return _bound_address(self._ports["etcd"])
 
     @property
     def zookeeper(self) -> str:
@@ -117,7 +126,30 @@ class Server:
         Raises:
             NodeStopped: The port is not known because the server has not been started.
         """
-        return _bound_address(self._zookeeper_address)
+        return _bound_address(self._ports["zookeeper"])
+
+    @property
+    def consul(self) -> str:
+        """The address for Consul clients, as "127.0.0.1:PORT".
+
+        Raises:
+            NodeStopped: The server has not been started, or its data directory was created without the Consul API.
+        """
+        return self._consul_address("consul")
+
+    @property
+    def dns(self) -> str:
+        """The address for DNS queries about Consul services, over UDP and TCP, as "127.0.0.1:PORT".
+
+        Raises:
+            NodeStopped: The server has not been started, or its data directory was created without the Consul API.
+        """
+        return self._consul_address("dns")
+
+    def _consul_address(self, listener: str) -> str:
+        if "consul" not in self._services:
+            raise NodeStopped("the server's data directory was created without the Consul API")
+        return _bound_address(self._ports[listener])
 
     @property
     def objects(self) -> str:
@@ -126,7 +158,7 @@ class Server:
         Raises:
             NodeStopped: The server has not been started, or was created without `objects`.
         """
-        return f"http://{_bound_address(self._objects_address)}"
+        return f"http://{_bound_address(self._objects_address.port)}"
 
     def start(self) -> None:
         """Start the server and wait until it serves clients. After `stop`, it restarts with the same data and ports.
@@ -137,6 +169,17 @@ class Server:
         """
         if self._thread is not None:
             raise RuntimeError("the server is already running")
+        self._services = ALL_SERVICES
+        try:
+            self._start_thread()
+        except CannotStart as error:
+            if not isinstance(error.__cause__, IdentityMismatchError):
+                raise
+            # A data directory keeps its services, and those of earlier releases do not include Consul.
+            self._services = DEFAULT_SERVICES
+            self._start_thread()
+
+    def _start_thread(self) -> None:
         self._thread = LoopThread("quorate-testing", asyncio.SelectorEventLoop)
         try:
             self._thread.call(self._start())
@@ -158,10 +201,11 @@ class Server:
                 thread.close()
 
     def expire_sessions(self) -> None:
-        """Expire all etcd leases and ZooKeeper sessions, as if their clients had stopped responding.
+        """Expire all etcd leases and ZooKeeper and Consul sessions, as if their clients had stopped responding.
 
         When this returns, their keys and ephemeral znodes have been deleted and their locks released. For clients in
-        this process, `lock.held` is already false. Other clients find out shortly afterwards.
+        this process, `lock.held` is already false. Other clients find out shortly afterwards. Consul's lock delay
+        still applies.
 
         Raises:
             NodeStopped: The server is not running or has failed.
@@ -226,9 +270,11 @@ class Server:
         for group in node.groups():
             await _wait_until_serving(group, node)
             if isinstance(group.frontend, EtcdFrontend):
-                self._etcd_address = Address(HOST, group.frontend.port)
+                self._ports["etcd"] = group.frontend.port
             elif isinstance(group.frontend, ZooKeeperFrontend):
-                self._zookeeper_address = Address(HOST, group.frontend.listener.port)
+                self._ports["zookeeper"] = group.frontend.listener.port
+            elif isinstance(group.frontend, ConsulFrontend):
+                self._ports |= {"consul": group.frontend.port, "dns": group.frontend.dns_port}
         for hosted in node.routers():
             if isinstance(hosted.router, ObjectsRouter) and isinstance(hosted.router.listener, HttpListener):
                 self._objects_address = Address(HOST, hosted.router.listener.port)
@@ -241,14 +287,21 @@ class Server:
         return [HostedService(SERVICES["objects"].group_id, service, *self._objects_address)]
 
     def _make_config(self) -> NodeConfig:
-        listen = ListenConfig(
-            NO_ADDRESS, NO_ADDRESS, {"zookeeper": self._zookeeper_address, "etcd": self._etcd_address}
-        )
+        listen = ListenConfig(NO_ADDRESS, NO_ADDRESS, {name: Address(HOST, port) for name, port in self._ports.items()})
         storage = StorageConfig()
         if self._data_dir is None:
             storage = StorageConfig(segment_bytes=1 << 20, snapshot_threshold_bytes=16 << 20)
         data, members = self._data_dir or Path(), {0: _UNUSED_PEER_ADDRESS}
-        return NodeConfig("quorate", 0, data, members, listen, storage=storage, service_configs=self._service_configs)
+        return NodeConfig(
+            "quorate",
+            0,
+            data,
+            members,
+            listen,
+            storage=storage,
+            services=self._services,
+            service_configs=self._service_configs,
+        )
 
     async def _expire(self) -> None:
         node = self._node
@@ -265,6 +318,8 @@ class Server:
                     await asyncio.sleep(POLL_INTERVAL_S)
                 if isinstance(frontend, EtcdFrontend):
                     mark_expired(expired)
+            elif isinstance(frontend, ConsulFrontend):
+                await _destroy_sessions(frontend.backend)
 
     def _close(self, node: Node) -> asyncio.Task[None]:
         if self._close_task is None:
@@ -288,8 +343,8 @@ class Server:
 def _read_service_configs(settings: Mapping[str, Any]) -> Mapping[str, ServiceConfig]:
     """Validate `settings` as a node would, and return the section of each service. Raises ValueError."""
     for name in settings:
-        if not name.startswith(("etcd.", "zookeeper.")):
-            raise ValueError(f"{name} cannot be set here: expected a setting of [etcd] or [zookeeper]")
+        if not name.startswith(tuple(f"{service}." for service in ALL_SERVICES)):
+            raise ValueError(f"{name} cannot be set here: expected a setting of [etcd], [zookeeper] or [consul]")
     required = {"cluster": "quorate", "node": 0, "data": ".", "members": {"0": str(_UNUSED_PEER_ADDRESS)}}
     try:
         return make_config(required, settings, source="settings").service_configs
@@ -297,10 +352,21 @@ def _read_service_configs(settings: Mapping[str, Any]) -> Mapping[str, ServiceCo
         raise ValueError(str(error)) from None
 
 
-def _bound_address(address: Address) -> str:
-    if not address.port:
+async def _destroy_sessions(backend: Backend) -> None:
+    """Destroy all Consul sessions. Raises `NodeStopped`."""
+    await backend.readable()
+    commands = [DestroySession(decode_session(data).id) for _, _, data in backend.store.scan(SESSIONS)]
+    try:
+        for command in commands:
+            await backend.submit(command)
+    except ConsulError as error:
+        raise NodeStopped(f"the server failed: {error}") from error
+
+
+def _bound_address(port: int) -> str:
+    if not port:
         raise NodeStopped("the server has not been started, so it has no address yet")
-    return str(address)
+    return f"{HOST}:{port}"
 
 
 async def _wait_until_serving(group: ReplicatedGroup, node: Node) -> None:

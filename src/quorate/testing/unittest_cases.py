@@ -20,11 +20,11 @@ class _IsolatedTestCase(TestCase):
     def run(self, result: TestResult | None = None) -> TestResult | None:
         """Run the test. Until it starts a server, `quorate.Client()` without an address raises an error."""
         address = invalid_address("use self.server or self.cluster before creating a Client() without an address")
-        with mock.patch.dict(os.environ, client_environment(address)):
+        with mock.patch.dict(os.environ, client_environment(address, address)):
             return super().run(result)
 
-    def _redirect_clients(self, address: str) -> None:
-        self.enterContext(mock.patch.dict(os.environ, client_environment(address)))
+    def _redirect_clients(self, address: str, consul_address: str) -> None:
+        self.enterContext(mock.patch.dict(os.environ, client_environment(address, consul_address)))
 
 
 class ServerTestCase(_IsolatedTestCase):
@@ -48,7 +48,7 @@ class ServerTestCase(_IsolatedTestCase):
         from quorate.testing.server import Server
 
         server = self.enterContext(Server())
-        self._redirect_clients(server.address)
+        self._redirect_clients(server.address, server.consul)
         return server
 
 
@@ -72,5 +72,5 @@ class ClusterTestCase(_IsolatedTestCase):
         from quorate.testing.cluster import Cluster
 
         cluster = self.enterContext(Cluster())
-        self._redirect_clients(cluster.address)
+        self._redirect_clients(cluster.address, cluster.consul[0])
         return cluster

@@ -16,6 +16,7 @@ from kazoo.client import KazooClient
 import quorate
 from quorate.testing import ClusterTestCase
 from quorate.testing.cluster import Cluster
+from tests.support.consul_http import call_consul
 
 pytestmark = pytest.mark.processes
 
@@ -31,6 +32,7 @@ def value_at(address: str, key: str) -> bytes | None:
 def test_killed_leader_is_replaced_and_catches_up_after_restart(quorate_cluster: Cluster) -> None:
     with quorate.Client(quorate_cluster.address) as client:
         client.put("a", "1")
+        assert call_consul(os.environ["CONSUL_HTTP_ADDR"], "PUT", "kv/a", 1) is True
         killed = quorate_cluster.kill_leader()
         assert quorate_cluster.leader() != killed
         client.put("a", "2")
@@ -39,6 +41,7 @@ def test_killed_leader_is_replaced_and_catches_up_after_restart(quorate_cluster:
         quorate_cluster.start(killed)
     quorate_cluster.wait_ready()
     assert [value_at(address, "a") for address in quorate_cluster.addresses] == [b"2"] * 3
+    assert [call_consul(address, "GET", "kv/a?raw") for address in quorate_cluster.consul] == [1] * 3
 
 
 def test_partitioned_leader_serves_no_requests_until_healed(quorate_cluster: Cluster) -> None:

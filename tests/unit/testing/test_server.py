@@ -15,6 +15,8 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from random import Random
 
+import dns.message
+import dns.query
 import pytest
 from kazoo.client import KazooClient, KazooState
 
@@ -24,6 +26,7 @@ from quorate.client.zookeeper.client import ZooKeeperClient
 from quorate.storage.disk.memory import MemoryFile
 from quorate.testing import ServerTestCase
 from quorate.wire.etcd import etcd_pb2 as pb
+from tests.support.consul_http import call_consul
 
 TIMEOUT_S = 30
 
@@ -136,6 +139,28 @@ def test_data_directory_with_other_services_is_refused(tmp_path: Path) -> None:
         pass
     with pytest.raises(quorate.CannotStart, match="belongs to a cluster that serves zookeeper and etcd"):
         quorate.Server(tmp_path / "data", objects=[Note]).start()
+
+
+def test_data_directory_without_consul_keeps_its_services(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("quorate.testing.server.ALL_SERVICES", ("zookeeper", "etcd"))
+        with quorate.Server(tmp_path) as server, quorate.Client(server.address) as client:
+            client.put("a", "1")
+    with quorate.Server(tmp_path) as server, quorate.Client(server.address) as client:
+        assert client.get("a") is not None
+        with pytest.raises(quorate.NodeStopped, match="created without the Consul API"):
+            _ = server.consul
+
+
+def test_consul_and_dns_are_served_and_consul_sessions_expire(quorate_server: quorate.Server) -> None:
+    address = os.environ["CONSUL_HTTP_ADDR"]
+    session = call_consul(address, "PUT", "session/create")["ID"]
+    assert call_consul(address, "PUT", f"kv/lock?acquire={session}") is True
+    quorate_server.expire_sessions()
+    assert "Session" not in call_consul(quorate_server.consul, "GET", "kv/lock")[0]
+    query = dns.message.make_query("consul.service.consul", "A")
+    [answer] = dns.query.udp(query, "127.0.0.1", TIMEOUT_S, port_of(quorate_server.dns)).answer
+    assert [record.address for record in answer] == ["127.0.0.1"]
 
 
 def test_port_can_be_chosen_and_port_in_use_is_reported() -> None:

@@ -22,6 +22,7 @@ MAX_QUERY_BYTES: Final = 1024
 MAX_PENDING_DATAGRAMS: Final = 256
 MAX_UNSENT_BYTES: Final = 1 << 20
 MAX_CONNECTIONS: Final = 64
+FREE_PORT_RETRIES: Final = 5
 TCP_TIMEOUT_S: Final = 10.0
 """The time in which a TCP client must send a complete query and read the response."""
 
@@ -47,6 +48,13 @@ class DnsServer(asyncio.DatagramProtocol):
 
     async def bind(self, host: str, port: int) -> None:
         """Bind both sockets, or raise `OSError`. No query is answered until `open` is called."""
+        # The kernel picks a free TCP port without regard to UDP.
+        for _ in range(0 if port else FREE_PORT_RETRIES):
+            with contextlib.suppress(OSError):
+                return await self._bind(host, port)
+        return await self._bind(host, port)
+
+    async def _bind(self, host: str, port: int) -> None:
         await self._listener.bind(host, port, start_serving=False)
         try:
             loop = asyncio.get_running_loop()
