@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from quorate.net.http1.messages import Request, Response
+from quorate.services.api import Service
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.frontend import ConsulFrontend
 from quorate.services.consul.service import create_service
@@ -45,7 +46,9 @@ class Cluster:
 
     def __init__(self, seed: int = 0, settings: ConsulConfig | None = None, node_count: int = 3) -> None:
         self.simulation = Simulation(seed)
-        service = create_service(settings or ConsulConfig())
+        self.settings = settings or ConsulConfig()
+        """A node reads these when it starts."""
+        service = Service("consul", Store, lambda *parts: create_service(self.settings).create_frontend(*parts))
         self.nodes = SimulatedCluster(self.simulation, ClusterSettings(node_count, [service]))
         self.node_count = node_count
         for node in range(node_count):

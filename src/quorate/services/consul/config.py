@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from quorate.services.config import ServiceConfig
 from quorate.services.consul.agent.allow_list import AllowList
-from quorate.services.settings import int_setting
+from quorate.services.settings import REDACTED, int_setting, secret_setting
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,11 +37,31 @@ class ConsulConfig(ServiceConfig):
     """
     dns_enable_truncate: bool = False
     """Whether a UDP response that omits answers has the TC flag, which makes clients repeat the query over TCP."""
+    acl_enabled: bool = False
+    """Whether requests are checked against ACL tokens. All nodes enforce ACLs as long as one of them enables them."""
+    acl_default_policy: str = "deny"
+    """Whether to `allow` or `deny` a request that no ACL rule covers. If nodes differ, all of them deny it."""
+    acl_management_token: str = secret_setting()
+    """The secret, a UUID, of a management token that the node creates at startup unless it exists. This replaces
+    `consul acl bootstrap`, and restores access if the last management token is lost.
+    """
+    dns_token: str = secret_setting()
+    """The secret of the ACL token whose permissions DNS queries have. The default is the anonymous token."""
+
+    def required_schemes(self) -> tuple[str, ...]:
+        return ("token",) if self.acl_enabled and self.acl_default_policy == "deny" else ()
 
     def agent_name(self, node: int) -> str:
         return self.node_name or ("quorate" if self.shared_agent else f"node-{node}")
 
     def problems(self, max_command_bytes: int) -> Iterator[tuple[str, object, str]]:
+        if self.acl_default_policy not in ("allow", "deny"):
+            yield "consul.acl_default_policy", self.acl_default_policy, 'must be "allow" or "deny"'
+        secret = self.acl_management_token
+        if secret and not (
+            self.acl_enabled and re.fullmatch(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}", secret)
+        ):
+            yield "consul.acl_management_token", REDACTED, "must be a UUID, and needs consul.acl_enabled = true"
         if not re.fullmatch(r"[\w.-]{0,128}", self.node_name, re.ASCII):
             yield (
                 "consul.node_name",

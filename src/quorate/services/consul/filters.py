@@ -20,6 +20,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Mapping
+from types import MappingProxyType
 from typing import Any, Final, TypeAlias
 
 MAX_LENGTH: Final = 4096
@@ -76,6 +77,22 @@ CATALOG_SERVICE: Final[Schema] = {
     **{f"Service{name}": schema for name, schema in _SERVICE_FIELDS.items()},
 }
 SERVICE_HEALTH: Final[Schema] = {"Node": NODE, "Service": SERVICE, "Checks": [CHECK]}
+SCHEMAS: Final[Mapping[str, Schema]] = MappingProxyType(
+    {
+        "/v1/agent/checks": CHECK,
+        "/v1/agent/services": SERVICE,
+        "/v1/catalog/node/": SERVICE,
+        "/v1/catalog/node-services/": SERVICE,
+        "/v1/catalog/nodes": NODE,
+        "/v1/catalog/service/": CATALOG_SERVICE,
+        "/v1/catalog/services": CATALOG_SERVICE,
+        "/v1/health/checks/": CHECK,
+        "/v1/health/node/": CHECK,
+        "/v1/health/service/": SERVICE_HEALTH,
+        "/v1/health/state/": CHECK,
+    }
+)
+"""The schema of the items of each route that supports filters."""
 
 _TOKEN: Final = re.compile(
     r"""[ \t\r\n]*(==|!=|[().\[\]]|"(?:[^"\\]|\\.)*"|`[^`]*`|[A-Za-z]\w*|-?(?:0|[1-9]\d*)(?:\.\d+)?(?![\w.]))""",

@@ -10,12 +10,12 @@ from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.services.api import FrontendConfig, Group, RejectReason
 from quorate.services.common.browse import DataBrowser
 from quorate.services.common.table import Row
+from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.agent.check_runner import CheckRunner
 from quorate.services.consul.agent.liveness import Liveness
 from quorate.services.consul.agent.timers import Timers
 from quorate.services.consul.api.blocking import BlockingQueries
 from quorate.services.consul.api.routes import Router
-from quorate.services.consul.authorizer import ALLOW_ALL
 from quorate.services.consul.backend import Backend, Component, PendingWrite
 from quorate.services.consul.browse import ConsulBrowser
 from quorate.services.consul.config import ConsulConfig
@@ -37,12 +37,13 @@ class ConsulFrontend:
         backend = self.backend
         self._queries = BlockingQueries(backend)
         self._components: list[Component] = backend.components
-        self._components.append(self._queries)
+        access_control = AccessControl(backend)
+        self._components += [access_control, self._queries]
         timers = Timers(backend)  # It must hear of a restore before the components that set timers.
         self._components += [timers, Liveness(backend, timers), CheckRunner(backend, timers)]
-        self._components.append(DnsService(backend, lambda: ALLOW_ALL))
+        self._components.append(DnsService(backend, access_control.dns_authorizer))
         self._components.append(SessionTimers(backend))
-        self.router: Final = Router(backend, lambda request: ALLOW_ALL)
+        self.router: Final = Router(backend)
         options = HttpOptions(
             config.limits.max_connections,
             config.limits.max_request_bytes,

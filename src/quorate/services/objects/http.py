@@ -42,6 +42,7 @@ from msgspec.structs import replace
 
 from quorate.consensus.api.replica import NodeId
 from quorate.net.http1.messages import DeferredResponse, HandlerResult, Request, Response, json_response
+from quorate.net.http1.rebinding import foreign_host
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
 from quorate.objects.protocol.causal_token import NO_CLIENT_TOKEN, ClientToken, format_contexts
@@ -83,7 +84,6 @@ from quorate.web import load_page
 KEEP_ALIVE_S: Final = 75.0
 DRAIN_TIMEOUT_S: Final = 1.0
 """How long in-flight requests may take to finish when the node stops."""
-LOOPBACK_HOSTS: Final = frozenset({"localhost", "127.0.0.1", "[::1]", "::1"})
 
 
 class RequestExecutor(EventualHost, Protocol):
@@ -141,7 +141,6 @@ class HttpListener:
         self._eventual = EventualRoutes(executor)
         self._authenticate = authenticate
         self._config = config
-        self._is_loopback_only = config.host in LOOPBACK_HOSTS
         options = HttpOptions(
             config.limits.max_connections,
             config.limits.max_request_bytes,
@@ -248,9 +247,7 @@ class HttpListener:
 
         The host and content type checks prevent another site from using a visitor's browser to change objects.
         """
-        host = request.headers.get("host", "")
-        name = host if host.endswith("]") else host.rpartition(":")[0] or host
-        if self._is_loopback_only and name.lower() not in LOOPBACK_HOSTS and not name.endswith(".localhost"):
+        if (name := foreign_host(self._config.host, request)) is not None:
             raise RequestError(
                 "misdirected", f"this node listens only on a loopback address, and does not serve the host {name}"
             )

@@ -23,12 +23,15 @@ import msgspec
 
 from quorate.net.http1 import messages
 from quorate.net.http1.messages import DeferredResponse, HandlerResult, Response
+from quorate.security.principal import AuthMethod, Principal
+from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.api.blocking import BlockingQueries, Found, Query, Scan
 from quorate.services.consul.api.body import decode_body
-from quorate.services.consul.authorizer import Authorizer
+from quorate.services.consul.authorizer import ALLOW_ALL, Authorizer
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.durations import SECOND_NS, parse_duration_ns
 from quorate.services.consul.errors import ConsulError
+from quorate.services.consul.filters import SCHEMAS, FilterError, Predicate, compile_filter
 from quorate.services.consul.store.state import Command, State
 
 _log = logging.getLogger(__name__)
@@ -42,6 +45,7 @@ MAX_WAIT_S: Final = 600.0
 MAX_UINT64: Final = (1 << 64) - 1
 EMPTY: Final = Response(HTTPStatus.OK, TEXT, b"")
 NOT_FOUND: Final = Response(HTTPStatus.NOT_FOUND, TEXT, b"")
+_TOKEN_PATH: Final = "/v1/acl/token/"
 _TRUE: Final = Response(HTTPStatus.OK, JSON, b"true")
 _encode_json: Final = msgspec.json.Encoder().encode
 
@@ -57,7 +61,17 @@ class Route(NamedTuple):
 class Request:
     """One HTTP request to the Consul API."""
 
-    __slots__ = ("_authorizer", "_queries", "_resolve_token", "backend", "http", "query", "tail")
+    __slots__ = (
+        "_access_control",
+        "_authorizer",
+        "_predicate",
+        "_queries",
+        "audit_details",
+        "backend",
+        "http",
+        "query",
+        "tail",
+    )
 
     def __init__(
         self,
@@ -65,7 +79,7 @@ class Request:
         tail: str,
         backend: Backend,
         queries: BlockingQueries,
-        resolve_token: Callable[[Request], Authorizer],
+        access_control: AccessControl,
     ) -> None:
         self.http: Final = http
         self.tail: Final = tail
@@ -73,8 +87,11 @@ class Request:
         self.backend: Final = backend
         self.query: Final[dict[str, str]] = dict(reversed(parse_qsl(http.query, True))) if http.query else {}
         """The first value of each query parameter. A flag has the value ""."""
+        self.audit_details: object = None
+        """For the audit log: the keys or names that the request affects, if they are not in its path."""
         self._queries = queries
-        self._resolve_token = resolve_token
+        self._access_control = access_control
+        self._predicate: Predicate | None = None
         self._authorizer: Authorizer | None = None
 
     # --- Input ---------------------------------------------------------------------------------
@@ -90,12 +107,13 @@ class Request:
     @property
     def authorizer(self) -> Authorizer:
         """The caller's permissions. They are resolved on first use, and again for each evaluation of a read."""
-        if self._authorizer is None:
-            self._authorizer = self._resolve_token(self)
-        return self._authorizer
+        return self._authorizer or self.resolve_token()
 
-    def forget_authorizer(self) -> None:
-        self._authorizer = None
+    def resolve_token(self) -> Authorizer:
+        """Update `authorizer` from the store and return it. Raise `ConsulError` if the token is unknown or revoked."""
+        access_control = self._access_control
+        self._authorizer = access_control.resolve(self.token) if access_control.mode else ALLOW_ALL
+        return self._authorizer
 
     def values(self, name: str) -> list[str]:
         """Return all values of a query parameter that may be repeated."""
@@ -116,11 +134,39 @@ class Request:
         """Decode the JSON body. See `body` for the rules."""
         return decode_body(self.http.body, body_type)
 
+    def parse_filter(self, route_path: str) -> None:
+        """Check the `filter` parameter before the handler runs, so that it is never ignored."""
+        if route_path not in SCHEMAS:
+            raise ConsulError(400, f"Bad request: {route_path} does not support filter expressions")
+        try:
+            self._predicate = compile_filter(self.query["filter"], SCHEMAS[route_path])
+        except FilterError as error:
+            raise ConsulError(500, f"Failed to create boolean expression evaluator: {error}") from None
+
     def filter(self, items: Iterable[T]) -> list[T]:
         """Return the JSON-shaped items that match the `filter` parameter."""
-        if self.query.get("filter"):
-            raise ConsulError(400, "filter expressions are not supported")
-        return list(items)
+        matches = self._predicate
+        return list(items) if matches is None else [item for item in items if matches(msgspec.to_builtins(item))]
+
+    # --- Logging -------------------------------------------------------------------------------
+
+    @property
+    def principal(self) -> Principal:
+        """The accessor ID of the caller's token if it has a valid one, and otherwise its TLS identity."""
+        token = self._access_control.find_token(self.token) if self._access_control.mode and self.token else None
+        return self.http.principal if token is None else Principal(token.id, AuthMethod.TOKEN)
+
+    @property
+    def origin(self) -> str:
+        return f"{self.http.client_host}:{self.http.client_port}"
+
+    @property
+    def operation(self) -> str:
+        """The method and path, without secrets: users often give a token's secret in place of its accessor ID."""
+        path = self.http.path
+        if self.tail and path.startswith(_TOKEN_PATH) and self._access_control.find_token(self.tail[:36]):
+            path = f"{_TOKEN_PATH}<hidden>"
+        return f"{self.http.method} {path}"
 
     # --- Output --------------------------------------------------------------------------------
 
@@ -135,13 +181,11 @@ class Request:
 
     def error_response(self, error: Exception) -> Response:
         """Return the response for a handler's exception. Denials are audited, and unexpected exceptions logged."""
-        http = self.http
         if not isinstance(error, ConsulError):
-            _log.error("%s %s failed: %s", http.method, http.path, error, exc_info=error)
+            _log.error("%s failed: %s", self.operation, error, exc_info=error)
             error = ConsulError(500, "internal error; see the node's log for details")
         if error.status == 403 and (audit := self.backend.config.audit) is not None:
-            origin = f"{http.client_host}:{http.client_port}"
-            audit.record_denial("consul", http.principal, origin, f"{http.method} {http.path}", error.message)
+            audit.record_denial("consul", self.principal, self.origin, self.operation, error.message)
         return Response(HTTPStatus(error.status), TEXT, error.message.encode(errors="replace"))
 
     # --- Writes --------------------------------------------------------------------------------
@@ -221,7 +265,7 @@ class _Read:
         self.response = DeferredResponse()
 
     def evaluate(self) -> Found | Scan:
-        self._request.forget_authorizer()
+        self._request.resolve_token()
         return self._function(self._request.backend.store)
 
     def respond(self, found: Found) -> None:

@@ -9,16 +9,18 @@ from urllib.parse import unquote
 
 from quorate.net.http1 import messages
 from quorate.net.http1.messages import AnyResponse, DeferredResponse, HandlerResult, Response, text_response
-from quorate.security.principal import OBSERVER_DENIED_MESSAGE
-from quorate.services.consul.api import kv, sessions
+from quorate.net.http1.rebinding import foreign_host
+from quorate.security.principal import OBSERVER_DENIED_MESSAGE, Principal
+from quorate.services.consul.acl.access_control import AccessControl
+from quorate.services.consul.api import acl, kv, sessions
 from quorate.services.consul.api.blocking import BlockingQueries
 from quorate.services.consul.api.discovery import agent, catalog, health, members
 from quorate.services.consul.api.request import TEXT, Request, Route
-from quorate.services.consul.authorizer import Authorizer
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.errors import ConsulError
 
 ROUTES: Final[tuple[Route, ...]] = (
+    *acl.ROUTES,
     *kv.ROUTES,
     *catalog.ROUTES,
     *health.ROUTES,
@@ -32,10 +34,10 @@ _MAX_PREFIX_SEGMENTS: Final = 6
 class Router:
     """Passes each HTTP request to its handler, and turns errors into responses."""
 
-    def __init__(self, backend: Backend, resolve_token: Callable[[Request], Authorizer]) -> None:
+    def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._queries = backend.component(BlockingQueries)
-        self._resolve_token = resolve_token
+        self._access_control = backend.component(AccessControl)
         self._handlers: dict[str, dict[str, Callable[[Request], HandlerResult]]] = {}
         for route in ROUTES:
             self._handlers.setdefault(route.path, {})[route.method] = route.handler
@@ -57,18 +59,62 @@ class Router:
             tail = unquote(http.path[len(prefix) :], errors="strict")
         except UnicodeDecodeError:
             return text_response("the path is not valid UTF-8", HTTPStatus.BAD_REQUEST)
-        request = Request(http, tail, self._backend, self._queries, self._resolve_token)
+        request = Request(http, tail, self._backend, self._queries, self._access_control)
         try:
-            if http.principal.is_observer:
-                raise ConsulError(403, OBSERVER_DENIED_MESSAGE)
-            if request.query.get("dc", "") not in ("", self._backend.settings.datacenter):
-                raise ConsulError(500, "No path to datacenter")
+            self._check(request, prefix)
+            if self._access_control.mode or self._is_audited(http):
+                return self._handle_guarded(request, handler)
             result = handler(request)
         except Exception as error:
             return request.error_response(error)
         if isinstance(result, DeferredResponse) or not isinstance(result, Awaitable):
             return result
         return self._await_handler(request, result)
+
+    def _check(self, request: Request, route_path: str) -> None:
+        http = request.http
+        if http.principal.is_observer:
+            raise ConsulError(403, OBSERVER_DENIED_MESSAGE)
+        if host := foreign_host(self._backend.config.host, http):
+            raise ConsulError(421, f"this node listens only on a loopback address, and does not serve the host {host}")
+        if http.method == "POST" and "origin" in http.headers:  # Browsers send a POST without a CORS preflight.
+            raise ConsulError(403, "requests from web pages are not allowed")
+        if request.query.get("dc", "") not in ("", self._backend.settings.datacenter):
+            raise ConsulError(500, "No path to datacenter")
+        if request.query.get("filter"):
+            request.parse_filter(route_path)
+
+    def _is_audited(self, http: messages.Request) -> bool:
+        audit = self._backend.config.audit
+        return audit is not None and (audit.logs_reads if http.method == "GET" else audit.logs_writes)
+
+    async def _handle_guarded(self, request: Request, handler: Callable[[Request], HandlerResult]) -> AnyResponse:
+        """Run a handler with the caller's current permissions, and record the outcome in the audit log."""
+        http, backend = request.http, self._backend
+        principal, operation = request.principal, request.operation
+        try:
+            if self._access_control.mode and not http.path.startswith("/v1/status/"):
+                if http.method != "GET" or not request.is_stale:
+                    await backend.sync()  # Otherwise a node that lags would accept a revoked token.
+                await backend.readable()
+                request.resolve_token()
+                principal = request.principal
+            await backend.readable()
+            result = handler(request)
+            response = await result if isinstance(result, Awaitable) else result
+        except Exception as error:
+            response = request.error_response(error)
+        except BaseException:  # The client has disconnected, and its write may still be applied.
+            self._audit(request, principal, operation, "unknown")
+            raise
+        status = response.status if isinstance(response, Response) else HTTPStatus.OK
+        if status != HTTPStatus.FORBIDDEN:  # A denial has been recorded already.
+            self._audit(request, principal, operation, "ok" if status == HTTPStatus.OK else f"status {status.value}")
+        return response
+
+    def _audit(self, request: Request, principal: Principal, operation: str, outcome: str) -> None:
+        if (audit := self._backend.config.audit) is not None and self._is_audited(request.http):
+            audit.record("consul", principal, request.origin, operation, request.audit_details, outcome)
 
     def _match(self, path: str) -> str | None:
         """Return the longest route path that matches."""

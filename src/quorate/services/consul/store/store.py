@@ -15,12 +15,13 @@ from quorate.runtime import format_version
 from quorate.runtime.steps import STEP_ITEMS, Steps
 from quorate.services.common.snapshot_loaders import ChunkLoader
 from quorate.services.common.table import Rows, Table
-from quorate.services.consul.store import catalog, kv, kv_rows, sessions
+from quorate.services.consul.store import acl, catalog, kv, kv_rows, sessions
 from quorate.services.consul.store.state import Failure, Handlers, State, encode
 
 FORMAT_VERSION: Final = 1
 HANDLERS: Final[Handlers] = MappingProxyType(
     {
+        **acl.HANDLERS,
         **kv.HANDLERS,
         **catalog.HANDLERS,
         **sessions.HANDLERS,

@@ -1,0 +1,147 @@
+"""Resolves tokens to permissions, and keeps the nodes in agreement on whether ACLs are enforced.
+
+Tokens are resolved against this node's store, and nothing is cached across a change to it. The router waits for a read
+index before it authorizes a request, so a revoked token works only for stale reads on a node that lags.
+
+One node with ACLs disabled would expose all data. Each node therefore records its own `Mode` in the store, and
+enforces the strictest one that any member has recorded. ACLs are in force as soon as one node enables them, and until
+the last node disables them.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Hashable, Sequence
+from typing import Any, Final
+
+from quorate.services.consul.acl.permissions import RuleAuthorizer, rules_of
+from quorate.services.consul.acl.rules import RulesParser
+from quorate.services.consul.authorizer import ALLOW_ALL, Authorizer
+from quorate.services.consul.backend import Backend, Component
+from quorate.services.consul.errors import ConsulError
+from quorate.services.consul.store import acl, acl_rows
+from quorate.services.consul.store.acl_rows import Mode, Token
+from quorate.services.consul.store.state import Command
+
+_log = logging.getLogger(__name__)
+
+NOT_FOUND: Final = "ACL not found"
+MAX_CACHED_RULES: Final = 100_000
+RETRY_INTERVAL_MS: Final = 500
+
+
+class AccessControl(Component):
+    """This node's ACL enforcement. It also publishes the node's settings, and deletes expired tokens."""
+
+    watched_prefixes = (acl_rows.MODES, acl_rows.VERSIONS + acl_rows.POLICIES, acl_rows.VERSIONS + acl_rows.ROLES)
+
+    def __init__(self, backend: Backend) -> None:
+        super().__init__(backend)
+        settings = backend.settings
+        self._own_mode = Mode[settings.acl_default_policy.upper()] if settings.acl_enabled else Mode.DISABLED
+        self.mode = self._own_mode
+        """The mode that this node enforces."""
+        self.parser: Final = RulesParser()
+        self._modes: dict[int, Mode] = {}
+        self._authorizers: dict[Hashable, Authorizer] = {}
+        """Tokens with the same links share an authorizer."""
+        self._cached_rules = 0
+        self._management_secret = settings.acl_management_token if settings.acl_enabled else ""
+        """The configured secret, until this process has seen its token exist."""
+        self._is_open = False
+        self._is_proposing = False
+        self._next_proposal_ms = 0
+
+    def find_token(self, secret: str) -> Token | None:
+        """Return the unexpired token with this secret, or the anonymous token if the secret is empty."""
+        token = acl_rows.token_by_secret(self.backend.store, secret or acl_rows.ANONYMOUS_SECRET)
+        return None if token is None or token.is_expired(self.backend.group.wall_ms()) else token
+
+    def resolve(self, secret: str) -> Authorizer:
+        """Return the permissions of a secret. Raise `ConsulError` if ACLs are enforced and it is unknown."""
+        if not self.mode:
+            return ALLOW_ALL
+        token = self.find_token(secret)
+        if token is None:
+            raise ConsulError(403, NOT_FOUND)
+        links = token.policies, token.roles, token.services, token.nodes
+        authorizer = self._authorizers.get(links)
+        if authorizer is None:
+            if self._cached_rules > MAX_CACHED_RULES:
+                self._clear_cache()
+            rules = list(rules_of(self.backend.store, token, self.backend.settings.datacenter))
+            authorizer = self._authorizers[links] = RuleAuthorizer(rules, allows_by_default=self.mode is Mode.ALLOW)
+            self._cached_rules += len(rules) + 10
+        return authorizer
+
+    def dns_authorizer(self) -> Authorizer:
+        """Return the permissions of DNS queries. An unknown token allows nothing."""
+        try:
+            return self.resolve(self.backend.settings.dns_token)
+        except ConsulError:
+            return RuleAuthorizer((), allows_by_default=False)
+
+    def _clear_cache(self) -> None:
+        self._authorizers.clear()
+        self._cached_rules = 0
+
+    def _reload(self) -> None:
+        self._clear_cache()
+        self._modes = acl_rows.get_modes(self.backend.store)
+        others = {node: mode for node, mode in self._modes.items() if node != self.backend.group.node_id}
+        mode = max([self._own_mode, *others.values()])
+        if mode != self.mode and mode > self._own_mode:
+            _log.warning(
+                "enforcing Consul ACLs with the default policy %s, because node %d does; "
+                "set consul.acl_enabled and consul.acl_default_policy to the same values on every node",
+                mode.name.lower(),
+                max(others, key=others.__getitem__),
+            )
+        self.mode = mode
+
+    def _due_command(self) -> Command | None:
+        """Return the next command that this node should propose, if there is one."""
+        backend, group = self.backend, self.backend.group
+        if self._management_secret:
+            if acl_rows.token_by_secret(backend.store, self._management_secret) is None:
+                token = management_token(backend, self._management_secret, "Initial Management Token")
+                return acl.Bootstrap(token, is_configured=True)
+            self._management_secret = ""
+        if self._modes.get(group.node_id, Mode.DISABLED) != self._own_mode:
+            return acl.SetAclMode(group.node_id, self._own_mode)
+        if not self.mode or group.leadership.leader != group.node_id:
+            return None
+        members = backend.config.cluster.members() if backend.config.cluster is not None else ()
+        if members and (removed := self._modes.keys() - {member.node for member in members}):
+            return acl.SetAclMode(min(removed), Mode.DISABLED)
+        return acl.ExpireTokens() if acl_rows.expired_token_ids(backend.store, group.wall_ms(), 1) else None
+
+    def _on_result(self, result: Any) -> None:
+        self._is_proposing = False
+
+    async def start(self) -> None:
+        await self.backend.readable()
+        self._reload()
+
+    async def open(self) -> None:
+        self._is_open = True
+        self.tick(self.backend.group.now_ms())
+
+    def on_rows_changed(self, keys: Sequence[bytes]) -> None:
+        self._reload()
+
+    def on_restored(self) -> None:
+        self._reload()
+
+    def tick(self, now_ms: int) -> None:
+        can_propose = self._is_open and not self._is_proposing and now_ms >= self._next_proposal_ms
+        if can_propose and (command := self._due_command()) is not None:
+            self._is_proposing = True
+            self._next_proposal_ms = now_ms + RETRY_INTERVAL_MS
+            self.backend.propose(command, self._on_result)
+
+
+def management_token(backend: Backend, secret: str, description: str) -> Token:
+    """Return a new token with unlimited access."""
+    policies = (acl_rows.MANAGEMENT_POLICY_ID,)
+    return Token(backend.new_uuid(), secret, description, policies, created_ms=backend.group.wall_ms())

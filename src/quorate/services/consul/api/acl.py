@@ -1,0 +1,328 @@
+"""The endpoints under `/v1/acl/`: bootstrap, tokens, policies and roles.
+
+The router has waited for a read index before a handler runs, so the handlers of writes validate against current rows.
+Only a token's owner and callers with `acl = "write"` see its secret.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from quorate.net.http1.messages import HandlerResult, Response
+from quorate.runtime.steps import Steps
+from quorate.services.consul.acl.access_control import NOT_FOUND, AccessControl, management_token
+from quorate.services.consul.acl.rules import RulesError
+from quorate.services.consul.api import acl_json
+from quorate.services.consul.api.acl_json import Body, describe_policy, describe_role, describe_token
+from quorate.services.consul.api.blocking import Found, Scan, View
+from quorate.services.consul.api.body import decode_body
+from quorate.services.consul.api.request import NOT_FOUND as EMPTY_NOT_FOUND
+from quorate.services.consul.api.request import Request, Route
+from quorate.services.consul.errors import ConsulError
+from quorate.services.consul.store import acl
+from quorate.services.consul.store import acl_rows as rows
+from quorate.services.consul.store.acl_rows import POLICIES, ROLES, TOKENS, VERSIONS, Policy, Role, Token
+from quorate.services.consul.store.state import State
+
+_ITEM_WORK: Final = 40
+"""The work of describing one item of a list, in the units of `Steps`."""
+
+
+def _id_in_path(request: Request, kind: str) -> str:
+    if not request.tail:
+        raise ConsulError(400, f"Bad request: Missing {kind} ID")
+    target = request.tail.removesuffix("/clone") if request.http.method == "PUT" else request.tail
+    if not acl_json.UUID.fullmatch(target):
+        raise ConsulError(500, f"failed acl {kind} lookup: index error: UUID must be 36 characters")
+    return target.lower()
+
+
+def _authorized_body(request: Request, kind: str) -> Body:
+    request.authorizer.require("acl", "", "write")
+    return decode_body(request.http.body, Body, f"Bad request: {kind} decoding failed: ")
+
+
+def _read(request: Request, kind: bytes, describe: Callable[[State], Any]) -> HandlerResult:
+    def query(state: State) -> Found:
+        request.authorizer.require("acl", "", "read")
+        return Found(describe(state), state.index_of(VERSIONS + kind), (VERSIONS + kind,))
+
+    return request.read(query)
+
+
+def _list(request: Request, kind: bytes, describe: Callable[[View, str], Any]) -> HandlerResult:
+    """Respond with `describe` of each ID of a kind, except where that is None."""
+
+    def ids(view: View) -> Iterator[str]:
+        builtin = {TOKENS: rows.ANONYMOUS_ID, POLICIES: rows.MANAGEMENT_POLICY_ID}.get(kind)
+        if builtin is not None and view.get(rows.key_of(kind, builtin)) is None:
+            yield builtin
+        yield from (key[len(kind) :].decode() for key, _, _ in view.scan(kind))
+
+    def build(view: View) -> Steps[Found]:
+        items = []
+        for each in ids(view):
+            if (item := describe(view, each)) is not None:
+                items.append(msgspec.Raw(msgspec.json.encode(item)))
+            yield _ITEM_WORK
+        version = view.get(VERSIONS + kind)
+        return Found(items, version[0] if version else 0)
+
+    def query(state: State) -> Scan:
+        request.authorizer.require("acl", "", "read")
+        return Scan((TOKENS, POLICIES, ROLES, VERSIONS), build)
+
+    return request.read(query)
+
+
+# --- Tokens ------------------------------------------------------------------------------------
+
+
+async def bootstrap(request: Request) -> Response:
+    backend = request.backend
+    chosen = request.decode(Body).bootstrap_secret if request.http.body.strip() else ""
+    secret = acl_json.check_new_id("SecretID", chosen) if chosen else backend.new_uuid()
+    token = management_token(backend, secret, "Bootstrap Token (Global Management)")
+    token = await request.submit(acl.Bootstrap(token))
+    return request.respond({"ID": secret} | describe_token(backend.store, token))
+
+
+def _live_token(request: Request, state: rows.RowReader, token_id: str) -> Token | None:
+    token = rows.get_token(state, token_id)
+    return None if token is None or token.is_expired(request.backend.group.wall_ms()) else token
+
+
+def read_own_token(request: Request) -> HandlerResult:
+    def query(state: State) -> Found:
+        token = request.backend.component(AccessControl).find_token(request.token) if request.token else None
+        if token is None:
+            raise ConsulError(403, NOT_FOUND)
+        return Found(describe_token(state, token), state.index_of(VERSIONS + TOKENS), (VERSIONS + TOKENS,))
+
+    return request.read(query)
+
+
+def read_token(request: Request) -> HandlerResult:
+    token_id = _id_in_path(request, "token")
+    if "expanded" in request.query:
+        raise ConsulError(400, "Bad request: Quorate does not support the parameter expanded")
+
+    def describe(state: State) -> Any:
+        if (token := _live_token(request, state, token_id)) is None:
+            raise ConsulError(403, NOT_FOUND)
+        return describe_token(state, token, shows_secret=request.authorizer.allows("acl", "", "write"))
+
+    return _read(request, TOKENS, describe)
+
+
+def list_tokens(request: Request) -> HandlerResult:
+    policy, role, method, service = (request.query.get(n) for n in ("policy", "role", "authmethod", "servicename"))
+    if sum(map(bool, (policy, role, method))) > 1:
+        raise ConsulError(500, "can only filter by one of policy, role, or methodName at a time")
+
+    def describe(view: View, token_id: str) -> Any:
+        token = _live_token(request, view, token_id)
+        if token is None or method or (policy and policy not in token.policies) or (role and role not in token.roles):
+            return None
+        if service and all(identity.name != service for identity in token.services):
+            return None
+        return describe_token(view, token, shows_secret=request.authorizer.allows("acl", "", "write"))
+
+    return _list(request, TOKENS, describe)
+
+
+async def put_token(request: Request) -> Response:
+    body, store = _authorized_body(request, "Token"), request.backend.store
+    if body.rules:
+        raise ConsulError(500, "Rules cannot be specified for this token")
+    if not request.tail:
+        command = acl.PutToken(_new_token(request, body))
+    elif request.tail.endswith("/clone"):
+        command = acl.PutToken(_cloned_token(request, body))
+    else:
+        command = acl.PutToken(_updated_token(request, body), is_update=True)
+    return request.respond(describe_token(store, await request.submit(command)))
+
+
+def _new_token(request: Request, body: Body) -> Token:
+    backend, now_ms = request.backend, request.backend.group.wall_ms()
+    if expires_ms := acl_json.parse_expiration_ms(body, now_ms):
+        acl_json.check_lifetime(expires_ms - now_ms)
+    return Token(
+        acl_json.check_new_id("AccessorID", body.accessor_id).lower() if body.accessor_id else backend.new_uuid(),
+        acl_json.check_new_id("SecretID", body.secret_id) if body.secret_id else backend.new_uuid(),
+        body.description,
+        is_local=body.local,
+        expires_ms=expires_ms,
+        created_ms=now_ms,
+        **acl_json.parse_links(backend.store, body, "token"),
+    )
+
+
+def _cloned_token(request: Request, body: Body) -> Token:
+    backend = request.backend
+    if (original := _live_token(request, backend.store, _id_in_path(request, "token"))) is None:
+        raise ConsulError(403, NOT_FOUND)
+    return replace(
+        original,
+        id=backend.new_uuid(),
+        secret=backend.new_uuid(),
+        description=body.description or original.description,
+        created_ms=backend.group.wall_ms(),
+    )
+
+
+def _updated_token(request: Request, body: Body) -> Token:
+    token_id, store = _id_in_path(request, "token"), request.backend.store
+    if body.accessor_id.lower() not in ("", token_id):
+        raise ConsulError(400, "Bad request: Token Accessor ID in URL and payload do not match")
+    if (old := _live_token(request, store, token_id)) is None:
+        raise ConsulError(500, "Cannot find token")
+    if body.secret_id not in ("", old.secret):
+        raise ConsulError(500, "Changing a tokens SecretID is not permitted")
+    if body.local != old.is_local:
+        raise ConsulError(500, f"cannot toggle local mode of {token_id}")
+    if acl_json.parse_expiration_ms(body, request.backend.group.wall_ms()) not in (0, old.expires_ms):
+        raise ConsulError(500, f"Cannot change expiration time of {token_id}")
+    return replace(old, description=body.description, **acl_json.parse_links(store, body, "token"))
+
+
+def delete_token(request: Request) -> HandlerResult:
+    token_id = _id_in_path(request, "token")
+    request.authorizer.require("acl", "", "write")
+    own = request.backend.component(AccessControl).find_token(request.token)
+    if own is not None and own.id == token_id != rows.ANONYMOUS_ID:
+        raise ConsulError(500, "Deletion of the request's authorization token is not permitted")
+    return request.write(acl.DeleteToken(token_id))
+
+
+# --- Policies and roles ------------------------------------------------------------------------
+
+
+def _id_to_write(request: Request, body: Body, kind: str) -> str:
+    """Return the ID in the path of an update, or a new one."""
+    if body.id.lower() not in ("", request.tail.lower()):
+        if kind == "Policy" and not request.tail:
+            raise ConsulError(400, "Bad request: Cannot specify the ID when creating a new policy")
+        raise ConsulError(400, f"Bad request: {kind} ID in URL and payload do not match")
+    if request.tail and not acl_json.UUID.fullmatch(request.tail):
+        raise ConsulError(500, f"{kind} ID invalid UUID")
+    return request.tail.lower() or request.backend.new_uuid()
+
+
+def _lookup_key(request: Request, kind: str, by_name: bool) -> str:
+    if by_name and not request.tail:
+        raise ConsulError(400, f"Bad request: Missing {kind} Name")
+    return request.tail if by_name else _id_in_path(request, kind)
+
+
+def read_policy(request: Request, *, by_name: bool = False) -> HandlerResult:
+    key = _lookup_key(request, "policy", by_name)
+
+    def describe(state: State) -> Any:
+        if (policy := (rows.policy_by_name if by_name else rows.get_policy)(state, key)) is None:
+            raise ConsulError(403, NOT_FOUND)
+        return describe_policy(policy)
+
+    return _read(request, POLICIES, describe)
+
+
+def list_policies(request: Request) -> HandlerResult:
+    def describe(view: View, policy_id: str) -> Any:
+        policy = rows.get_policy(view, policy_id)
+        return policy and describe_policy(policy, is_summary=True)
+
+    return _list(request, POLICIES, describe)
+
+
+async def put_policy(request: Request) -> Response:
+    body = _authorized_body(request, "Policy")
+    policy_id, name = _id_to_write(request, body, "Policy"), acl_json.check_name("Policy", body.name)
+    if policy_id == rows.MANAGEMENT_POLICY_ID and (body.datacenters or body.rules != rows.MANAGEMENT_POLICY.source):
+        field = "Datacenters" if body.datacenters else "Rules"
+        raise ConsulError(500, f"Changing the {field} for the builtin global-management policy is not permitted")
+    try:
+        rules = await request.backend.component(AccessControl).parser.parse(body.rules)
+    except RulesError as error:
+        raise ConsulError(500, str(error)) from None
+    # The token may have been revoked while the rules were parsed.
+    await request.backend.sync()
+    request.resolve_token().require("acl", "", "write")
+    policy = Policy(policy_id, name, body.description, body.rules, rules, body.datacenters)
+    return request.respond(describe_policy(await request.submit(acl.PutPolicy(policy, bool(request.tail)))))
+
+
+def delete_policy(request: Request) -> HandlerResult:
+    command = acl.DeletePolicy(_id_in_path(request, "policy"))
+    request.authorizer.require("acl", "", "write")
+    return request.write(command)
+
+
+def read_role(request: Request, *, by_name: bool = False) -> HandlerResult:
+    key = _lookup_key(request, "role", by_name)
+
+    def describe(state: State) -> Any:
+        role = (rows.role_by_name if by_name else rows.get_role)(state, key)
+        return EMPTY_NOT_FOUND if role is None else describe_role(state, role)
+
+    return _read(request, ROLES, describe)
+
+
+def list_roles(request: Request) -> HandlerResult:
+    policy = request.query.get("policy")
+
+    def describe(view: View, role_id: str) -> Any:
+        role = rows.get_role(view, role_id)
+        return describe_role(view, role) if role and (not policy or policy in role.policies) else None
+
+    return _list(request, ROLES, describe)
+
+
+async def put_role(request: Request) -> Response:
+    body, store = _authorized_body(request, "Role"), request.backend.store
+    role_id, name = _id_to_write(request, body, "Role"), acl_json.check_name("Role", body.name)
+    role = Role(role_id, name, body.description, **acl_json.parse_links(store, body, "role"))
+    return request.respond(describe_role(store, await request.submit(acl.PutRole(role, bool(request.tail)))))
+
+
+def delete_role(request: Request) -> HandlerResult:
+    command = acl.DeleteRole(_id_in_path(request, "role"))
+    request.authorizer.require("acl", "", "write")
+    return request.write(command)
+
+
+def _route(method: str, path: str, handler: Callable[[Request], HandlerResult]) -> Route:
+    def handle_if_enabled(request: Request) -> HandlerResult:
+        if not request.backend.component(AccessControl).mode:
+            raise ConsulError(401, "ACL support disabled")
+        return handler(request)
+
+    return Route(method, f"/v1/acl/{path}", handle_if_enabled)
+
+
+ROUTES: Final = (
+    _route("PUT", "bootstrap", bootstrap),
+    _route("GET", "tokens", list_tokens),
+    _route("PUT", "token", put_token),
+    _route("GET", "token/self", read_own_token),
+    _route("GET", "token/", read_token),
+    _route("PUT", "token/", put_token),
+    _route("DELETE", "token/", delete_token),
+    _route("GET", "policies", list_policies),
+    _route("PUT", "policy", put_policy),
+    _route("GET", "policy/name/", partial(read_policy, by_name=True)),
+    _route("GET", "policy/", read_policy),
+    _route("PUT", "policy/", put_policy),
+    _route("DELETE", "policy/", delete_policy),
+    _route("GET", "roles", list_roles),
+    _route("PUT", "role", put_role),
+    _route("GET", "role/name/", partial(read_role, by_name=True)),
+    _route("GET", "role/", read_role),
+    _route("PUT", "role/", put_role),
+    _route("DELETE", "role/", delete_role),
+)

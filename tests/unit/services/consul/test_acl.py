@@ -1,0 +1,149 @@
+"""ACL rules, the ACL endpoints, and the enforcement of tokens across nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Any
+
+import pytest
+
+from quorate.services.consul.acl.hcl_process import hcl_to_json
+from quorate.services.consul.acl.permissions import RuleAuthorizer
+from quorate.services.consul.acl.rules import RulesError, RulesParser, rules_from_json
+from quorate.services.consul.config import ConsulConfig
+from quorate.services.consul.store import acl_rows
+from quorate.services.consul.store.acl_rows import Rule
+from quorate.simulation.harness.cluster import node_host
+from tests.support.consul_cluster import Cluster
+
+ROOT_SECRET = "11111111-2222-3333-4444-555555555555"
+ROOT = {"x-consul-token": ROOT_SECRET}
+ENFORCED = ConsulConfig(acl_enabled=True, acl_management_token=ROOT_SECRET)
+WRITE_KEYS = {"key_prefix": {"": {"policy": "write"}}}
+
+
+def secured_cluster(node_count: int = 3) -> Cluster:
+    cluster = Cluster(settings=ENFORCED, node_count=node_count)
+    cluster.sleep(2)
+    return cluster
+
+
+def create_token(cluster: Cluster, rules: object, **fields: Any) -> Any:
+    body = {"Name": f"policy-{cluster.store(0).index}", "Rules": json.dumps(rules)}
+    policy = cluster.put("/v1/acl/policy", body, headers=ROOT).json
+    return cluster.put("/v1/acl/token", {"Policies": [{"ID": policy["ID"]}], **fields}, headers=ROOT).json
+
+
+def test_most_specific_rule_decides_and_deny_wins_a_tie() -> None:
+    prefixes = [("", "read"), ("a/", "write"), ("a/", "read"), ("a/b/", "write"), ("a/b/", "deny"), ("c/", "write")]
+    rules = [Rule("key", name, True, access) for name, access in prefixes] + [Rule("key", "a/b/c", False, "list")]
+    authorizer = RuleAuthorizer(rules, allows_by_default=True)
+    names = ["x", "a", "a/x", "a/b/x", "a/b/c", "a/b/cd"]
+    assert [name for name in names if authorizer.allows("key", name, "read")] == ["x", "a", "a/x", "a/b/c"]
+    assert [name for name in names if authorizer.allows("key", name, "write")] == ["a/x"]
+    assert [name for name in ["", "a/", "a/x", "c", "c/"] if authorizer.allows_prefix("key", name, "write")] == [
+        "a/x",
+        "c/",
+    ]
+    assert authorizer.allows("operator", "", "write")
+    assert not authorizer.allows("acl", "", "read")
+
+
+@pytest.mark.parametrize(
+    "document", [{"key": {"a": {"policy": "x"}}}, {"node": {"a": {"policy": "list"}}}, {"key": "read"}, {"acl": {}}, 1]
+)
+def test_invalid_rules_are_refused(document: object) -> None:
+    with pytest.raises(RulesError):
+        rules_from_json(document)
+
+
+@pytest.mark.thorough
+def test_hcl_rules_are_parsed() -> None:
+    source = '# a\nacl = "read"\nkey "a\\"b" {\n policy = "READ" // b\n}\nkey_prefix ""\n{ policy = "deny" } # c'
+    expected = Rule("acl", "", True, "read"), Rule("key", 'a"b', False, "read"), Rule("key", "", True, "deny")
+    assert asyncio.run(RulesParser().parse(source)) == expected
+    assert rules_from_json(hcl_to_json(acl_rows.MANAGEMENT_POLICY.source)) == acl_rows.MANAGEMENT_POLICY.rules
+    with pytest.raises(RulesError, match="Failed to parse ACL rules: Unexpected"):
+        asyncio.run(RulesParser().parse("x {"))
+
+
+def test_tokens_are_ignored_while_acls_are_disabled() -> None:
+    cluster = Cluster(node_count=1)
+    reply = cluster.put("/v1/acl/bootstrap")
+    assert (reply.status, reply.text) == (401, "ACL support disabled")
+    assert cluster.put("/v1/kv/a?token=unknown").status == 200
+
+
+def test_bootstrap_succeeds_once() -> None:
+    cluster = Cluster(settings=ConsulConfig(acl_enabled=True))
+    secret = cluster.put("/v1/acl/bootstrap").json["SecretID"]
+    assert cluster.put("/v1/acl/bootstrap", node=1).status == 403
+    assert cluster.put("/v1/kv/a").text == "Permission denied"
+    assert cluster.put("/v1/kv/a?token=unknown").text == "ACL not found"
+    assert cluster.put(f"/v1/kv/a?token={secret}", node=1).json is True
+    assert cluster.put("/v1/kv/a", node=2, headers={"authorization": f"Bearer {secret}"}).json is True
+
+
+def test_permissions_follow_changes_of_roles_and_policies() -> None:
+    cluster = secured_cluster()
+    policy = cluster.put("/v1/acl/policy", {"Name": "p", "Rules": json.dumps(WRITE_KEYS)}, headers=ROOT).json
+    cluster.put("/v1/acl/role", {"Name": "r", "Policies": [{"Name": "p"}]}, headers=ROOT)
+    token = cluster.put("/v1/acl/token", {"Roles": [{"Name": "r"}]}, headers=ROOT).json
+    target = f"/v1/kv/a?token={token['SecretID']}"
+    assert cluster.put(target, node=1).status == 200
+    cluster.put(f"/v1/acl/policy/{policy['ID']}", {"Name": "q", "Rules": '{"acl": "read"}'}, headers=ROOT)
+    assert cluster.put(target, node=1).status == 403
+    tokens = cluster.get(f"/v1/acl/tokens?token={token['SecretID']}").json
+    assert {each["SecretID"] for each in tokens} == {"<hidden>"}
+    cluster.delete(f"/v1/acl/policy/{policy['ID']}", headers=ROOT)
+    assert "Policies" not in cluster.get("/v1/acl/role/name/r", headers=ROOT).json
+
+
+def test_parked_query_returns_nothing_after_its_token_is_revoked() -> None:
+    cluster = secured_cluster()
+    token = create_token(cluster, WRITE_KEYS)
+    parked = cluster.start_get(f"/v1/kv/a?index={cluster.store(0).index}&token={token['SecretID']}", node=1)
+    cluster.delete(f"/v1/acl/token/{token['AccessorID']}", headers=ROOT)
+    cluster.put("/v1/kv/a", b"new", headers=ROOT)
+    cluster.wait_until(parked.done)
+    assert parked.result().text == "ACL not found"
+
+
+def test_expired_token_is_refused_and_deleted() -> None:
+    cluster = secured_cluster(1)
+    token = create_token(cluster, WRITE_KEYS, ExpirationTTL="1m")
+    clone = cluster.put(f"/v1/acl/token/{token['AccessorID']}/clone", {}, headers=ROOT).json
+    assert cluster.put(f"/v1/kv/a?token={clone['SecretID']}").status == 200
+    cluster.sleep(61)
+    assert cluster.put(f"/v1/kv/a?token={clone['SecretID']}").status == 403
+    assert acl_rows.get_token(cluster.store(0), token["AccessorID"]) is None
+
+
+def test_node_that_missed_a_revocation_serves_only_stale_reads() -> None:
+    cluster = secured_cluster()
+    token, leader, lagging = create_token(cluster, WRITE_KEYS), cluster.leader, cluster.follower
+    target = f"/v1/kv/a?token={token['SecretID']}"
+    assert cluster.put(target, b"old", node=lagging).status == 200
+    cluster.simulation.network.cut(node_host(leader), node_host(lagging))
+    cluster.delete(f"/v1/acl/token/{token['AccessorID']}", node=leader, headers=ROOT)
+    assert cluster.get(f"{target}&stale", node=lagging).status == 200
+    cluster.simulation.network.heal(node_host(leader), node_host(lagging))
+    assert cluster.put(target, b"new", node=lagging).text == "ACL not found"
+
+
+def test_all_nodes_enforce_acls_until_the_last_one_disables_them(caplog: pytest.LogCaptureFixture) -> None:
+    cluster = Cluster()
+
+    def restart(settings: ConsulConfig) -> None:
+        cluster.nodes.kill(2)
+        cluster.settings = settings
+        cluster.nodes.start(2)
+        cluster.sleep(3)
+
+    restart(ENFORCED)
+    assert cluster.put("/v1/kv/a", node=0).status == 403
+    assert cluster.put("/v1/kv/a", node=0, headers=ROOT).status == 200
+    assert "because node 2 does" in caplog.text
+    restart(ConsulConfig())
+    assert cluster.put("/v1/kv/a", node=0).status == 200
