@@ -21,7 +21,6 @@ import msgspec
 
 from quorate.net.http1.messages import HandlerResult, Response
 from quorate.runtime.steps import Steps
-from quorate.services.consul import filters
 from quorate.services.consul.agent.allow_list import AllowList
 from quorate.services.consul.agent.check_runner import CheckRunner
 from quorate.services.consul.api.blocking import Found
@@ -268,7 +267,7 @@ def services(request: Request) -> HandlerResult:
             is_listed = service.is_managed and request.authorizer.allows("service", service.name, "read")
             yield agent_service_json(service) if is_listed else None
 
-    return _read_map(request, prefix, lambda source: to_map(request, filters.SERVICE, items(source), "ID"))
+    return _read_map(request, prefix, lambda source: to_map(request, items(source), "ID"))
 
 
 def checks(request: Request) -> HandlerResult:
@@ -284,7 +283,7 @@ def checks(request: Request) -> HandlerResult:
             )
             yield agent_check_json(check) if check.is_managed and can_read else None
 
-    return _read_map(request, prefix, lambda source: to_map(request, filters.CHECK, items(source), "CheckID"))
+    return _read_map(request, prefix, lambda source: to_map(request, items(source), "CheckID"))
 
 
 def _read_map(request: Request, prefix: bytes, build: Callable[[Source], Steps[Any]]) -> HandlerResult:

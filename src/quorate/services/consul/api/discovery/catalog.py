@@ -10,7 +10,6 @@ import msgspec
 
 from quorate.net.http1.messages import HandlerResult, Response
 from quorate.runtime.steps import Steps
-from quorate.services.consul import filters
 from quorate.services.consul.api.blocking import Found, Scan
 from quorate.services.consul.api.discovery.definitions import (
     CatalogCheckBody,
@@ -147,7 +146,7 @@ def nodes(request: Request) -> HandlerResult:
             yield node_json(node, datacenter) if is_listed else None
 
     def build(source: Source) -> Steps[Any]:
-        return to_list(request, filters.NODE, items(source))
+        return to_list(request, items(source))
 
     return request.read(lambda state: find(state, rows.NODES_INDEX_KEY, build, (rows.NODE_PREFIX,)))
 
@@ -172,7 +171,7 @@ def services(request: Request) -> HandlerResult:
         def add(item: Json) -> None:
             tags.setdefault(item["ServiceName"], set()).update(item["ServiceTags"])
 
-        yield from select(request, filters.CATALOG_SERVICE, items(source), add)
+        yield from select(request, items(source), add)
         return {name: sorted(tags[name]) for name in sorted(tags)}
 
     prefixes = rows.SERVICE_PREFIX, rows.NODE_PREFIX
@@ -188,7 +187,7 @@ def service(request: Request) -> HandlerResult:
             each and catalog_service_json(each.node, each.service, datacenter)
             for each in visible_instances(request, encoded)
         )
-        steps = to_list(request, filters.CATALOG_SERVICE, items)
+        steps = to_list(request, items)
         return find(state, rows.service_index_key(name), lambda _: steps, (), len(encoded))
 
     return request.read(query)
@@ -215,7 +214,7 @@ def _read_node(request: Request, *, as_map: bool) -> HandlerResult:
             service_json(service) if allows("service", service.name, "read") else None
             for service in map(rows.decode_service, data_under(source, prefix))
         )
-        steps = to_map(request, filters.SERVICE, items, "ID") if as_map else to_list(request, filters.SERVICE, items)
+        steps = to_map(request, items, "ID") if as_map else to_list(request, items)
         return {"Node": node_json(node, datacenter), "Services": (yield from steps)}
 
     return request.read(lambda state: find(state, rows.node_index_key(name), build, (key, prefix)))

@@ -7,7 +7,6 @@ from typing import Any, Final
 
 from quorate.net.http1.messages import HandlerResult
 from quorate.runtime.steps import Steps
-from quorate.services.consul import filters
 from quorate.services.consul.api.blocking import Found, Scan
 from quorate.services.consul.api.discovery.json_forms import Json, check_json, instance_json
 from quorate.services.consul.api.discovery.listing import (
@@ -44,7 +43,7 @@ def service(request: Request) -> HandlerResult:
 
     def query(state: State) -> Found | Scan:
         encoded = rows.encoded_instances(state.table, name)
-        steps = to_list(request, filters.SERVICE_HEALTH, items(encoded))
+        steps = to_list(request, items(encoded))
         return find(state, rows.health_index_key(name), lambda _: steps, (), len(encoded))
 
     return request.read(query)
@@ -62,7 +61,7 @@ def service_checks(request: Request) -> HandlerResult:
 
     def query(state: State) -> Found | Scan:
         encoded = rows.encoded_instances(state.table, name)
-        steps = to_list(request, filters.CHECK, items(encoded))
+        steps = to_list(request, items(encoded))
         return find(state, rows.health_index_key(name), lambda _: steps, (), len(encoded))
 
     return request.read(query)
@@ -86,7 +85,7 @@ def _read_checks(request: Request, prefix: bytes, index_key: bytes, status: str)
             yield check_json(check) if is_selected and can_read_check(request, check) else None
 
     def build(source: Source) -> Steps[Any]:
-        return to_list(request, filters.CHECK, items(source))
+        return to_list(request, items(source))
 
     return request.read(lambda state: find(state, index_key, build, (prefix, *node_meta.prefixes)))
 

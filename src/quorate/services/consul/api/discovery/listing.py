@@ -12,7 +12,6 @@ from quorate.services.consul.api.blocking import Found, Scan, View
 from quorate.services.consul.api.discovery.json_forms import Json
 from quorate.services.consul.api.request import Request
 from quorate.services.consul.errors import ConsulError
-from quorate.services.consul.filters import Schema
 from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.catalog_rows import Check, EncodedInstance, Instance, Node
 from quorate.services.consul.store.state import State
@@ -47,25 +46,24 @@ def find(
     return Scan((index_key, *prefixes), steps)
 
 
-def select(request: Request, schema: Schema, items: Iterable[Json | None], emit: Callable[[Json], None]) -> Steps[None]:
+def select(request: Request, items: Iterable[Json | None], emit: Callable[[Json], None]) -> Steps[None]:
     """Pass the items that match the `filter` parameter to `emit`. None stands for a row that is left out."""
-    request.filter([])  # An invalid expression is an error even if there are no items.
     for batch in batches(items, _BATCH_ITEMS):
         for item in request.filter([item for item in batch if item is not None]):
             emit(item)
         yield ITEM_WORK * len(batch)
 
 
-def to_list(request: Request, schema: Schema, items: Iterable[Json | None]) -> Steps[list[msgspec.Raw]]:
+def to_list(request: Request, items: Iterable[Json | None]) -> Steps[list[msgspec.Raw]]:
     result: list[msgspec.Raw] = []
-    yield from select(request, schema, items, lambda item: result.append(_encode(item)))
+    yield from select(request, items, lambda item: result.append(_encode(item)))
     return result
 
 
-def to_map(request: Request, schema: Schema, items: Iterable[Json | None], key: str) -> Steps[dict[str, msgspec.Raw]]:
+def to_map(request: Request, items: Iterable[Json | None], key: str) -> Steps[dict[str, msgspec.Raw]]:
     """Return the matching items by their field `key`."""
     result: dict[str, msgspec.Raw] = {}
-    yield from select(request, schema, items, lambda item: result.update({item[key]: _encode(item)}))
+    yield from select(request, items, lambda item: result.update({item[key]: _encode(item)}))
     return result
 
 
