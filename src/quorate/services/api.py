@@ -747,6 +747,10 @@ class ClusterAdmin(Protocol):
         """Return `members` together with their version."""
         ...
 
+    def lags(self) -> Mapping[NodeId, int]:
+        """Return how many log entries this node and each member that it is connected to have yet to apply."""
+        ...
+
     async def sync_members(self) -> bool:
         """Wait until `members` reflects every change that was committed before this call.
 

@@ -111,6 +111,9 @@ class FakeClusterAdmin:
     def members(self) -> list[Member]:
         return [*self._cluster.members.values()]
 
+    def lags(self) -> dict[int, int]:
+        raise NotImplementedError
+
     def membership(self) -> Membership:
         raise NotImplementedError
 

@@ -11,7 +11,7 @@ import asyncio
 import inspect
 import logging
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Final, cast
@@ -70,6 +70,8 @@ class HttpOptions:
     """
     connections: ConnectionShare = field(default_factory=ConnectionShare)
     """Lowers `max_connections` while file descriptors are scarce."""
+    max_body_bytes_by_path: Mapping[str, int] = field(default_factory=dict)
+    """Higher limits for the paths that accept uploads."""
 
 
 class HttpServer:
@@ -421,7 +423,7 @@ class HttpConnection(asyncio.Protocol):
                     return
                 self._set_deadline(self._options.request_timeout_s, self._on_request_timeout)
                 if self._h11.they_are_waiting_for_100_continue:
-                    if int(dict(event.headers).get(b"content-length", 0)) > self._options.max_body_bytes:
+                    if int(dict(event.headers).get(b"content-length", 0)) > self._max_body_bytes():
                         self._reject_large_body()
                         return
                     self._write(self._h11.send(h11.InformationalResponse(status_code=100, headers=[])))
@@ -429,7 +431,7 @@ class HttpConnection(asyncio.Protocol):
                 self._body_chunks.append(event.data)
                 self._body_bytes += len(event.data)
                 self._report_memory()
-                if self._body_bytes > self._options.max_body_bytes:
+                if self._body_bytes > self._max_body_bytes():
                     self._reject_large_body()
                     return
                 if len(self._body_chunks) > MAX_BODY_CHUNKS and self._body_bytes < len(self._body_chunks) * 64:
@@ -443,8 +445,13 @@ class HttpConnection(asyncio.Protocol):
                 self._transport.close()
                 return
 
+    def _max_body_bytes(self) -> int:
+        assert self._request is not None
+        path = self._request.target.partition(b"?")[0].decode("ascii")
+        return self._options.max_body_bytes_by_path.get(path, self._options.max_body_bytes)
+
     def _reject_large_body(self) -> None:
-        message = f"the body is larger than {self._options.max_body_bytes} bytes\n"
+        message = f"the body is larger than {self._max_body_bytes()} bytes\n"
         self._send(text_response(message, HTTPStatus.REQUEST_ENTITY_TOO_LARGE))
 
     def _respond(self, request: Request) -> None:

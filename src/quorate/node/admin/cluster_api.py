@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from quorate.consensus.api.replica import NodeId
@@ -70,6 +70,9 @@ class ClusterApi:
     def membership(self) -> Membership:
         store = self._node.members
         return Membership(store.version, self.members(), store.voters, bool(store.pending_groups()))
+
+    def lags(self) -> Mapping[NodeId, int]:
+        return self._node.peer_status.lags()
 
     async def sync_members(self) -> bool:
         await self._operations.wait_for_bootstrap()

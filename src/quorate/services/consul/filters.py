@@ -284,22 +284,27 @@ class _Parser:
         return None
 
     def _compile_regex(self, pattern: str) -> Callable[[bytes], object]:
-        import re2
-
-        options = re2.Options()
-        options.log_errors = False
-        options.never_capture = True
-        options.max_mem = 128 * 1024
-        try:
-            regex = re2.compile(pattern.encode(errors="replace"), options)
-        except re2.error as error:
-            reason = error.args[0].decode(errors="replace") if isinstance(error.args[0], bytes) else error
-            raise FilterError(f'Failed to compile regular expression "{pattern}": {reason}') from None
+        regex = compile_regex(pattern)
         self._regex_instructions += regex.programsize
         if self._regex_instructions > MAX_REGEX_INSTRUCTIONS:
             raise FilterError(f"the regular expressions need more than {MAX_REGEX_INSTRUCTIONS} instructions")
         search: Callable[[bytes], object] = regex.search
         return search
+
+
+def compile_regex(pattern: str) -> Any:
+    """Compile a client's pattern for bytes with RE2, which has Go's syntax and needs linear time."""
+    import re2
+
+    options = re2.Options()
+    options.log_errors = False
+    options.never_capture = True
+    options.max_mem = 128 * 1024
+    try:
+        return re2.compile(pattern.encode(errors="replace"), options)
+    except re2.error as error:
+        reason = error.args[0].decode(errors="replace") if isinstance(error.args[0], bytes) else error
+        raise FilterError(f'Failed to compile regular expression "{pattern}": {reason}') from None
 
 
 def _coerce(value: str, kind: type, selector: str) -> object:

@@ -14,7 +14,9 @@ from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.agent.check_runner import CheckRunner
 from quorate.services.consul.agent.liveness import Liveness
 from quorate.services.consul.agent.timers import Timers
+from quorate.services.consul.api import snapshot
 from quorate.services.consul.api.blocking import BlockingQueries
+from quorate.services.consul.api.operator import LeaderTransfer
 from quorate.services.consul.api.routes import Router
 from quorate.services.consul.backend import Backend, Component, PendingWrite
 from quorate.services.consul.browse import ConsulBrowser
@@ -42,7 +44,7 @@ class ConsulFrontend:
         timers = Timers(backend)  # It must hear of a restore before the components that set timers.
         self._components += [timers, Liveness(backend, timers), CheckRunner(backend, timers)]
         self._components.append(DnsService(backend, access_control.dns_authorizer))
-        self._components.append(SessionTimers(backend))
+        self._components += [SessionTimers(backend), LeaderTransfer(backend)]
         self.router: Final = Router(backend)
         options = HttpOptions(
             config.limits.max_connections,
@@ -51,16 +53,19 @@ class ConsulFrontend:
             response_timeout_s=None,
             allow_half_close=False,  # A parked query is freed as soon as its client disconnects.
             connections=config.connections,
+            max_body_bytes_by_path={snapshot.PATH: snapshot.MAX_ARCHIVE_BYTES},
         )
         self.server: Final = HttpServer(self.router.handle, options, config.scheduler, config.memory)
         config.connections.count_connections = lambda: len(self.server.connections)
         self._watched_prefixes = tuple(prefix for each in self._components for prefix in each.watched_prefixes)
         self._changed_keys: dict[bytes, None] = {}
         """The watched rows whose change the components have not been told of."""
+        self._min_index = store.min_index
+        """If the store's differs, a command has restored a snapshot and the components have not been told."""
         store.on_change = self._on_row_change
 
     async def start(self) -> None:
-        config = self.backend.config
+        config, self._min_index = self.backend.config, self.backend.store.min_index
         await self.server.listener.bind(config.host, config.port, config.credentials, start_serving=False)
         for component in self._components:
             await component.start()
@@ -91,6 +96,8 @@ class ConsulFrontend:
             self._changed_keys[key] = None
 
     def on_applied(self, results: Sequence[Any], waiters: Sequence[PendingWrite] | None) -> None:
+        if self._min_index != self.backend.store.min_index and not self.backend.store.is_applying:
+            self.on_restored()
         if self._changed_keys and not self.backend.store.is_applying:
             changed_keys, self._changed_keys = self._changed_keys, {}
             for component in self._components:
@@ -110,6 +117,7 @@ class ConsulFrontend:
 
     def on_restored(self) -> None:
         self._changed_keys.clear()
+        self._min_index = self.backend.store.min_index
         for component in self._components:
             component.on_restored()
         self.backend.resume_reads()

@@ -45,6 +45,8 @@ class Found(msgspec.Struct, frozen=True):
     """The index of the last command that changed the result, or 0 if none has."""
     keys: Sequence[bytes] = ()
     prefixes: Sequence[bytes] = ()
+    is_hash: bool = False
+    """Whether `index` is a hash of the result instead, so that the query waits for any other value."""
 
 
 class View:
@@ -206,9 +208,9 @@ class BlockingQueries(Component):
 
     def _respond_or_park(self, query: Query, found: Found, min_index: int = 0) -> None:
         min_index = min_index or self.backend.store.min_index
-        if found.index < min_index:
+        if found.index < min_index and not found.is_hash:
             found = Found(found.value, min_index, found.keys, found.prefixes)
-        if found.index > query.seen_index:
+        if found.index > query.seen_index or (found.is_hash and found.index != query.seen_index):
             if self.finish(query):
                 query.reader.respond(found)
             return

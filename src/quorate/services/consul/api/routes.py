@@ -12,7 +12,7 @@ from quorate.net.http1.messages import AnyResponse, DeferredResponse, HandlerRes
 from quorate.net.http1.rebinding import foreign_host
 from quorate.security.principal import OBSERVER_DENIED_MESSAGE, Principal
 from quorate.services.consul.acl.access_control import AccessControl
-from quorate.services.consul.api import acl, kv, sessions
+from quorate.services.consul.api import acl, events, kv, operator, sessions, snapshot
 from quorate.services.consul.api.blocking import BlockingQueries
 from quorate.services.consul.api.discovery import agent, catalog, health, members
 from quorate.services.consul.api.request import TEXT, Request, Route
@@ -22,6 +22,9 @@ from quorate.services.consul.errors import ConsulError
 ROUTES: Final[tuple[Route, ...]] = (
     *acl.ROUTES,
     *kv.ROUTES,
+    *snapshot.ROUTES,
+    *operator.ROUTES,
+    *events.ROUTES,
     *catalog.ROUTES,
     *health.ROUTES,
     *members.ROUTES,

@@ -1,0 +1,109 @@
+"""The endpoints under `/v1/event/`.
+
+The index of the list is not an index of the store, but a hash of the last event's ID. Clients compute the same hash to
+find the events that they have not seen. A query blocks while the hash *equals* the one that it has sent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from quorate.net.http1.messages import HandlerResult, Response
+from quorate.runtime.scheduler import Priority
+from quorate.runtime.steps import TURN_WORK, Steps
+from quorate.services.consul.api.blocking import Found
+from quorate.services.consul.api.request import Request, Route
+from quorate.services.consul.errors import ConsulError
+from quorate.services.consul.filters import FilterError, compile_regex
+from quorate.services.consul.store import catalog_rows, events
+from quorate.services.consul.store.events import Event
+from quorate.services.consul.store.state import State
+
+MAX_EVENT_BYTES: Final = 512
+"""Consul's limit for an event's name, payload and filters together."""
+
+
+async def fire(request: Request) -> Response:
+    name, payload, backend = request.tail, request.http.body, request.backend
+    if not name:
+        raise ConsulError(400, "Missing name")
+    request.authorizer.require("event", name, "write")
+    node, service, tag = (request.query.get(kind, "") for kind in ("node", "service", "tag"))
+    if tag and not service:
+        raise ConsulError(500, "Cannot provide tag filter without service filter")
+    if len(payload) + len((name + node + service + tag).encode()) > MAX_EVENT_BYTES:
+        raise ConsulError(500, f"user event exceeds configured limit of {MAX_EVENT_BYTES} bytes before encoding")
+    event = Event(backend.new_uuid(), name, payload, node, service, tag)
+    if node or service:
+        steps = _find_agents(backend.store, event)
+        await backend.sync()
+        agents = await backend.config.scheduler.run(steps, Priority.BULK)
+        event = msgspec.structs.replace(event, agents=agents)
+    await request.submit(events.FireEvent(event))
+    return request.respond(_describe(event, 0))
+
+
+def _find_agents(state: State, event: Event) -> Steps[tuple[str, ...]]:
+    """Return the agents that match an event's filters. As with gossip, concurrent changes may or may not count."""
+    matches_node = _compile("node", event.node_filter)
+    matches_service = _compile("service", event.service_filter)
+    matches_tag = _compile("tag", event.tag_filter)
+    agents: dict[str, None] = {}
+    yield TURN_WORK
+    for _, _, data in state.scan(catalog_rows.SERVICE_PREFIX):
+        service = catalog_rows.decode_service(data)
+        node = catalog_rows.get_node(state.table, service.node)
+        # Without a service filter, an agent matches through its `consul` service.
+        has_tag = not event.tag_filter or any(map(matches_tag, service.tags))
+        has_service = not event.service_filter or (service.is_managed and matches_service(service.id) and has_tag)
+        if has_service and node is not None and node.is_agent and matches_node(node.name):
+            agents[node.name.lower()] = None
+        yield 20 + 5 * len(service.tags)
+    return tuple(agents)
+
+
+def _compile(kind: str, pattern: str) -> Callable[[str], object]:
+    try:
+        regex = compile_regex(pattern)
+    except FilterError as error:
+        raise ConsulError(500, f"Invalid {kind} filter: {error}") from None
+    return lambda text: regex.search(text.encode())
+
+
+def list_events(request: Request) -> HandlerResult:
+    name, agent = request.query.get("name"), request.backend.node_name.lower()
+
+    def read(state: State) -> Found:
+        authorizer, items = request.authorizer, []
+        for key, _, data in state.scan(events.EVENTS):
+            event = events.decode_event(data)
+            is_wanted = (not name or name == event.name) and (event.agents is None or agent in event.agents)
+            if is_wanted and authorizer.allows("event", event.name, "read"):
+                items.append(_describe(event, events.number_of(key)))
+        return Found(items, _hash_id(items[-1]["ID"]) if items else 1, [events.LAST_KEY], is_hash=True)
+
+    return request.read(read)
+
+
+def _hash_id(event_id: str) -> int:
+    high, low = divmod(int(event_id.replace("-", ""), 16), 1 << 64)
+    return high ^ low
+
+
+def _describe(event: Event, number: int) -> dict[str, Any]:
+    return {
+        "ID": event.id,
+        "Name": event.name,
+        "Payload": event.payload or None,
+        "NodeFilter": event.node_filter,
+        "ServiceFilter": event.service_filter,
+        "TagFilter": event.tag_filter,
+        "Version": 1,
+        "LTime": number,
+    }
+
+
+ROUTES: Final = (Route("PUT", "/v1/event/fire/", fire), Route("GET", "/v1/event/list", list_events))

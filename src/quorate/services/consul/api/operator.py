@@ -1,0 +1,227 @@
+"""The endpoints under `/v1/status/` and `/v1/operator/`, which present the cluster's members as Consul servers.
+
+Members belong to the whole cluster and not to this service. Changing them therefore needs an operator of the cluster,
+besides the `operator` rule of the ACLs: a client could otherwise bootstrap the ACLs and then remove nodes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Iterator
+from typing import Any, Final
+
+from quorate import __version__
+from quorate.consensus.api.replica import Leadership, NodeId
+from quorate.net.http1.messages import Response
+from quorate.services.api import ClusterAdmin, ClusterChangeError, Member
+from quorate.services.consul.agent.liveness import agent_id
+from quorate.services.consul.api.request import EMPTY, Request, Route
+from quorate.services.consul.backend import Backend, Component
+from quorate.services.consul.errors import NO_LEADER, PERMISSION_DENIED, ConsulError
+from quorate.services.consul.store import catalog_rows
+
+LOG: Final = logging.getLogger("quorate.consul")
+
+MAX_HEALTHY_LAG: Final = 250
+"""A healthy server is at most this many entries behind. This is Consul's default for MaxTrailingLogs."""
+OPERATOR_REQUIRED: Final = (
+    f"{PERMISSION_DENIED}: only operators of the cluster may do this; use an operator's certificate, or the header "
+    "`Authorization: Bearer OPERATOR_TOKEN` (docs/operations/access-control.md)"
+)
+
+
+@contextlib.contextmanager
+def as_cluster_operator(request: Request) -> Iterator[None]:
+    """Refuse the request unless it comes from an operator of the cluster, and audit the outcome of the block."""
+    http, config = request.http, request.backend.config
+    principal = http.principal
+    if config.cluster is not None and not config.cluster.is_authorized(principal):
+        scheme, _, token = http.headers.get("authorization", "").partition(" ")
+        operator = config.cluster.operator_by_token(token.strip() if scheme.lower() == "bearer" else request.token)
+        if operator is None:
+            raise ConsulError(403, OPERATOR_REQUIRED)
+        principal = operator
+    outcome = "unknown"
+    try:
+        yield
+        outcome = "ok"
+    except (ClusterChangeError, ConsulError) as error:
+        outcome = str(error)
+        raise error if isinstance(error, ConsulError) else ConsulError(500, outcome) from None
+    finally:
+        if config.audit is not None:
+            details = {name: request.query[name] for name in ("id", "address") if name in request.query}
+            config.audit.record("consul", principal, request.origin, f"{http.method} {http.path}", details, outcome)
+
+
+def _cluster(backend: Backend) -> ClusterAdmin:
+    if backend.config.cluster is None:
+        raise ConsulError(500, "this node has no cluster membership")
+    return backend.config.cluster
+
+
+def _server_id(backend: Backend, member: Member) -> str:
+    return agent_id(backend.config.cluster_id, member.node)
+
+
+def get_leader(request: Request) -> Response:
+    leader, members = request.backend.group.leadership.leader, _cluster(request.backend).members()
+    return request.respond(next((member.address for member in members if member.node == leader), ""))
+
+
+def get_peers(request: Request) -> Response:
+    membership = _cluster(request.backend).membership()
+    return request.respond([member.address for member in membership.members if member.node in membership.voters])
+
+
+async def _read_servers(request: Request) -> list[tuple[Member, str, dict[str, Any]]]:
+    """Return each member with its agent's name and the JSON fields that all lists of servers have."""
+    backend, cluster = request.backend, _cluster(request.backend)
+    request.authorizer.require("operator", "", "read")
+    if not request.is_stale:
+        if not await cluster.sync_members():
+            raise ConsulError(500, NO_LEADER)
+        await backend.sync()
+    agents = catalog_rows.instances(backend.store.table, catalog_rows.CONSUL_SERVICE)
+    names = {agent.node.id: agent.node.name for agent in agents}
+    membership, leader = cluster.membership(), backend.group.leadership.leader
+    servers = []
+    for member in membership.members:
+        id_, is_voter = _server_id(backend, member), member.node in membership.voters
+        fields = {"ID": id_, "Address": member.address, "Leader": member.node == leader, "Voter": is_voter}
+        servers.append((member, names.get(id_, f"node-{member.node}"), fields))
+    return servers
+
+
+async def get_configuration(request: Request) -> Response:
+    servers = [fields | {"Node": name, "ProtocolVersion": "3"} for _, name, fields in await _read_servers(request)]
+    return request.respond({"Servers": servers, "Index": _cluster(request.backend).membership().version})
+
+
+async def get_health(request: Request) -> Response:
+    """Report the servers' health as this node sees it. Quorate does not track the time of contacts or changes."""
+    members = await _read_servers(request)
+    group, lags = request.backend.group, _cluster(request.backend).lags()
+    applied_index = group.describe()["applied_index"]
+    servers = [
+        fields
+        | {
+            "Name": name,
+            "SerfStatus": "alive" if member.node in lags else "failed",
+            "Version": __version__,
+            "LastContact": "0s",
+            "LastTerm": group.leadership.term,
+            "LastIndex": max(applied_index - lags.get(member.node, applied_index), 0),
+            "Healthy": member.node in lags and lags[member.node] <= MAX_HEALTHY_LAG,
+            "StableSince": "0001-01-01T00:00:00Z",
+        }
+        for member, name, fields in members
+    ]
+    is_healthy = all(server["Healthy"] for server in servers)
+    voters = [server["Healthy"] for server in servers if server["Voter"]]
+    tolerance = max(sum(voters) - (len(voters) // 2 + 1), 0)
+    body = {"Healthy": is_healthy, "FailureTolerance": tolerance, "Servers": servers}
+    return request.respond(body, 200 if is_healthy else 429)
+
+
+async def _find_member(backend: Backend, field: str, value: str) -> Member:
+    cluster = _cluster(backend)
+    if not await cluster.sync_members():
+        raise ConsulError(500, NO_LEADER)
+    for member in cluster.members():
+        if value == (member.address if field == "address" else _server_id(backend, member)):
+            return member
+    raise ConsulError(500, f'{field} "{value}" was not found in the Raft configuration')
+
+
+async def remove_peer(request: Request) -> Response:
+    fields = [field for field in ("id", "address") if field in request.query]
+    if not fields:
+        problem = "Must specify either ?id with the server's ID or ?address with IP:port of peer to remove"
+        raise ConsulError(400, f"Bad request: {problem}")
+    if len(fields) > 1:
+        raise ConsulError(400, "Bad request: Must specify only one of ?id or ?address")
+    request.authorizer.require("operator", "", "write")
+    with as_cluster_operator(request):
+        member = await _find_member(request.backend, fields[0], request.query[fields[0]])
+        await _cluster(request.backend).remove(member.node)
+    return EMPTY
+
+
+async def transfer_leader(request: Request) -> Response:
+    backend = request.backend
+    request.authorizer.require("operator", "", "write")
+    with as_cluster_operator(request):
+        await backend.sync()
+        if id_ := request.query.get("id"):
+            target = (await _find_member(backend, "id", id_)).node
+        else:
+            target = _choose_successor(backend)
+        await backend.component(LeaderTransfer).transfer_to(target)
+    return request.respond({"Success": True})
+
+
+def _choose_successor(backend: Backend) -> NodeId:
+    cluster, leader = _cluster(backend), backend.group.leadership.leader
+    lags = cluster.lags()
+    candidates = [node for node in cluster.membership().voters if node != leader and node in lags]
+    if not candidates:
+        raise ConsulError(500, "cannot find peer")
+    return min(candidates, key=lags.__getitem__)
+
+
+class LeaderTransfer(Component):
+    """Forwards a leadership transfer to the leader, because Consul accepts the request on any node."""
+
+    message_prefix = b"l"
+
+    def __init__(self, backend: Backend) -> None:
+        super().__init__(backend)
+        self._changed = asyncio.Event()
+        self._forwarded: asyncio.Task[None] | None = None
+
+    async def transfer_to(self, target: NodeId) -> None:
+        group = self.backend.group
+        leader = group.leadership.leader
+        if leader is None:
+            raise ConsulError(500, NO_LEADER)
+        if leader == group.node_id:
+            await _cluster(self.backend).transfer_leadership(target)
+            return
+        self.send_message(leader, b"%d" % target)
+        try:
+            async with asyncio.timeout(self.backend.settings.request_timeout_ms / 1_000):
+                while group.leadership.leader != target:
+                    self._changed.clear()
+                    await self._changed.wait()
+        except TimeoutError:
+            raise ConsulError(500, f"leadership transfer timeout; see the log of node {leader}") from None
+
+    def on_message(self, sender: NodeId, message: bytes) -> None:
+        if self._forwarded is None or self._forwarded.done():
+            self._forwarded = asyncio.get_running_loop().create_task(self._run_forwarded(sender, int(message)))
+
+    async def _run_forwarded(self, sender: NodeId, target: NodeId) -> None:
+        try:
+            await _cluster(self.backend).transfer_leadership(target)
+        except (ClusterChangeError, ConsulError) as error:
+            LOG.warning("the leadership transfer that node %d requested has failed: %s", sender, error)
+
+    def on_leadership_change(self, leadership: Leadership) -> None:
+        self._changed.set()
+
+    async def stop(self) -> None:
+        if self._forwarded is not None:
+            self._forwarded.cancel()
+
+
+ROUTES: Final = (
+    Route("GET", "/v1/status/leader", get_leader),
+    Route("GET", "/v1/status/peers", get_peers),
+    Route("GET", "/v1/operator/raft/configuration", get_configuration),
+    Route("DELETE", "/v1/operator/raft/peer", remove_peer),
+    Route("POST", "/v1/operator/raft/transfer-leader", transfer_leader),
+    Route("GET", "/v1/operator/autopilot/health", get_health),
+)

@@ -1,0 +1,156 @@
+"""Replaces all rows of the Consul store with those of a snapshot from `/v1/snapshot`, through the log.
+
+A snapshot does not fit into one command, so it is *staged* in parts, as ordinary rows that no query reads. The last
+command builds a new table from them and replaces the old one, so a restore takes effect completely or not at all. A new
+restore discards the parts of an unfinished one, whose remaining commands then fail.
+
+The restore gets an index above those of both the store and the snapshot, and becomes the store's `min_index`. No index
+is therefore reused, and every blocking query returns.
+
+ro          the ID of the restore that is being staged
+rp NUMBER   a part of a record, followed by a byte that tells whether it is the record's last
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from types import MappingProxyType
+from typing import Final
+
+import msgspec
+
+from quorate.runtime.steps import TURN_WORK, Steps
+from quorate.services.common.table import Rows, Table
+from quorate.services.consul.store import acl_rows, catalog_rows, events, kv_rows, sessions
+from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Handlers, State
+
+STAGING: Final = b"r"
+_OWNER_KEY: Final = b"ro"
+_PARTS: Final = b"rp"
+_MAX_INDEX: Final = 1 << 62
+_SUPERSEDED: Final = Failure(500, "failed to restore snapshot: another restore has started")
+
+_DECODERS: Final[Mapping[bytes, Callable[[bytes], object]]] = MappingProxyType(
+    {
+        kv_rows.ENTRIES: kv_rows.decode_entry,
+        sessions.SESSIONS: sessions.decode_session,
+        sessions.TIMERS: sessions.decode_timer,
+        catalog_rows.NODE_PREFIX: catalog_rows.decode_node,
+        catalog_rows.SERVICE_PREFIX: catalog_rows.decode_service,
+        catalog_rows.CHECK_PREFIX: catalog_rows.decode_check,
+        acl_rows.TOKENS: msgspec.msgpack.Decoder(acl_rows.Token).decode,
+        acl_rows.POLICIES: msgspec.msgpack.Decoder(acl_rows.Policy).decode,
+        acl_rows.ROLES: msgspec.msgpack.Decoder(acl_rows.Role).decode,
+        events.EVENTS: events.decode_event,
+        events.LAST_KEY: int,
+    }
+)
+"""The decoder for the rows with each two-byte prefix. The references between rows are not verified."""
+_decode_rows: Final = msgspec.msgpack.Decoder(Rows).decode
+
+
+class BeginRestore(Command, frozen=True, tag=81):
+    """Starts staging a snapshot."""
+
+    id: str
+
+
+class StageRestore(Command, frozen=True, tag=82):
+    """Appends a part of a record. A record is a list of rows, whose keys follow those of the previous record."""
+
+    id: str
+    data: bytes
+    ends_record: bool
+
+
+class FinishRestore(Command, frozen=True, tag=83):
+    """Replaces all rows with the staged ones."""
+
+    id: str
+    index: int
+    """The index at which the snapshot was saved."""
+
+
+class AbortRestore(Command, frozen=True, tag=84):
+    """Discards the staged parts."""
+
+    id: str
+
+
+def is_saved(key: bytes) -> bool:
+    """Return whether a row belongs in a snapshot. The ACL modes describe the nodes, so a restore keeps them."""
+    return not key.startswith((STAGING, acl_rows.MODES))
+
+
+def begin_restore(state: State, command: BeginRestore) -> Steps[None]:
+    yield from _discard_staged(state)
+    state.put(_OWNER_KEY, command.id.encode())
+
+
+def stage_restore(state: State, command: StageRestore) -> Failure | None:
+    if not _is_staging(state, command.id):
+        return _SUPERSEDED
+    state.put(_PARTS + state.next_index.to_bytes(8), command.data + bytes([command.ends_record]))
+    return None
+
+
+def finish_restore(state: State, command: FinishRestore) -> Steps[Failure | None]:
+    if not _is_staging(state, command.id):
+        return _SUPERSEDED
+    try:
+        table = yield from _build_table(state, command.index)
+    except (ValueError, msgspec.MsgspecError) as error:
+        yield from _discard_staged(state)
+        return Failure(500, f"failed to restore snapshot: {error}")
+    for key, index, data in state.scan(acl_rows.MODES):
+        table.put(key, index, data)
+    state.table, state.index, state.has_changed = table, max(state.index, command.index), True
+    state.min_index = state.next_index
+    return None
+
+
+def _build_table(state: State, snapshot_index: int) -> Steps[Table]:
+    if snapshot_index > _MAX_INDEX:
+        raise ValueError(f"its index {snapshot_index} is too high")
+    table, record, last_key = Table(), bytearray(), b""
+    for _, _, part in state.scan(_PARTS):
+        record += part[:-1]
+        yield TURN_WORK
+        if not part[-1]:
+            continue
+        for key, index, data in _decode_rows(record):
+            if key <= last_key or not is_saved(key) or not 0 < index <= snapshot_index:
+                raise ValueError(f"it has an unexpected row {key[:100]!r} with index {index}")
+            if (decode := _DECODERS.get(key[:2])) is not None:
+                decode(data)
+            table.put(key, index, data)
+            last_key = key
+            yield ROW_WORK + (len(data) >> 12)
+        record = bytearray()
+    return table
+
+
+def abort_restore(state: State, command: AbortRestore) -> Steps[None]:
+    if _is_staging(state, command.id):
+        yield from _discard_staged(state)
+
+
+def _is_staging(state: State, restore_id: str) -> bool:
+    row = state.get(_OWNER_KEY)
+    return row is not None and row[1] == restore_id.encode()
+
+
+def _discard_staged(state: State) -> Steps[None]:
+    for key, _, _ in state.scan(STAGING):
+        state.delete(key)
+        yield ROW_WORK
+
+
+HANDLERS: Final[Handlers] = MappingProxyType(
+    {
+        BeginRestore: begin_restore,
+        StageRestore: stage_restore,
+        FinishRestore: finish_restore,
+        AbortRestore: abort_restore,
+    }
+)

@@ -1,0 +1,93 @@
+"""Tests Consul's snapshot and event endpoints on a simulated cluster."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import random
+import tarfile
+
+from quorate.services.consul.api.snapshot import _FORMAT_RECORD
+from quorate.services.consul.archive import write_archive
+from quorate.services.consul.store import events, restore
+from quorate.services.consul.store.state import encode
+from quorate.services.consul.store.store import Store
+from tests.support.consul_cluster import Cluster
+
+
+def test_restore_replaces_the_data_and_wakes_queries_with_a_new_index() -> None:
+    cluster, large = Cluster(), random.Random(0).randbytes(300_000)
+    cluster.put("/v1/kv/large", large)
+    cluster.put("/v1/kv/key", b"old")
+    cluster.sleep(1)
+    session = cluster.put("/v1/session/create", {"TTL": "10s"}).json["ID"]
+    archive = cluster.get("/v1/snapshot").body
+    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+        assert tar.getnames() == ["meta.json", "state.bin", "SHA256SUMS"]
+    cluster.put(f"/v1/session/destroy/{session}")
+    cluster.put("/v1/kv/key", b"new")
+    cluster.put("/v1/kv/later", b"x")
+    seen = cluster.get("/v1/kv/later").index
+    queries = [cluster.start_get(f"/v1/kv/{key}?raw&index={seen}", node=1) for key in ("key", "later")]
+    assert cluster.put("/v1/snapshot", archive, node=2).status == 200
+    cluster.sleep(0.5)
+    assert queries[0].result().body == b"old" and queries[1].result().status == 404
+    assert all(query.result().index > seen for query in queries)
+    assert cluster.get("/v1/kv/large?raw").body == large and not cluster.store(0).count(restore.STAGING)
+    assert cluster.put(f"/v1/session/renew/{session}", node=cluster.follower).status == 200
+
+
+def test_invalid_archive_changes_nothing() -> None:
+    cluster = Cluster(node_count=1)
+    cluster.put("/v1/kv/key", b"saved")
+    archive = cluster.get("/v1/snapshot").body
+    cluster.put("/v1/kv/key", b"current")
+    records = [_FORMAT_RECORD, encode([(b"kvkey", 2, b"junk")])]
+    for body, problem in (
+        (b"", "EOF"),
+        (b"junk", "failed to decompress"),
+        (archive[: len(archive) // 2], "unexpected EOF"),
+        (gzip.compress(gzip.decompress(archive).replace(b"saved", b"wrong")), "hash check failed"),
+        (b"".join(write_archive(2, 1, 0, [*map(len, records)], records)), "failed to restore"),
+    ):
+        reply = cluster.put("/v1/snapshot", body)
+        assert reply.status == 500 and problem in reply.text
+    cluster.sleep(0.1)
+    assert cluster.get("/v1/kv/key?raw").body == b"current" and not cluster.store(0).count(restore.STAGING)
+
+
+def test_newer_restore_supersedes_an_unfinished_one() -> None:
+    commands = [
+        restore.BeginRestore("a"),
+        restore.StageRestore("a", encode([(b"a1", 2, b"")]), True),
+        restore.BeginRestore("b"),
+        restore.FinishRestore("a", 100),
+        restore.AbortRestore("a"),
+        restore.FinishRestore("b", 50),
+    ]
+    store = Store()
+    results = store.apply([*map(encode, commands)], 0)
+    assert "another restore" in results[3].message and results[5] is None
+    assert len(store.table) == 0 and store.index == store.min_index == 51
+
+
+def test_event_query_blocks_while_the_last_event_for_its_agent_is_the_same() -> None:
+    cluster = Cluster()
+    cluster.sleep(1)
+    for number in range(4):  # The hashes both rise and fall.
+        index = cluster.get("/v1/event/list", node=1).index
+        query = cluster.start_get(f"/v1/event/list?index={index}", node=1)
+        cluster.put("/v1/event/fire/deploy?node=node-2")
+        cluster.put("/v1/event/fire/deploy?service=missing")
+        cluster.sleep(0.1)
+        assert not query.done()
+        fired = cluster.put("/v1/event/fire/deploy?node=-[01]$", b"hi").json
+        cluster.sleep(0.1)
+        assert len(query.result().json) == number + 1 and query.result().json[-1]["ID"] == fired["ID"]
+    assert cluster.put("/v1/event/fire/deploy?node=(").text.startswith("Invalid node filter")
+
+
+def test_only_the_newest_events_are_kept() -> None:
+    store = Store()
+    store.apply([encode(events.FireEvent(events.Event("id", "name")))] * (events.MAX_EVENTS + 5), 0)
+    assert [*map(events.number_of, store.keys(events.EVENTS, 1_000))] == [*range(6, events.MAX_EVENTS + 6)]
