@@ -845,7 +845,7 @@ class FrontendConfig:
 
     host: str
     port: int
-    extra_addresses: Mapping[str, tuple[str, int]] = field(default_factory=dict)
+    extra_addresses: Mapping[str, tuple[str, int]] = field(default_factory=dict, kw_only=True)
     """The host and port of each of the service's `extra_listeners`, by name. The frontend opens only those that are
     listed, and a simulated node lists none.
     """

@@ -53,6 +53,6 @@ class ClientLimits:
     Beyond it, the node closes the connection. It must be at least `max_request_bytes`.
     """
     quota_bytes: int = int_setting(2 << 30, 1 << 20, 1 << 40)
-    """The storage quota, in bytes, which applies separately to ZooKeeper's znodes and to objects. Once it is reached,
+    """The storage quota, in bytes, which applies separately to ZooKeeper, objects and Consul. Once it is reached,
     writes that add data are rejected. The etcd service uses `etcd.quota_bytes` instead.
     """

@@ -61,6 +61,9 @@ class StreamingResponse:
     """
 
 
+AnyResponse: TypeAlias = Response | StreamingResponse
+
+
 class DeferredResponse:
     """An HTTP response that a handler supplies later through a callback, which avoids the cost of a task.
 
@@ -71,8 +74,8 @@ class DeferredResponse:
     __slots__ = ("_callback", "_response", "on_abandoned")
 
     def __init__(self) -> None:
-        self._response: Response | None = None
-        self._callback: Callable[[Response], None] | None = None
+        self._response: AnyResponse | None = None
+        self._callback: Callable[[AnyResponse], None] | None = None
         self.on_abandoned: Callable[[], None] | None = None
         """Called if the client disconnects first, so that the handler can free a request that may wait for long."""
 
@@ -82,7 +85,7 @@ class DeferredResponse:
         if on_abandoned is not None:
             on_abandoned()
 
-    def resolve(self, response: Response) -> None:
+    def resolve(self, response: AnyResponse) -> None:
         """Supply the response. This never raises."""
         self.on_abandoned = None
         if self._callback is None:
@@ -90,7 +93,7 @@ class DeferredResponse:
         else:
             self._callback(response)
 
-    def set_callback(self, callback: Callable[[Response], None]) -> None:
+    def set_callback(self, callback: Callable[[AnyResponse], None]) -> None:
         """Register the connection's callback, which must not raise.
 
         Call it now if the response is already available.
@@ -100,9 +103,9 @@ class DeferredResponse:
         else:
             callback(self._response)
 
-    def __await__(self) -> Generator[Any, None, Response]:
+    def __await__(self) -> Generator[Any, None, AnyResponse]:
         """Wait for the response, for servers that run one task per request."""
-        future: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[AnyResponse] = asyncio.get_running_loop().create_future()
         self.set_callback(lambda response: None if future.done() else future.set_result(response))
         if self.on_abandoned is not None:
             future.add_done_callback(lambda _: self.abandon())
@@ -113,7 +116,6 @@ class BadRequestError(Exception):
     """Raised by a handler for an invalid request. The client receives the message with status 400."""
 
 
-AnyResponse: TypeAlias = Response | StreamingResponse
 HandlerResult: TypeAlias = AnyResponse | Awaitable[AnyResponse]
 
 

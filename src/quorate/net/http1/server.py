@@ -476,8 +476,12 @@ class HttpConnection(asyncio.Protocol):
 
     # --- Responses ---------------------------------------------------------------------------
 
-    def _on_deferred_response(self, response: Response) -> None:
+    def _on_deferred_response(self, response: AnyResponse) -> None:
         """Send the response that a `DeferredResponse` has produced."""
+        if isinstance(response, StreamingResponse):
+            self._pending_response = task = self._loop.create_task(self._send_stream(response), name="a response")
+            task.add_done_callback(self._on_response_done)
+            return
         self._pending_response = None
         if self._transport is None or self._transport.is_closing():
             return

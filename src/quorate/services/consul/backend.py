@@ -22,7 +22,16 @@ from typing import Any, Final, TypeVar
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.runtime.scheduler import Priority
 from quorate.runtime.steps import Steps
-from quorate.services.api import Flows, FrontendConfig, Group, RejectReason
+from quorate.services.api import (
+    ConsistencyLevel,
+    Cost,
+    Flows,
+    FrontendConfig,
+    Group,
+    ReadInfo,
+    ReadOptions,
+    RejectReason,
+)
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.errors import NO_LEADER, ConsulError, OutcomeUnknownError
 from quorate.services.consul.store.state import Command, Failure, encode
@@ -146,6 +155,7 @@ class Backend:
         self._is_draining = False
         self._is_flush_scheduled = False
         self._has_stopped = False
+        self._created_ms = group.now_ms()
 
     def component(self, component_type: type[C]) -> C:
         return next(component for component in self.components if isinstance(component, component_type))
@@ -173,7 +183,12 @@ class Backend:
         return result
 
     def propose(
-        self, command: Command, callback: Callable[[Any], None], term: int | None = None, flow: Hashable = None
+        self,
+        command: Command,
+        callback: Callable[[Any], None],
+        term: int | None = None,
+        flow: Hashable = None,
+        cost: Cost | None = None,
     ) -> None:
         """Replicate a command. Concurrent commands have no defined order.
 
@@ -182,27 +197,38 @@ class Backend:
             callback: Called once with the result or a `ConsulError`, possibly at once. It must not raise.
             term: If given, the command is valid only while this node leads in this term (see `Group.submit`).
             flow: Identifies the client, for fair admission.
+            cost: The work of an expensive command. It gets a flow of its own, so that it does not delay small ones.
         """
         try:
             data = self._encode(command)
         except ConsulError as error:
             callback(error)
             return
-        write = PendingWrite(callback, flow, self.group.now_ms() + self.settings.request_timeout_ms)
+        write = PendingWrite(
+            callback, flow if cost is None else (flow, "bulk"), self.group.now_ms() + self.settings.request_timeout_ms
+        )
         self._writes[write] = None
-        if term is None:
+        if cost is not None:
+            self.group.submit([data], [write], term, self._flows, lambda _: cost)
+        elif term is None:
             self._commands.append(data)
             self._waiters.append(write)
             self._schedule_flush()
         else:
             self.group.submit([data], [write], term)
 
+    def check_quota(self) -> None:
+        """Raise `ConsulError` if the store has no room for more data."""
+        quota_bytes = self.config.limits.quota_bytes
+        if self.store.size_bytes >= quota_bytes:
+            raise ConsulError(507, f"the storage quota of {quota_bytes} bytes is used up (limits.quota_bytes)")
+
     def _encode(self, command: Command) -> bytes:
         limits = self.config.limits
         if self._has_stopped:
             raise ConsulError(*_REJECTIONS[RejectReason.STOPPING])
-        if command.adds_data and self.store.size_bytes >= limits.quota_bytes:
-            raise ConsulError(507, f"the storage quota of {limits.quota_bytes} bytes is used up (limits.quota_bytes)")
+        if command.adds_data:
+            self.check_quota()
         try:
             data = encode(command)
         except (OverflowError, UnicodeEncodeError) as error:
@@ -264,6 +290,13 @@ class Backend:
             self._ready.append(callback)
         else:
             callback()
+
+    def staleness_ms(self) -> int:
+        """Return an upper bound on how far the store lags, or this frontend's age if none is known."""
+        infos: list[ReadInfo | None] = []
+        self.group.read(ReadOptions(ConsistencyLevel.EVENTUAL), infos.append)
+        age_ms = infos[0].age_ms if infos and infos[0] is not None else None
+        return self.group.now_ms() - self._created_ms if age_ms is None else age_ms
 
     def _request_read_index(self, batch: _ReadBatch) -> None:
         def on_read_index(is_confirmed: bool) -> None:

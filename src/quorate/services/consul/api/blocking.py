@@ -32,6 +32,8 @@ from quorate.services.consul.store.state import State, prefix_end
 QUERY_BYTES: Final = 2 << 10
 """The memory of a parked query, without its request and its dependencies."""
 DEPENDENCY_BYTES: Final = 300
+MAX_CONNECTION_SHARE: Final = 0.9
+"""Blocking queries may hold this share of the connections, so that the writes they wait for can still connect."""
 MAX_CONCURRENT_SCANS: Final = 2
 """Further scans wait, because each holds its whole response in memory."""
 
@@ -40,7 +42,7 @@ class Found(msgspec.Struct, frozen=True):
     """The result of a read, with its index and the rows on which it depends."""
 
     value: Any
-    """A value to encode as JSON, or a complete `Response`."""
+    """A value to encode as JSON, or a response."""
     index: int
     """The index of the last command that changed the result, or 0 if none has."""
     keys: Sequence[bytes] = ()
@@ -55,8 +57,16 @@ class View:
     def __init__(self, state: State, prefixes: Sequence[bytes]) -> None:
         self.prefixes: Final = tuple(prefixes)
         self.preimages: dict[bytes, Row | None] = {}
+        self.min_index: Final = state.min_index
         self._table = state.table
         self._keys = {prefix: state.table.frozen_keys(prefix, prefix_end(prefix)) for prefix in prefixes}
+
+    def is_outdated(self, state: State) -> bool:
+        return bool(self.preimages) or state.table is not self._table or state.min_index != self.min_index
+
+    def on_row_change(self, state: State, key: bytes, old_row: Row | None) -> None:
+        if state.table is self._table and key.startswith(self.prefixes):
+            self.preimages.setdefault(key, old_row)
 
     def get(self, key: bytes) -> Row | None:
         """Return a row under one of the view's prefixes."""
@@ -133,6 +143,8 @@ class BlockingQueries(Component):
         super().__init__(backend)
         self._budget = backend.config.memory.for_use(WATCHES)
         self._deadlines: DeadlineQueue[Query] = DeadlineQueue(self._on_timeout)
+        self._blocking_count = 0
+        """The number of blocking queries, including those that are not parked at the moment."""
         self._parked: dict[Query, None] = {}
         self._by_key: dict[bytes, dict[Query, None]] = {}
         self._by_prefix: dict[bytes, dict[Query, None]] = {}
@@ -148,6 +160,11 @@ class BlockingQueries(Component):
     def run(self, query: Query, seen_index: int = 0, wait_s: float = 0.0, request_bytes: int = 0) -> None:
         """Start a query. If `seen_index` is not 0, it waits up to `wait_s` for a result with a higher index."""
         if seen_index:
+            config = self.backend.config
+            if self._blocking_count >= MAX_CONNECTION_SHARE * config.connections.limit(config.limits.max_connections):
+                self.fail(query, ConsulError(429, "too many blocking queries on this node (limits.max_connections)"))
+                return
+            self._blocking_count += 1
             query.seen_index = seen_index
             query.deadline_s = asyncio.get_running_loop().time() + wait_s
             self._deadlines.add(query, query.deadline_s)
@@ -188,19 +205,18 @@ class BlockingQueries(Component):
             self.backend.config.scheduler.spawn(self._scan(query, found, view), Priority.BULK, self)
 
     def _scan(self, query: Query, scan: Scan, view: View) -> Steps[None]:
-        store = self.backend.store
-        table, min_index = store.table, store.min_index
+        steps = scan.build(view)
         try:
-            steps = scan.build(view)
             while not query.is_done:
                 yield next(steps)
+            steps.close()
         except StopIteration as stop:
             found: Found = stop.value
-            index = max(found.index, min_index)
-            if index <= query.seen_index and (view.preimages or table is not store.table):
+            index = max(found.index, view.min_index)
+            if index <= query.seen_index and view.is_outdated(self.backend.store):
                 self._wake([query])
             else:
-                self._respond_or_park(query, Found(found.value, index, (), scan.prefixes), min_index)
+                self._respond_or_park(query, Found(found.value, index, (), scan.prefixes), view.min_index)
         except Exception as error:
             self.fail(query, error)
         del self._scans[query]
@@ -256,6 +272,7 @@ class BlockingQueries(Component):
             return False
         query.is_done = True
         if query.deadline_s:
+            self._blocking_count -= 1
             self._unpark(query)
             self._deadlines.remove(query, query.deadline_s)
         if query.size_bytes:
@@ -273,8 +290,7 @@ class BlockingQueries(Component):
     def on_row_change(self, key: bytes, old_row: Row | None) -> None:
         """Note that the store is changing a row. This runs inside `Store.apply`."""
         for view in self._scans.values():
-            if key.startswith(view.prefixes):
-                view.preimages.setdefault(key, old_row)
+            view.on_row_change(self.backend.store, key, old_row)
         if key in self._by_key:
             self._woken.append(self._by_key.pop(key))
         if self._by_prefix:

@@ -5,24 +5,28 @@ The index of a key is its ModifyIndex. That of a missing key or of a prefix also
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from http import HTTPStatus
 from typing import Final
+from urllib.parse import urlencode
 
 import msgspec
 
-from quorate.net.http1.messages import HandlerResult, Response
+from quorate.net.http1.messages import HandlerResult, Response, StreamingResponse
+from quorate.runtime.memory import RESPONSES
 from quorate.runtime.steps import Steps, run_to_completion
 from quorate.services.consul.api.blocking import Found, Scan, View
-from quorate.services.consul.api.request import JSON, NOT_FOUND, Request, Route
+from quorate.services.consul.api.request import JSON, NOT_FOUND, TEXT, Request, Route
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import kv, sessions
 from quorate.services.consul.store.kv_rows import ENTRIES, TOMBSTONES, Entry, decode_entry, row_key
 from quorate.services.consul.store.state import State
 
 MAX_INLINE_ROWS: Final = 200
-MAX_INLINE_BYTES: Final = 256 << 10
-"""A prefix with more rows or bytes than these is read in steps."""
+CHUNK_BYTES: Final = 128 << 10
+"""A prefix with more rows or bytes than these is read in steps. A much larger response is also sent in steps."""
 _RAW_HEADERS: Final = (("X-Content-Type-Options", "nosniff"), ("Content-Security-Policy", "sandbox"))
 """These keep a browser from running a value as a page."""
 
@@ -67,56 +71,90 @@ def _read_key(request: Request, state: State) -> Found:
         return Found(NOT_FOUND, TOMBSTONES.index_of(state, key.encode()), (dependency,))
     entry = decode_entry(row[1])
     if "raw" in request.query:
-        return Found(Response(HTTPStatus.OK, "text/plain", entry.value, _RAW_HEADERS), row[0], (dependency,))
+        return Found(Response(HTTPStatus.OK, TEXT, entry.value, _RAW_HEADERS), row[0], (dependency,))
     return Found([to_pair(key, entry, row[0])], row[0], (dependency,))
 
 
 def _read_prefix(request: Request, state: State) -> Found | Scan:
-    prefixes = row_key(request.tail), TOMBSTONES.by_name + request.tail.encode()
-    build = partial(_list, request, prefixes, TOMBSTONES.floor(state))
-    is_small = sum(map(state.count, prefixes)) <= MAX_INLINE_ROWS
-    if is_small and sum(len(data) for _, _, data in state.scan(prefixes[0])) <= MAX_INLINE_BYTES:
-        return run_to_completion(build(state))
-    return Scan(prefixes, build)
+    listing = _Listing(request, TOMBSTONES.floor(state))
+    is_small = sum(map(state.count, listing.prefixes)) <= MAX_INLINE_ROWS
+    if is_small and sum(len(key) + len(data) for key, _, data in state.scan(listing.prefixes[0])) <= CHUNK_BYTES:
+        return run_to_completion(listing.build(state))
+    return Scan(listing.prefixes, listing.build)
 
 
-def _list(request: Request, prefixes: tuple[bytes, bytes], index: int, rows: State | View) -> Steps[Found]:
-    """List the entries or the names under a prefix, without those that the caller may not read."""
-    authorizer, query = request.authorizer, request.query
-    wants_names = "keys" in query
-    separator = query.get("separator") or query.get("seperator")  # Consul accepts this misspelling.
-    for _, deleted_index, _ in rows.scan(prefixes[1]):
-        index = max(index, deleted_index)
-        yield 1
-    body, last_name = bytearray(), None
-    for dependency, modify_index, data in rows.scan(prefixes[0]):
-        index = max(index, modify_index)
-        key = dependency[len(ENTRIES) :].decode()
-        yield 3 + (len(data) >> 9)
-        if not authorizer.allows("key", key, "read"):
-            continue
-        if wants_names:
-            if separator and (end := key.find(separator, len(request.tail))) >= 0:
-                key = key[: end + len(separator)]
-            if key == last_name:
-                continue
-            last_name = key
-        body += b"," if body else b"["
-        body += msgspec.json.encode(key if wants_names else to_pair(key, decode_entry(data), modify_index))
-    if not body:
-        # Only the list of all names is never missing.
-        return Found([] if wants_names and not request.tail else NOT_FOUND, index, (), prefixes[:1])
-    body += b"]"
-    value = msgspec.Raw(body) if len(body) <= MAX_INLINE_BYTES else Response(HTTPStatus.OK, JSON, bytes(body))
-    return Found(value, index, (), prefixes[:1])
+class _Listing:
+    """Lists the entries or the names under a prefix, without those that the caller may not read."""
+
+    def __init__(self, request: Request, floor: int) -> None:
+        self.prefixes = row_key(request.tail), TOMBSTONES.by_name + request.tail.encode()
+        self._request = request
+        self._authorizer = request.authorizer
+        self._wants_names = "keys" in request.query
+        self._index = floor
+
+    def build(self, rows: State | View) -> Steps[Found]:
+        for _, deleted_index, _ in rows.scan(self.prefixes[1]):
+            self._index = max(self._index, deleted_index)
+            yield 1
+        budget = self._request.backend.config.memory.for_use(RESPONSES)
+        chunks: deque[bytes] = deque()
+        body, delimiter, charged_bytes = bytearray(), b"[", 0
+        try:
+            for item in self._encode_items(rows):
+                if len(body) >= 2 * CHUNK_BYTES:
+                    chunks.append(bytes(body))
+                    charged_bytes += len(body)
+                    budget.charge(len(body))
+                    body.clear()
+                    if budget.is_exceeded:
+                        raise ConsulError(500, "the response is too large (limits.memory_bytes); use a longer prefix")
+                if item:
+                    body += delimiter + item
+                    delimiter = b","
+                yield 3 + (len(item) >> 9)
+        finally:
+            budget.charge(-charged_bytes)
+        value: object
+        if chunks:
+            chunks.append(bytes(body + b"]"))
+            value = StreamingResponse(JSON, self._stream(chunks, charged_bytes))
+        elif body:
+            value = msgspec.Raw(body + b"]")
+        else:  # Only the list of all names is never missing.
+            value = [] if self._wants_names and not self._request.tail else NOT_FOUND
+        return Found(value, self._index, (), self.prefixes[:1])
+
+    def _encode_items(self, rows: State | View) -> Iterator[bytes]:
+        """Yield the JSON of each row, which is empty if the row is left out."""
+        query, prefix_length = self._request.query, len(self._request.tail)
+        separator = query.get("separator") or query.get("seperator")  # Consul accepts this misspelling.
+        last_name = None
+        for row, modify_index, data in rows.scan(self.prefixes[0]):
+            self._index = max(self._index, modify_index)
+            key = row[len(ENTRIES) :].decode()
+            if not self._authorizer.allows("key", key, "read"):
+                yield b""
+            elif not self._wants_names:
+                yield msgspec.json.encode(to_pair(key, decode_entry(data), modify_index))
+            else:
+                if separator and (end := key.find(separator, prefix_length)) >= 0:
+                    key = key[: end + len(separator)]
+                yield b"" if key == last_name else msgspec.json.encode(key)
+                last_name = key
+
+    async def _stream(self, chunks: deque[bytes], held_bytes: int) -> AsyncIterator[bytes]:
+        while chunks:
+            self._request.http.set_held_bytes(max(held_bytes, 0))
+            held_bytes -= len(chunks[0])
+            yield chunks.popleft()
 
 
 def put(request: Request) -> HandlerResult:
     key, value = _require_key(request), request.http.body
     _reject_conflicts(request, "cas", "acquire", "release")
     flags, cas = request.uint("flags") or 0, request.uint("cas")
-    if len(value) > (limit := request.backend.settings.max_value_bytes):
-        raise ConsulError(413, f"Value exceeds {limit} byte limit")
+    request.check_body_size()
     request.authorizer.require("key", key, "write")
     if "acquire" in request.query:
         return request.write(sessions.AcquireLock(key, value, flags, request.query["acquire"]))
@@ -143,7 +181,8 @@ def _require_key(request: Request) -> str:
 
 def _reject_conflicts(request: Request, *flags: str) -> None:
     if len(request.query) > 1 and sum(flag in request.query for flag in flags) > 1:
-        raise ConsulError(400, f"Conflicting flags: {'&'.join(sorted(request.http.query.split('&')))}")
+        parameters = sorted(item for item in request.query.items() if item[0] != "token")
+        raise ConsulError(400, f"Conflicting flags: {urlencode(parameters)}")
 
 
 ROUTES: Final = (Route("GET", "/v1/kv/", get), Route("PUT", "/v1/kv/", put), Route("DELETE", "/v1/kv/", delete))

@@ -14,7 +14,9 @@ A handler returns a response or an awaitable for one, and may be a coroutine fun
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import parse_qsl
@@ -22,14 +24,15 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from quorate.net.http1 import messages
-from quorate.net.http1.messages import DeferredResponse, HandlerResult, Response
+from quorate.net.http1.messages import AnyResponse, DeferredResponse, HandlerResult, Response, StreamingResponse
 from quorate.security.principal import AuthMethod, Principal
+from quorate.services.api import Cost
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.api.blocking import BlockingQueries, Found, Query, Scan
 from quorate.services.consul.api.body import decode_body
 from quorate.services.consul.authorizer import ALLOW_ALL, Authorizer
 from quorate.services.consul.backend import Backend
-from quorate.services.consul.durations import SECOND_NS, parse_duration_ns
+from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.filters import SCHEMAS, FilterError, Predicate, compile_filter
 from quorate.services.consul.store.state import Command, State
@@ -48,6 +51,11 @@ NOT_FOUND: Final = Response(HTTPStatus.NOT_FOUND, TEXT, b"")
 _TOKEN_PATH: Final = "/v1/acl/token/"
 _TRUE: Final = Response(HTTPStatus.OK, JSON, b"true")
 _encode_json: Final = msgspec.json.Encoder().encode
+
+
+@lru_cache(maxsize=128)
+def _parse_query(query: str) -> Mapping[str, str]:
+    return dict(reversed(parse_qsl(query, keep_blank_values=True)))
 
 
 class Route(NamedTuple):
@@ -85,7 +93,7 @@ class Request:
         self.tail: Final = tail
         """The decoded part of the path that follows the route's prefix."""
         self.backend: Final = backend
-        self.query: Final[dict[str, str]] = dict(reversed(parse_qsl(http.query, True))) if http.query else {}
+        self.query: Final = _parse_query(http.query)
         """The first value of each query parameter. A flag has the value ""."""
         self.audit_details: object = None
         """For the audit log: the keys or names that the request affects, if they are not in its path."""
@@ -125,10 +133,17 @@ class Request:
         if text is None:
             return None
         if not (text.isascii() and text.isdigit()):
-            raise ConsulError(400, f'strconv.ParseUint: parsing "{text}": invalid syntax')
+            raise ConsulError(500, f'strconv.ParseUint: parsing "{text}": invalid syntax')
         if len(text) > 100 or int(text) > MAX_UINT64:
-            raise ConsulError(400, f'strconv.ParseUint: parsing "{text}": value out of range')
+            raise ConsulError(500, f'strconv.ParseUint: parsing "{text}": value out of range')
         return int(text)
+
+    def check_body_size(self) -> None:
+        """Raise `ConsulError` if the body is larger than a value may be."""
+        size, limit = len(self.http.body), self.backend.settings.max_value_bytes
+        if size > limit:
+            message = f"Request body({size} bytes) too large, max size: {limit} bytes. See consul.max_value_bytes."
+            raise ConsulError(413, message)
 
     def decode(self, body_type: type[T]) -> T:
         """Decode the JSON body. See `body` for the rules."""
@@ -184,13 +199,19 @@ class Request:
         if not isinstance(error, ConsulError):
             _log.error("%s failed: %s", self.operation, error, exc_info=error)
             error = ConsulError(500, "internal error; see the node's log for details")
-        if error.status == 403 and (audit := self.backend.config.audit) is not None:
-            audit.record_denial("consul", self.principal, self.origin, self.operation, error.message)
+        if error.status == 403:
+            self.record_denial(error.message)
         return Response(HTTPStatus(error.status), TEXT, error.message.encode(errors="replace"))
+
+    def record_denial(self, reason: str) -> None:
+        if (audit := self.backend.config.audit) is not None:
+            audit.record_denial("consul", self.principal, self.origin, self.operation, reason, self.audit_details)
 
     # --- Writes --------------------------------------------------------------------------------
 
-    def write(self, command: Command, render: Callable[[Any], Any] | None = None) -> DeferredResponse:
+    def write(
+        self, command: Command, render: Callable[[Any], Any] | None = None, cost: Cost | None = None
+    ) -> DeferredResponse:
         """Replicate a command, and respond with its result or with `render(result)`, which must not read the store."""
         deferred = DeferredResponse()
 
@@ -206,7 +227,7 @@ class Request:
                 response = self.error_response(error)
             deferred.resolve(response)
 
-        self.backend.propose(command, on_result, None, self.http.client_host)
+        self.backend.propose(command, on_result, None, self.http.client_host, cost)
         return deferred
 
     async def submit(self, command: Command) -> Any:
@@ -218,9 +239,20 @@ class Request:
     @property
     def is_stale(self) -> bool:
         """Whether the client accepts this node's state without a read index."""
-        if "stale" in self.query and "consistent" in self.query:
-            raise ConsulError(400, "Cannot specify ?stale with ?consistent, conflicting semantics.")
-        return "stale" in self.query
+        query = self.query
+        if not query:
+            return False
+        max_stale_ns = 0
+        if text := query.get("max_stale"):
+            try:
+                max_stale_ns = parse_duration_ns(text)
+            except ValueError:
+                raise ConsulError(400, f'Invalid max_stale value "{text}"') from None
+        allows_stale = "stale" in query or max_stale_ns > 0
+        if "consistent" in query and (allows_stale or "cached" in query):
+            flag = "stale" if allows_stale else "cached"
+            raise ConsulError(400, f"Cannot specify ?{flag} with ?consistent, conflicting semantics.")
+        return self.backend.staleness_ms() * MILLISECOND_NS <= max_stale_ns if max_stale_ns > 0 else allows_stale
 
     def read(
         self, function: Callable[[State], Found | Scan], *, can_block: bool = True, has_index: bool = True
@@ -230,8 +262,9 @@ class Request:
         `function` may run many times, and may raise `ConsulError`. It should check the caller's permissions itself.
         Without `has_index`, the response lacks the `X-Consul-Index` and leader headers, like those of Consul's agents.
         """
-        read = _Read(self, function, has_index)
-        query = Query(self._queries, read, self.is_stale)
+        is_stale = self.is_stale
+        read = _Read(self, function, has_index, is_stale)
+        query = Query(self._queries, read, is_stale)
         seen_index, wait_s = self._parse_blocking() if self.query and can_block else (0, 0.0)
         read.response.on_abandoned = query.cancel
         self._queries.run(query, seen_index, wait_s, 2 * (len(self.http.path) + len(self.http.query)))
@@ -256,11 +289,14 @@ class Request:
 class _Read:
     """Connects a `Query` to its HTTP request. Implements `Reader`."""
 
-    __slots__ = ("_function", "_has_index", "_request", "response")
+    __slots__ = ("_function", "_has_index", "_is_stale", "_request", "response")
 
-    def __init__(self, request: Request, function: Callable[[State], Found | Scan], has_index: bool) -> None:
+    def __init__(
+        self, request: Request, function: Callable[[State], Found | Scan], has_index: bool, is_stale: bool
+    ) -> None:
         self._has_index = has_index
         self._request = request
+        self._is_stale = is_stale
         self._function = function
         self.response = DeferredResponse()
 
@@ -271,7 +307,8 @@ class _Read:
     def respond(self, found: Found) -> None:
         request = self._request
         try:
-            response = request.respond(found.value)
+            value = found.value
+            response: AnyResponse = value if isinstance(value, StreamingResponse) else request.respond(value)
         except Exception as error:
             self.fail(error)
             return
@@ -281,10 +318,13 @@ class _Read:
         headers = (
             ("X-Consul-Index", str(found.index)),
             ("X-Consul-KnownLeader", "false" if request.backend.group.leadership.leader is None else "true"),
-            ("X-Consul-LastContact", "0"),
+            ("X-Consul-LastContact", str(request.backend.staleness_ms()) if self._is_stale else "0"),
             *response.headers,
         )
-        self.response.resolve(Response(response.status, response.content_type, response.body, headers))
+        if isinstance(response, Response):
+            self.response.resolve(Response(response.status, response.content_type, response.body, headers))
+        else:
+            self.response.resolve(replace(response, headers=headers))
 
     def fail(self, error: Exception) -> None:
         self.response.resolve(self._request.error_response(error))

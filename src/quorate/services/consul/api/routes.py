@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import posixpath
+from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from typing import Final
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 from quorate.net.http1 import messages
 from quorate.net.http1.messages import AnyResponse, DeferredResponse, HandlerResult, Response, text_response
 from quorate.net.http1.rebinding import foreign_host
 from quorate.security.principal import OBSERVER_DENIED_MESSAGE, Principal
 from quorate.services.consul.acl.access_control import AccessControl
-from quorate.services.consul.api import acl, events, kv, operator, sessions, snapshot
+from quorate.services.consul.api import acl, events, kv, operator, sessions, snapshot, txn
 from quorate.services.consul.api.blocking import BlockingQueries
 from quorate.services.consul.api.discovery import agent, catalog, health, members
 from quorate.services.consul.api.request import TEXT, Request, Route
@@ -29,9 +30,30 @@ ROUTES: Final[tuple[Route, ...]] = (
     *health.ROUTES,
     *members.ROUTES,
     *agent.ROUTES,
+    *txn.ROUTES,
     *sessions.ROUTES,
 )
 _MAX_PREFIX_SEGMENTS: Final = 6
+
+
+def _check_path(http: messages.Request) -> Response | None:
+    """Refuse a path with control characters, and redirect one with empty or dot segments, as Consul does."""
+    path = http.path
+    if "%" in path:
+        try:
+            path = unquote(path, errors="strict")
+        except UnicodeDecodeError:
+            return text_response("the path is not valid UTF-8", HTTPStatus.BAD_REQUEST)
+        if not path.isprintable():
+            return text_response("the path has characters that are not printable", HTTPStatus.BAD_REQUEST)
+    if "//" in path or "/." in path or path == "/v1/kv":
+        clean = posixpath.normpath("/" + path.lstrip("/"))
+        if clean != "/" and (path.endswith("/") or clean == "/v1/kv"):
+            clean += "/"
+        if clean != path:
+            location = quote(clean) + (f"?{http.query}" if http.query else "")
+            return Response(HTTPStatus.MOVED_PERMANENTLY, TEXT, b"", (("Location", location),))
+    return None
 
 
 class Router:
@@ -48,6 +70,8 @@ class Router:
     def handle(self, http: messages.Request) -> HandlerResult:
         if self._backend.store.is_applying:
             return self._handle_later(http)
+        if (rejection := _check_path(http)) is not None:
+            return rejection
         prefix = self._match(http.path)
         if prefix is None:
             return text_response(f"Quorate does not support the endpoint {http.path}", HTTPStatus.NOT_FOUND)
@@ -58,10 +82,7 @@ class Router:
             if http.method == "OPTIONS":
                 return Response(HTTPStatus.OK, TEXT, b"", allow)
             return Response(HTTPStatus.METHOD_NOT_ALLOWED, TEXT, f"method {http.method} not allowed".encode(), allow)
-        try:
-            tail = unquote(http.path[len(prefix) :], errors="strict")
-        except UnicodeDecodeError:
-            return text_response("the path is not valid UTF-8", HTTPStatus.BAD_REQUEST)
+        tail = unquote(http.path[len(prefix) :])
         request = Request(http, tail, self._backend, self._queries, self._access_control)
         try:
             self._check(request, prefix)
@@ -82,8 +103,8 @@ class Router:
             raise ConsulError(421, f"this node listens only on a loopback address, and does not serve the host {host}")
         if http.method == "POST" and "origin" in http.headers:  # Browsers send a POST without a CORS preflight.
             raise ConsulError(403, "requests from web pages are not allowed")
-        if request.query.get("dc", "") not in ("", self._backend.settings.datacenter):
-            raise ConsulError(500, "No path to datacenter")
+        if request.query:
+            self._check_scope(request.query)
         if request.query.get("filter"):
             request.parse_filter(route_path)
 
@@ -118,6 +139,15 @@ class Router:
     def _audit(self, request: Request, principal: Principal, operation: str, outcome: str) -> None:
         if (audit := self._backend.config.audit) is not None and self._is_audited(request.http):
             audit.record("consul", principal, request.origin, operation, request.audit_details, outcome)
+
+    def _check_scope(self, query: Mapping[str, str]) -> None:
+        """Refuse a request for any data but that of this cluster."""
+        if query.get("dc", "") not in ("", self._backend.settings.datacenter):
+            raise ConsulError(500, "No path to datacenter")
+        for name, feature in (("ns", "namespaces"), ("partition", "partitions"), ("peer", "peering")):
+            if query.get(name):
+                message = f'Bad request: Invalid query parameter: "{name}" - Quorate does not support {feature}'
+                raise ConsulError(400, message)
 
     def _match(self, path: str) -> str | None:
         """Return the longest route path that matches."""

@@ -58,8 +58,13 @@ def delete_key(state: State, command: DeleteKey) -> bool:
 
 
 def delete_tree(state: State, command: DeleteTree) -> Steps[bool]:
-    for key, _, data in state.scan(kv_rows.row_key(command.prefix)):
-        kv_rows.delete_entry(state, key[len(kv_rows.ENTRIES) :].decode())
+    prefix = kv_rows.row_key(command.prefix)
+    # More tombstones than are kept would only displace each other.
+    leaves_tombstones = state.count(prefix) <= state.max_tombstones
+    if not leaves_tombstones:
+        kv_rows.TOMBSTONES.raise_floor(state, state.next_index)
+    for key, _, data in state.scan(prefix):
+        kv_rows.delete_entry(state, key[len(kv_rows.ENTRIES) :].decode(), leaves_tombstone=leaves_tombstones)
         yield kv_rows.DELETE_WORK + (len(data) >> 12)
     return True
 

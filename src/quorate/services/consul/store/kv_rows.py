@@ -67,13 +67,14 @@ def put_entry(state: State, key: str, entry: Entry, old: Entry | None) -> None:
             state.put(_locks_prefix(entry.session) + name)
 
 
-def delete_entry(state: State, key: str) -> None:
-    """Delete a key, if it exists, together with its lock."""
+def delete_entry(state: State, key: str, *, leaves_tombstone: bool = True) -> None:
+    """Delete a key, if it exists, together with its lock. A caller that leaves no tombstone must raise the floor."""
     old = get_entry(state, key)
     if old is not None:
         name = key.encode()
         state.delete(ENTRIES + name)
-        TOMBSTONES.add(state, name)
+        if leaves_tombstone:
+            TOMBSTONES.add(state, name)
         if old.session:
             state.delete(_locks_prefix(old.session) + name)
 

@@ -15,7 +15,7 @@ from quorate.runtime import format_version
 from quorate.runtime.steps import STEP_ITEMS, Steps
 from quorate.services.common.snapshot_loaders import ChunkLoader
 from quorate.services.common.table import Rows, Table
-from quorate.services.consul.store import acl, catalog, events, kv, kv_rows, restore, sessions
+from quorate.services.consul.store import acl, catalog, events, kv, kv_rows, restore, sessions, txn
 from quorate.services.consul.store.state import Failure, Handlers, State, encode
 
 FORMAT_VERSION: Final = 1
@@ -23,6 +23,7 @@ HANDLERS: Final[Handlers] = MappingProxyType(
     {
         **acl.HANDLERS,
         **kv.HANDLERS,
+        **txn.HANDLERS,
         **catalog.HANDLERS,
         **restore.HANDLERS,
         **events.HANDLERS,

@@ -1,6 +1,6 @@
 """Remembers when rows were deleted, so that the index of a result grows when it loses a row.
 
-The number of tombstones is bounded. The oldest one is dropped by raising the *floor*, which counts as the deletion
+The number of tombstones is bounded. The oldest are dropped by raising the *floor*, which counts as the deletion
 index of every name. A blocking query may then return although its result is unchanged, but it never misses a deletion.
 """
 
@@ -28,9 +28,16 @@ class Tombstones:
         state.put(self.by_name + name)
         state.put(self._age_key(state.next_index, name))
         if state.count(self._by_age) > state.max_tombstones:
-            oldest = state.keys(self._by_age, 1)[0]
-            state.put(self._floor_key, index=state.index_of(oldest))
-            self.discard(state, oldest[len(self._by_age) + _INDEX_BYTES :])
+            # Drop a batch, so that the floor rarely moves between two queries of one client.
+            oldest = state.keys(self._by_age, state.max_tombstones // 50 + 1)
+            self.raise_floor(state, state.index_of(oldest[-1]))
+            for key in oldest:
+                self.discard(state, key[len(self._by_age) + _INDEX_BYTES :])
+
+    def raise_floor(self, state: State, index: int) -> None:
+        """Record that any name may have been deleted at `index`."""
+        if index > self.floor(state):
+            state.put(self._floor_key, index=index)
 
     def discard(self, state: State, name: bytes) -> None:
         """Remove the tombstone of `name`, if it has one, because a newer row replaces it."""

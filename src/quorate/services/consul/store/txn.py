@@ -1,0 +1,196 @@
+"""Transactions over keys. They are atomic, have one index, and read their own writes.
+
+The operations change the store directly. All of them run even after one has failed, because the client receives every
+error. The changes are then rolled back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from types import MappingProxyType
+from typing import Final
+
+import msgspec
+
+from quorate.runtime.steps import Steps
+from quorate.services.consul.store import kv, kv_rows, sessions
+from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Handlers, State
+
+MAX_RESULTS: Final = 10_000
+MAX_RESULT_BYTES: Final = 8 << 20
+"""These limit the entries that one transaction reads, because its response is built in one step."""
+WRITE_VERBS: Final = frozenset({"set", "cas", "lock", "unlock", "delete", "delete-cas", "delete-tree"})
+
+
+class Operation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """One operation of a transaction. The verb decides which of the other fields matter."""
+
+    verb: str
+    key: str
+    value: bytes = b""
+    flags: int = 0
+    index: int = 0
+    session: str = ""
+
+
+class Transaction(Command, frozen=True, tag=6):
+    """Applies all of its operations, or none."""
+
+    operations: tuple[Operation, ...]
+
+
+class Outcome:
+    """The result of a transaction. It has succeeded if there are no errors."""
+
+    def __init__(self) -> None:
+        self.entries: list[tuple[str, kv_rows.Entry, int]] = []
+        """The key, entry and ModifyIndex of each result."""
+        self.errors: list[tuple[int, str]] = []
+        """The position of each failed operation, and the reason."""
+        self.size_bytes = 0
+
+    def add(self, key: str, entry: kv_rows.Entry, modify_index: int) -> str | None:
+        """Add a result, or return an error if there are too many."""
+        self.size_bytes += len(key) + len(entry.value)
+        if len(self.entries) >= MAX_RESULTS or (self.entries and self.size_bytes > MAX_RESULT_BYTES):
+            return f"the results exceed {MAX_RESULTS} keys or {MAX_RESULT_BYTES} bytes; use /v1/kv with ?recurse"
+        self.entries.append((key, entry, modify_index))
+        return None
+
+
+def quote(text: str) -> str:
+    return msgspec.json.encode(text).decode()
+
+
+def apply_transaction(state: State, command: Transaction) -> Steps[Outcome]:
+    outcome = Outcome()
+    for position, operation in enumerate(command.operations):
+        if operation.verb == "lock" and sessions.is_in_lock_delay(state, operation.key):
+            outcome.errors.append((position, f"failed to lock key {quote(operation.key)} due to lock delay"))
+    if outcome.errors:
+        return outcome
+    state.begin()
+    outcome = yield from run_operations(state, command.operations)
+    if outcome.errors:
+        yield from state.roll_back()
+    else:
+        state.commit()
+    return outcome
+
+
+def run_operations(state: State, operations: Sequence[Operation]) -> Steps[Outcome]:
+    """Run operations without rolling back. If none has a verb in `WRITE_VERBS`, this only reads."""
+    outcome = Outcome()
+    for position, operation in enumerate(operations):
+        error = None
+        if operation.verb == "get-tree":
+            error = yield from _get_tree(state, operation.key, outcome)
+        elif operation.verb == "delete-tree":
+            yield from kv.delete_tree(state, kv.DeleteTree(operation.key))
+        elif (run := _VERBS.get(operation.verb)) is None:
+            error = f"unknown KV verb {quote(operation.verb)}"
+        else:
+            error = run(state, operation) or _add_result(state, operation, outcome)
+        if error is not None:
+            outcome.errors.append((position, error))
+        row = state.get(kv_rows.row_key(operation.key))
+        yield 2 * ROW_WORK + (0 if row is None else len(row[1]) >> 12)
+    return outcome
+
+
+def _add_result(state: State, operation: Operation, outcome: Outcome) -> str | None:
+    """Add the operation's key to the results if it exists. Only the verbs that get a key return its value."""
+    key = operation.key
+    entry = kv_rows.get_entry(state, key)
+    if entry is None:
+        return outcome.add(key, kv_rows.Entry(b"", 0, 0), 0) if operation.verb == "get-or-empty" else None
+    if operation.verb not in ("get", "get-or-empty"):
+        entry = msgspec.structs.replace(entry, value=b"")
+    return outcome.add(key, entry, kv_rows.modify_index(state, key))
+
+
+def _get_tree(state: State, prefix: str, outcome: Outcome) -> Steps[str | None]:
+    for key, modify_index, data in state.scan(kv_rows.row_key(prefix)):
+        if error := outcome.add(key[len(kv_rows.ENTRIES) :].decode(), kv_rows.decode_entry(data), modify_index):
+            return error
+        yield ROW_WORK + (len(data) >> 12)
+    return None
+
+
+def _set(state: State, operation: Operation) -> str | None:
+    cas = operation.index if operation.verb == "cas" else None
+    is_set = kv.set_key(state, kv.SetKey(operation.key, operation.value, operation.flags, cas))
+    return None if is_set else f"failed to set key {quote(operation.key)}, index is stale"
+
+
+def _delete(state: State, operation: Operation) -> str | None:
+    cas = operation.index if operation.verb == "delete-cas" else None
+    is_deleted = kv.delete_key(state, kv.DeleteKey(operation.key, cas))
+    return None if is_deleted else f"failed to delete key {quote(operation.key)}, index is stale"
+
+
+def _lock(state: State, operation: Operation) -> str | None:
+    result = sessions.acquire_lock(
+        state, sessions.AcquireLock(operation.key, operation.value, operation.flags, operation.session)
+    )
+    if isinstance(result, Failure):
+        return result.message
+    return None if result else f"failed to lock key {quote(operation.key)}, lock is already held"
+
+
+def _unlock(state: State, operation: Operation) -> str | None:
+    result = sessions.release_lock(
+        state, sessions.ReleaseLock(operation.key, operation.value, operation.flags, operation.session)
+    )
+    if isinstance(result, Failure):
+        return result.message
+    if not result:
+        return f"failed to unlock key {quote(operation.key)}, lock isn't held, or is held by another session"
+    return None
+
+
+def _get(state: State, operation: Operation) -> str | None:
+    return None if kv_rows.modify_index(state, operation.key) else f"key {quote(operation.key)} doesn't exist"
+
+
+def _check_not_exists(state: State, operation: Operation) -> str | None:
+    return f"key {quote(operation.key)} exists" if kv_rows.modify_index(state, operation.key) else None
+
+
+def _check_index(state: State, operation: Operation) -> str | None:
+    key, index = quote(operation.key), kv_rows.modify_index(state, operation.key)
+    if not index:
+        return f"failed to check index, key {key} doesn't exist"
+    if index != operation.index:
+        return f"failed index check for key {key}, current modify index {index} != {operation.index}"
+    return None
+
+
+def _check_session(state: State, operation: Operation) -> str | None:
+    key, entry = quote(operation.key), kv_rows.get_entry(state, operation.key)
+    if entry is None:
+        return f"failed to check session, key {key} doesn't exist"
+    if entry.session != operation.session:
+        found, expected = quote(entry.session), quote(operation.session)
+        return f"failed session check for key {key}, current session {found} != {expected}"
+    return None
+
+
+_VERBS: Final[Mapping[str, Callable[[State, Operation], str | None]]] = MappingProxyType(
+    {
+        "set": _set,
+        "cas": _set,
+        "lock": _lock,
+        "unlock": _unlock,
+        "delete": _delete,
+        "delete-cas": _delete,
+        "get": _get,
+        "get-or-empty": lambda _state, _operation: None,
+        "check-not-exists": _check_not_exists,
+        "check-index": _check_index,
+        "check-session": _check_session,
+    }
+)
+"""The verbs for a single key. Each function returns its error, or None."""
+
+HANDLERS: Final[Handlers] = MappingProxyType({Transaction: apply_transaction})
