@@ -106,7 +106,7 @@ class HttpClient(RawClient):
 
     def is_response_complete(self, received: bytes) -> bool:
         end = received.find(b"\r\n\r\n")
-        length_start = received.find(b"content-length: ") + 16
+        length_start = received[:end].lower().find(b"content-length: ") + 16
         return end > 0 and len(received) >= end + 4 + int(received[length_start : received.find(b"\r", length_start)])
 
 

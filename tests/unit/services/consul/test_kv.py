@@ -164,8 +164,8 @@ def test_only_stale_reads_work_without_a_quorum() -> None:
     cluster = Cluster(settings=ConsulConfig(request_timeout_ms=1_000))
     cluster.put("/v1/kv/a")
     parked = cluster.start_get("/v1/kv/a?index=999")
-    cluster.nodes.crash(1)
-    cluster.nodes.crash(2)
+    cluster.nodes.kill(1)
+    cluster.nodes.kill(2)
     cluster.sleep(5)
     assert parked.result().text == cluster.get("/v1/kv/a").text == "No cluster leader"
     stale = cluster.get("/v1/kv/a?stale")

@@ -1,0 +1,106 @@
+"""Starts a cluster of real Consul servers on loopback, and queries the Consul API of either system."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import urllib.request
+from pathlib import Path
+from typing import Any
+
+from harness.cluster import (
+    ADMIN_PORT_OFFSET,
+    BENCH_DIR,
+    PEER_PORT_OFFSET,
+    BenchmarkError,
+    MissingSoftwareError,
+    find_free_ports,
+    stop_process,
+    wait_for_modes,
+)
+
+MAX_CONNECTIONS = 100_000
+
+
+def call(endpoint: str, path: str, body: object = None) -> Any:
+    """Send a GET to a path under /v1/, or a PUT if there is a body, and return the JSON response."""
+    method, data = ("GET", None) if body is None else ("PUT", json.dumps(body).encode())
+    request = urllib.request.Request(f"http://{endpoint}/v1/{path}", data, method=method)
+    with urllib.request.urlopen(request, timeout=10) as response:
+        return json.loads(response.read() or b"null")
+
+
+def consul_mode(endpoint: str) -> str | None:
+    """Return the role of a server of either system, or None if it is not serving."""
+    try:
+        call(endpoint, "kv/?keys&separator=/&consistent")
+        leader_port = call(endpoint, "status/leader").rpartition(":")[2]
+    except OSError:
+        return None
+    return "leader" if leader_port == str(int(endpoint.rpartition(":")[2]) + PEER_PORT_OFFSET) else "follower"
+
+
+class ConsulCluster:
+    """Consul servers with default settings, except for ports, the connection limit and the timing for production."""
+
+    def __init__(self, directory: Path, nodes: int = 3) -> None:
+        self.name = "Consul"
+        directories = [*map(str, (BENCH_DIR.parent / ".venv" / "conda").glob("*/bin")), *os.get_exec_path()]
+        program = shutil.which("consul", path=os.pathsep.join(directories))
+        if program is None:
+            raise MissingSoftwareError("Consul is not installed: scripts/install-from-conda.sh installs it")
+        self._program = program
+        self._directory = directory
+        base_port = find_free_ports(nodes, (0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET))
+        self._ports = [base_port + i for i in range(nodes)]
+        self.endpoints = [f"127.0.0.1:{port}" for port in self._ports]
+        self.processes: list[subprocess.Popen[bytes]] = []
+
+    def __enter__(self) -> ConsulCluster:
+        try:
+            for port in self._ports:
+                self.processes.append(self._start(port))
+            self.modes()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def _start(self, port: int) -> subprocess.Popen[bytes]:
+        directory = self._directory / f"consul-{port}"
+        directory.mkdir()
+        ports = {"http": port, "server": port + PEER_PORT_OFFSET, "serf_lan": port + ADMIN_PORT_OFFSET}
+        settings = {
+            "server": True,
+            "node_name": directory.name,
+            "data_dir": str(directory / "data"),
+            "bind_addr": "127.0.0.1",
+            "bootstrap_expect": len(self._ports),
+            "retry_join": [f"127.0.0.1:{self._ports[0] + ADMIN_PORT_OFFSET}"],
+            "retry_interval": "1s",
+            "ports": {**ports, "serf_wan": -1, "dns": -1},
+            "limits": {"http_max_conns_per_client": MAX_CONNECTIONS},
+            "performance": {"raft_multiplier": 1},
+            "disable_update_check": True,
+        }
+        (directory / "consul.json").write_text(json.dumps(settings))
+        command = [self._program, "agent", "-config-file", str(directory / "consul.json")]
+        with (directory / "consul.log").open("wb") as log:
+            return subprocess.Popen(command, stdout=log, stderr=log)
+
+    def modes(self) -> dict[str, str]:
+        def check_alive() -> None:
+            for port, process in zip(self._ports, self.processes, strict=True):
+                if process.poll() is not None:
+                    log = (self._directory / f"consul-{port}" / "consul.log").read_text()[-4000:]
+                    raise BenchmarkError(f"Consul exited with code {process.returncode}; its log ends with:\n{log}")
+
+        return wait_for_modes(self.endpoints, check_alive, consul_mode)
+
+    def __exit__(self, *exc_info: object) -> None:
+        for process in self.processes:
+            process.terminate()
+        for process in self.processes:
+            stop_process(process)
