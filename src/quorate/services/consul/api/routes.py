@@ -33,6 +33,8 @@ ROUTES: Final[tuple[Route, ...]] = (
     *txn.ROUTES,
     *sessions.ROUTES,
 )
+_LOCAL_PATHS: Final = ("/v1/agent/self", "/v1/agent/members")
+"""These answer also without a quorum."""
 _MAX_PREFIX_SEGMENTS: Final = 6
 
 
@@ -118,7 +120,7 @@ class Router:
         principal, operation = request.principal, request.operation
         try:
             if self._access_control.mode and not http.path.startswith("/v1/status/"):
-                if http.method != "GET" or not request.is_stale:
+                if self._needs_read_index(request):
                     await backend.sync()  # Otherwise a node that lags would accept a revoked token.
                 await backend.readable()
                 request.resolve_token()
@@ -135,6 +137,12 @@ class Router:
         if status != HTTPStatus.FORBIDDEN:  # A denial has been recorded already.
             self._audit(request, principal, operation, "ok" if status == HTTPStatus.OK else f"status {status.value}")
         return response
+
+    def _needs_read_index(self, request: Request) -> bool:
+        if request.http.method != "GET":
+            return True
+        is_leaderless = self._backend.group.leadership.leader is None
+        return not (request.is_stale or (is_leaderless and request.http.path in _LOCAL_PATHS))
 
     def _audit(self, request: Request, principal: Principal, operation: str, outcome: str) -> None:
         if (audit := self._backend.config.audit) is not None and self._is_audited(request.http):

@@ -153,7 +153,7 @@ def _scan(request: Request, state: State, node: str | None) -> Scan:
         for _, _, data in view.scan(sessions.SESSIONS):
             session = sessions.decode_session(data)
             if node in (None, session.node.lower()) and authorizer.allows("session", session.node, "read"):
-                items += map(msgspec.json.encode, request.filter([_describe(session)]))
+                items.append(msgspec.json.encode(_describe(session)))
             yield 5 + (len(data) >> 9)
         return Found(Response(HTTPStatus.OK, JSON, b"[%b]" % b",".join(items)), index)
 
