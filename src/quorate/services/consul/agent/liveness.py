@@ -33,7 +33,7 @@ LOG: Final = logging.getLogger("quorate.consul")
 RENEW_INTERVAL_MS: Final = 500
 MIN_TIMEOUT_ELECTIONS: Final = 5
 """A node's timer lasts at least this many election timeouts, so that the node has time to find a new leader."""
-OPEN_TIMEOUT_S: Final = 2.0
+OPEN_TIMEOUT_S: Final = 3.0
 SHARED_OWNER: Final = (1 << 64) - 1
 """Takes the place of a member's ID in the shared agent's ID."""
 
@@ -63,9 +63,13 @@ class Liveness(Component):
     async def open(self) -> None:
         """Register before clients are served, because a session needs its node. `tick` retries after a failure."""
         self._is_open = True
-        self._start_repair()
-        if self._repair is not None:
-            await asyncio.wait([self._repair], timeout=OPEN_TIMEOUT_S)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(OPEN_TIMEOUT_S):
+                if self._address() is None and (cluster := self.backend.config.cluster) is not None:
+                    await cluster.sync_members()  # A new cluster may not have committed its membership yet.
+                self._start_repair()
+                if self._repair is not None:
+                    await asyncio.wait([self._repair])
 
     async def stop(self) -> None:
         self._is_open = False
@@ -96,8 +100,7 @@ class Liveness(Component):
                 self._timers.touch(rows.node_key(self.backend.node_name))
             elif self._log_limiter.allow(None, now_ms) is not None:
                 LOG.error("another node has the name %r; give each its own consul.node_name", self.backend.node_name)
-            if self._is_open:
-                self._start_repair()
+            self._start_repair()
 
     def is_idle(self) -> bool:
         return False
@@ -107,7 +110,8 @@ class Liveness(Component):
         return node is not None and is_alive and _owner_of(node) != self._owner
 
     def _start_repair(self) -> None:
-        if (self._repair is None or self._repair.done()) and (self._registration() or self._obsolete_agents()):
+        is_running = self._repair is not None and not self._repair.done()
+        if self._is_open and not is_running and (self._registration() or self._obsolete_agents()):
             self._repair = asyncio.get_running_loop().create_task(self._repair_catalog())
 
     async def _repair_catalog(self) -> None:

@@ -21,6 +21,8 @@ MIN_INTERVAL_MS: Final = 1_000
 DEFAULT_TIMEOUT_S: Final = 10.0
 MAX_CONCURRENT_PROBES: Final = 512
 """Bounds the file descriptors that unresponsive targets can occupy. A probe's timeout starts when it gets its turn."""
+BATCH_MS: Final = 250
+"""Probes start in batches, which share event loop iterations and find the processor's caches warm."""
 PROBE_WORK: Final = 300
 
 
@@ -64,7 +66,7 @@ class Prober:
         interval_ms = max(definition.interval_ns // 1_000_000, MIN_INTERVAL_MS)
         timeout_s = definition.timeout_ns / 1e9 if definition.timeout_ns > 0 else DEFAULT_TIMEOUT_S
         successes = failures = 0
-        await asyncio.sleep(self._random.randrange(0, interval_ms) / 1000)
+        await _sleep(self._random.randrange(0, interval_ms))
         while True:
             async with self._slots:
                 if not self._scheduler.has_time(PROBE_WORK):  # After a stall, many probes are due together.
@@ -75,7 +77,13 @@ class Prober:
                 successes, failures = (0, failures + 1) if outcome.status == CRITICAL else (successes + 1, 0)
                 if (status := _damped_status(definition, outcome.status, successes, failures)) is not None:
                     await self._report(key, Outcome(status, outcome.output))
-            await asyncio.sleep(interval_ms / 1000)
+            await _sleep(interval_ms)
+
+
+async def _sleep(duration_ms: int) -> None:
+    """Sleep until the multiple of `BATCH_MS` that is nearest to the end of the duration."""
+    now_ms = asyncio.get_running_loop().time() * 1000
+    await asyncio.sleep((round((now_ms + duration_ms) / BATCH_MS) * BATCH_MS - now_ms) / 1000)
 
 
 def _damped_status(definition: CheckDefinition, status: str, successes: int, failures: int) -> str | None:
