@@ -56,6 +56,7 @@ from quorate.textbook.single_decree_paxos import messages as single_decree_messa
 from quorate.textbook.two_phase_commit import messages as two_phase_commit_messages
 from quorate.textbook.two_phase_commit import records as two_phase_commit_records
 from quorate.textbook.two_phase_commit import table as two_phase_commit_table
+from tests.formats.consul_acl_structs import ACL_SAMPLES
 from tests.formats.consul_catalog_structs import CATALOG_SAMPLES
 
 _CONTEXT = crdt_context.CausalContext(bounds={"s90": (91, 92)})
@@ -879,5 +880,6 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     two_phase_commit_table.Create(key="s1", value=2),
     two_phase_commit_table.Add(key="s1", amount=2, at_least=3),
     two_phase_commit_table.Delete(key="s1"),
+    *ACL_SAMPLES,
     *CATALOG_SAMPLES,
 )

@@ -147,3 +147,14 @@ def test_all_nodes_enforce_acls_until_the_last_one_disables_them(caplog: pytest.
     assert "because node 2 does" in caplog.text
     restart(ConsulConfig())
     assert cluster.put("/v1/kv/a", node=0).status == 200
+
+
+def test_restoring_a_snapshot_restores_the_permissions() -> None:
+    cluster = secured_cluster(1)
+    token = create_token(cluster, {})
+    policy, target = token["Policies"][0], f"/v1/kv/a?token={token['SecretID']}"
+    snapshot = cluster.get("/v1/snapshot", headers=ROOT).body
+    cluster.put(f"/v1/acl/policy/{policy['ID']}", policy | {"Rules": json.dumps(WRITE_KEYS)}, headers=ROOT)
+    assert cluster.put(target).status == 200
+    assert cluster.put("/v1/snapshot", snapshot, headers=ROOT).status == 200
+    assert cluster.put(target).status == 403

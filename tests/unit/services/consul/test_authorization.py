@@ -21,7 +21,8 @@ ID = "99999999-2222-3333-4444-555555555555"
 SERVICE = {"Name": "classified", "Check": {"CheckID": "classified", "TTL": "1h", "Status": "passing"}}
 NODE = {"Node": "classified", "Address": "10.9.9.9"}
 READ_ALL = {"acl": "read", "operator": "read"} | {
-    f"{resource}_prefix": {"": {"policy": "read"}} for resource in ("agent", "event", "key", "node", "service", "session")
+    f"{resource}_prefix": {"": {"policy": "read"}}
+    for resource in ("agent", "event", "key", "node", "service", "session")
 }
 
 PUBLIC = ["GET catalog/datacenters", "GET status/leader", "GET status/peers", "GET acl/token/self"]
@@ -174,7 +175,9 @@ def test_writes_need_more_than_read_access(node: Fixture) -> None:
 
 
 def test_instance_cannot_be_taken_over_through_its_id(node: Fixture) -> None:
-    secret = node.cluster.put("/v1/acl/token", {"ServiceIdentities": [{"ServiceName": "own"}]}, headers=ROOT).json["SecretID"]
+    secret = node.cluster.put("/v1/acl/token", {"ServiceIdentities": [{"ServiceName": "own"}]}, headers=ROOT).json[
+        "SecretID"
+    ]
     target = f"/v1/agent/service/register?token={secret}"
     assert node.cluster.put(target, {"Name": "own", "ID": "classified"}).status == 403
     assert node.cluster.put(target, {"Name": "own", "Check": SERVICE["Check"]}).status == 403

@@ -146,7 +146,9 @@ async def put_token(request: Request) -> Response:
         command = acl.PutToken(_cloned_token(request, body))
     else:
         command = acl.PutToken(_updated_token(request, body), is_update=True)
-    return request.respond(describe_token(store, await request.submit(command)))
+    token = await request.submit(command)
+    request.audit_details = {"accessor_id": token.id, "policies": token.policies, "roles": token.roles}
+    return request.respond(describe_token(store, token))
 
 
 def _new_token(request: Request, body: Body) -> Token:
@@ -253,6 +255,7 @@ async def put_policy(request: Request) -> Response:
     # The token may have been revoked while the rules were parsed.
     await request.backend.sync()
     request.resolve_token().require("acl", "", "write")
+    request.audit_details = {"id": policy_id, "name": name}
     policy = Policy(policy_id, name, body.description, body.rules, rules, body.datacenters)
     return request.respond(describe_policy(await request.submit(acl.PutPolicy(policy, bool(request.tail)))))
 
@@ -286,6 +289,7 @@ def list_roles(request: Request) -> HandlerResult:
 async def put_role(request: Request) -> Response:
     body, store = _authorized_body(request, "Role"), request.backend.store
     role_id, name = _id_to_write(request, body, "Role"), acl_json.check_name("Role", body.name)
+    request.audit_details = {"id": role_id, "name": name}
     role = Role(role_id, name, body.description, **acl_json.parse_links(store, body, "role"))
     return request.respond(describe_role(store, await request.submit(acl.PutRole(role, bool(request.tail)))))
 

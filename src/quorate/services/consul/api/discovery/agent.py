@@ -120,6 +120,7 @@ async def register_service(request: Request) -> Response:
         checks.append(check.to_check(node, check.check_id or default_id, f"Service '{body.name}' check", service.id))
         if check.status and check.status not in STATUSES:
             raise ConsulError(400, "Status for checks must 'passing', 'warning', 'critical'")
+    request.audit_details = {"service": service.name, "service_id": service.id}
     replace_checks = request.query.get("replace-existing-checks") in ("", "true")
     await request.backend.sync()
     authorize_registration(request, service, checks)
@@ -160,6 +161,7 @@ async def register_check(request: Request) -> Response:
     if body.status and body.status not in STATUSES:
         raise ConsulError(400, "Bad check status")
     check = body.to_check(request.backend.node_name, body.id or body.check_id or body.name, body.name, body.service_id)
+    request.audit_details = {"check_id": check.id}
     await request.backend.sync()
     if body.service_id:
         if (service := _find_service(request, body.service_id)) is None:

@@ -87,6 +87,7 @@ async def register(request: Request) -> Response:
         tuple(check.to_check(body.node) for check in (*body.checks, body.check) if check is not None),
         body.skip_node_update,
     )
+    request.audit_details = {"node": body.node, "service_id": command.service.id if command.service else ""}
     await request.backend.sync()
     old = rows.get_node(request.backend.store.table, body.node)
     is_same = old is not None and msgspec.structs.replace(old, create_index=0, modify_index=0) == command.node
@@ -119,6 +120,7 @@ def _to_service(node: str, body: CatalogServiceBody) -> Service:
 async def deregister(request: Request) -> Response:
     body = request.decode(DeregisterBody)
     _validate_target(request, body)
+    request.audit_details = {"node": body.node, "service_id": body.service_id, "check_id": body.check_id}
     await request.backend.sync()
     table = request.backend.store.table
     node = rows.get_node(table, body.node)
