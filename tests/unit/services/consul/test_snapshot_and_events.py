@@ -7,7 +7,7 @@ import io
 import random
 import tarfile
 
-from quorate.services.consul.api.snapshot import _FORMAT_RECORD
+from quorate.services.consul.api.snapshot import FORMAT_LINE
 from quorate.services.consul.archive import write_archive
 from quorate.services.consul.store import events, restore
 from quorate.services.consul.store.state import encode
@@ -42,7 +42,7 @@ def test_invalid_archive_changes_nothing() -> None:
     cluster.put("/v1/kv/key", b"saved")
     archive = cluster.get("/v1/snapshot").body
     cluster.put("/v1/kv/key", b"current")
-    records = [_FORMAT_RECORD, encode([(b"kvkey", 2, b"junk")])]
+    records = [FORMAT_LINE, encode([(b"kvkey", 2, b"junk")])]
     for body, problem in (
         (b"", "EOF"),
         (b"junk", "failed to decompress"),

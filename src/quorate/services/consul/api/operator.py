@@ -26,14 +26,14 @@ LOG: Final = logging.getLogger("quorate.consul")
 
 MAX_HEALTHY_LAG: Final = 250
 """A healthy server is at most this many entries behind. This is Consul's default for MaxTrailingLogs."""
-OPERATOR_REQUIRED: Final = (
-    f"{PERMISSION_DENIED}: only operators of the cluster may do this; use an operator's certificate, or the header "
-    "`Authorization: Bearer OPERATOR_TOKEN` (docs/operations/access-control.md)"
+_OPERATOR_HINT: Final = (
+    "use an operator's certificate, or send an operator's token as the Consul token or in the header "
+    "`Authorization: Bearer TOKEN` (docs/operations/access-control.md)"
 )
 
 
 @contextlib.contextmanager
-def as_cluster_operator(request: Request) -> Iterator[None]:
+def as_cluster_operator(request: Request, action: str = "change members and leaders") -> Iterator[None]:
     """Refuse the request unless it comes from an operator of the cluster, and audit the outcome of the block."""
     http, config = request.http, request.backend.config
     principal = http.principal
@@ -41,7 +41,7 @@ def as_cluster_operator(request: Request) -> Iterator[None]:
         scheme, _, token = http.headers.get("authorization", "").partition(" ")
         operator = config.cluster.operator_by_token(token.strip() if scheme.lower() == "bearer" else request.token)
         if operator is None:
-            raise ConsulError(403, OPERATOR_REQUIRED)
+            raise ConsulError(403, f"{PERMISSION_DENIED}: only cluster operators may {action}; {_OPERATOR_HINT}")
         principal = operator
     outcome = "unknown"
     try:

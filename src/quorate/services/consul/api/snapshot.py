@@ -1,19 +1,22 @@
 """The endpoint `/v1/snapshot`, which saves and restores the data of this service only.
 
-The first record of an archive names the store's format, and each further one is a list of rows. An archive is held in
-memory, so its size is limited. `quorate snapshot` has no such limit, and covers all services.
+The first record of an archive has the store's format and a signature, and each further one is a list of rows. An
+archive is held in memory, so its size is limited. `quorate snapshot` has no such limit, and covers all services.
 
-A restore needs an operator of the cluster, because the store trusts that its rows are consistent with each other.
+The store trusts that its rows are consistent with each other, so a forged archive could stop every node. A client may
+therefore restore only an archive that this cluster has signed. Any other archive needs an operator of the cluster.
 """
 
 from __future__ import annotations
 
+import contextlib
+import hmac
 from collections.abc import Iterator
 from http import HTTPStatus
 from itertools import chain
 from typing import Final
 
-from quorate.net.http1.messages import HandlerResult, Response
+from quorate.net.http1.messages import Response
 from quorate.runtime.scheduler import Priority
 from quorate.runtime.steps import TURN_WORK, Steps
 from quorate.services.common.table import CHUNK_BYTES, CHUNK_ROWS, Rows
@@ -30,32 +33,53 @@ PATH: Final = "/v1/snapshot"
 MAX_ARCHIVE_BYTES: Final = 64 << 20
 MAX_STATE_BYTES: Final = 512 << 20
 MAX_PART_BYTES: Final = 256 << 10
-_FORMAT_RECORD: Final = b"Quorate's Consul store, format %d" % FORMAT_VERSION
+FORMAT_LINE: Final = b"Quorate's Consul store, format %d\n" % FORMAT_VERSION
 _TOO_LARGE: Final = "the data is too large for this endpoint; use `quorate snapshot save`"
 
 
-def save(request: Request) -> HandlerResult:
+async def save(request: Request) -> Response:
+    backend, group = request.backend, request.backend.group
+
     def read(state: State) -> Scan:
         request.authorizer.require("acl", "", "write")  # A snapshot contains the secrets of all tokens.
-        index, group = state.index, request.backend.group
-        return Scan([b""], lambda view: _build_archive(view, index, group.leadership.term, group.wall_ms()))
+        index, signer = state.index, _create_signer(state, state.index)
+        return Scan([b""], lambda view: _build_archive(view, signer, index, group.leadership.term, group.wall_ms()))
 
-    return request.read(read, can_block=False)
+    request.authorizer.require("acl", "", "write")
+    if backend.store.get(restore.SIGNING_KEY) is None and group.leadership.leader is not None:
+        with contextlib.suppress(ConsulError):  # A stale snapshot must be possible without a quorum.
+            await request.submit(restore.CreateSigningKey(group.random.randrange(0, 1 << 256).to_bytes(32)))
+    return await request.read(read, can_block=False)
 
 
-def _build_archive(view: View, index: int, term: int, time_ms: int) -> Steps[Found]:
+def _create_signer(state: State, index: int) -> hmac.HMAC | None:
+    """Return the signature of an archive without its records, or None if the cluster has no key yet."""
+    row = state.get(restore.SIGNING_KEY)
+    return None if row is None else hmac.new(row[1], index.to_bytes(8), "sha256")
+
+
+def _sign(signer: hmac.HMAC | None, record: bytes) -> None:
+    if signer is not None:
+        signer.update(len(record).to_bytes(8))
+        signer.update(record)
+
+
+def _build_archive(view: View, signer: hmac.HMAC | None, index: int, term: int, time_ms: int) -> Steps[Found]:
     # The rows share their data with the store. Encoding them twice avoids holding a copy.
-    chunks, sizes = [], [len(_FORMAT_RECORD)]
+    chunks, sizes = [], []
     state_bytes = 0
     for rows in _chunks(view):
         chunks.append(rows)
-        sizes.append(len(encode(rows)))
+        record = encode(rows)
+        _sign(signer, record)
+        sizes.append(len(record))
         state_bytes += sizes[-1]
         if state_bytes > MAX_STATE_BYTES - MAX_PART_BYTES:
             raise ConsulError(500, _TOO_LARGE)
         yield TURN_WORK + len(rows)
+    first = FORMAT_LINE + (b"" if signer is None else signer.digest())
     archive = bytearray()
-    for piece in write_archive(index, term, time_ms, sizes, chain([_FORMAT_RECORD], map(encode, chunks))):
+    for piece in write_archive(index, term, time_ms, [len(first), *sizes], chain([first], map(encode, chunks))):
         archive += piece
         if len(archive) > MAX_ARCHIVE_BYTES:
             raise ConsulError(500, _TOO_LARGE)
@@ -79,34 +103,39 @@ def _chunks(view: View) -> Iterator[Rows]:
 async def restore_snapshot(request: Request) -> Response:
     backend = request.backend
     request.authorizer.require("acl", "", "write")
-    with as_cluster_operator(request):
-        restore_id = backend.new_uuid()
-        try:
-            index = await _stage(request, restore_id)
+    restore_id = backend.new_uuid()
+    try:
+        index, is_signed = await _stage(request, restore_id)
+        request.resolve_token()  # It may have been revoked while the parts were replicated.
+        request.authorizer.require("acl", "", "write")
+        with contextlib.nullcontext() if is_signed else as_cluster_operator(request, "restore a foreign snapshot"):
             await request.submit(restore.FinishRestore(restore_id, index))
-        except BaseException:  # This includes the cancellation when the client disconnects.
-            backend.propose(restore.AbortRestore(restore_id), lambda _: None)
-            raise
+    except BaseException:  # This includes the cancellation when the client disconnects.
+        backend.propose(restore.AbortRestore(restore_id), lambda _: None)
+        raise
     return EMPTY
 
 
-async def _stage(request: Request, restore_id: str) -> int:
-    """Replicate and verify the archive's records, and return the snapshot's index."""
+async def _stage(request: Request, restore_id: str) -> tuple[int, bool]:
+    """Replicate and verify the archive's records. Return the snapshot's index, and whether this cluster signed it."""
     limits, run = request.backend.config.limits, request.backend.config.scheduler.run
     reader = ArchiveReader(request.http.body, min(MAX_STATE_BYTES, limits.quota_bytes))
     part_bytes = min(MAX_PART_BYTES, limits.max_request_bytes // 2)
     try:
         index = await run(reader.open(), Priority.BULK)
-        if await run(reader.next_record(), Priority.BULK) != _FORMAT_RECORD:
+        first = await run(reader.next_record(), Priority.BULK)
+        if first is None or not first.startswith(FORMAT_LINE):
             raise ArchiveError("failed to restore snapshot: its format is not supported by this release")
         await request.submit(restore.BeginRestore(restore_id))
+        signer = _create_signer(request.backend.store, index)
         while (record := await run(reader.next_record(), Priority.BULK)) is not None:
+            _sign(signer, record)
             for start in range(0, len(record), part_bytes):
                 end = start + part_bytes
                 await request.submit(restore.StageRestore(restore_id, record[start:end], end >= len(record)))
     except ArchiveError as error:
         raise ConsulError(500, str(error)) from None
-    return index
+    return index, signer is not None and hmac.compare_digest(signer.digest(), first[len(FORMAT_LINE) :])
 
 
 ROUTES: Final = (Route("GET", PATH, save), Route("PUT", PATH, restore_snapshot))

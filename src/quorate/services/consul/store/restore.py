@@ -9,6 +9,7 @@ is therefore reused, and every blocking query returns.
 
 ro          the ID of the restore that is being staged
 rp NUMBER   a part of a record, followed by a byte that tells whether it is the record's last
+x           the cluster's secret key for signing snapshots
 """
 
 from __future__ import annotations
@@ -25,8 +26,11 @@ from quorate.services.consul.store import acl_rows, catalog_rows, events, kv_row
 from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Handlers, State
 
 STAGING: Final = b"r"
+SIGNING_KEY: Final = b"x"
 _OWNER_KEY: Final = b"ro"
 _PARTS: Final = b"rp"
+_KEPT: Final = (SIGNING_KEY, acl_rows.MODES)
+"""These rows describe the cluster and not its data, so a snapshot omits them and a restore keeps them."""
 _MAX_INDEX: Final = 1 << 62
 _SUPERSEDED: Final = Failure(500, "failed to restore snapshot: another restore has started")
 
@@ -77,9 +81,20 @@ class AbortRestore(Command, frozen=True, tag=84):
     id: str
 
 
+class CreateSigningKey(Command, frozen=True, tag=85):
+    """Sets the key for signing snapshots, unless there is one."""
+
+    key: bytes
+
+
 def is_saved(key: bytes) -> bool:
-    """Return whether a row belongs in a snapshot. The ACL modes describe the nodes, so a restore keeps them."""
-    return not key.startswith((STAGING, acl_rows.MODES))
+    """Return whether a row belongs in a snapshot."""
+    return not key.startswith(STAGING) and not key.startswith(_KEPT)
+
+
+def create_signing_key(state: State, command: CreateSigningKey) -> None:
+    if state.get(SIGNING_KEY) is None:
+        state.put(SIGNING_KEY, command.key)
 
 
 def begin_restore(state: State, command: BeginRestore) -> Steps[None]:
@@ -102,8 +117,9 @@ def finish_restore(state: State, command: FinishRestore) -> Steps[Failure | None
     except (ValueError, msgspec.MsgspecError) as error:
         yield from _discard_staged(state)
         return Failure(500, f"failed to restore snapshot: {error}")
-    for key, index, data in state.scan(acl_rows.MODES):
-        table.put(key, index, data)
+    for prefix in _KEPT:
+        for key, index, data in state.scan(prefix):
+            table.put(key, index, data)
     state.table, state.index, state.has_changed = table, max(state.index, command.index), True
     state.min_index = state.next_index
     return None
@@ -148,6 +164,7 @@ def _discard_staged(state: State) -> Steps[None]:
 
 HANDLERS: Final[Handlers] = MappingProxyType(
     {
+        CreateSigningKey: create_signing_key,
         BeginRestore: begin_restore,
         StageRestore: stage_restore,
         FinishRestore: finish_restore,
