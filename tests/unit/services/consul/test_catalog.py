@@ -141,3 +141,12 @@ def test_index_grows_whenever_a_result_changes_and_no_rows_are_left_behind(edit_
     for node in "nm":
         cluster.put("/v1/catalog/deregister", {"Node": node})
     assert set(cluster.store(0).keys(b"c", 1000)) == keys | {rows.DELETION_INDEX_KEY}
+
+
+def test_service_that_loses_a_check_to_another_gets_a_new_index() -> None:
+    cluster = start(1)
+    cluster.put(REGISTER, {"Name": "old", "Check": {"CheckID": "up", "TTL": "1m"}})
+    index = cluster.get("/v1/health/checks/old").index
+    cluster.put(REGISTER, {"Name": "new", "Check": {"CheckID": "up", "TTL": "1m"}})
+    reply = cluster.get("/v1/health/checks/old")
+    assert reply.json == [] and reply.index > index

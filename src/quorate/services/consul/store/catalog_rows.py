@@ -11,7 +11,6 @@ index of the latest such deletion, which is never lower than the index of the de
 
 from __future__ import annotations
 
-import sys
 from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -283,8 +282,8 @@ def has_tag(service: Service, tag: str) -> bool:
     return tag.lower() in [own.lower() for own in service.tags]
 
 
-def keys_under(table: Table, prefix: bytes, limit: int = sys.maxsize) -> list[bytes]:
-    return table.keys(prefix, prefix + b"\xff", limit)  # UTF-8 never contains this byte.
+def keys_under(table: Table, prefix: bytes) -> list[bytes]:
+    return table.keys(prefix, prefix + b"\xff", len(table))  # UTF-8 never contains this byte.
 
 
 def _scan(table: Table, prefix: bytes) -> list[bytes]:

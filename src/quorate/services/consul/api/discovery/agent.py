@@ -14,6 +14,7 @@ import ipaddress
 from collections.abc import Callable, Iterator
 from functools import partial
 from http import HTTPStatus
+from types import MappingProxyType
 from typing import Any, Final, TypeVar
 from urllib.parse import quote, urlsplit
 
@@ -51,7 +52,7 @@ R = TypeVar("R", Service, Check)
 
 NODE_MAINTENANCE_ID: Final = "_node_maintenance"
 SERVICE_MAINTENANCE_PREFIX: Final = "_service_maintenance:"
-_HEALTH_STATUS: Final = {PASSING: 200, WARNING: 429, CRITICAL: 503, MAINTENANCE: 503}
+_HEALTH_STATUS: Final = MappingProxyType({PASSING: 200, WARNING: 429, CRITICAL: 503, MAINTENANCE: 503})
 
 
 class AgentServiceBody(ServiceBody):
