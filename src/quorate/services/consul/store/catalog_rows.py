@@ -209,23 +209,6 @@ def all_nodes(table: Table) -> list[Node]:
     return [decode_node(data) for data in _scan(table, NODE_PREFIX)]
 
 
-def all_services(table: Table) -> list[Service]:
-    return [decode_service(data) for data in _scan(table, SERVICE_PREFIX)]
-
-
-def all_checks(table: Table) -> list[Check]:
-    return [decode_check(data) for data in _scan(table, CHECK_PREFIX)]
-
-
-def services_on_node(table: Table, node: str) -> list[Service]:
-    return [decode_service(data) for data in _scan(table, make_key(SERVICE_PREFIX, node))]
-
-
-def checks_on_node(table: Table, node: str) -> list[Check]:
-    """Return the checks of a node and of all its services."""
-    return [decode_check(data) for data in _scan(table, make_key(CHECK_PREFIX, node))]
-
-
 def checks_of_service(table: Table, node: str, service_id: str) -> list[Check]:
     """Return an instance's own checks or, if `service_id` is empty, the node's own checks."""
     return [decode_check(data) for data in _follow(table, make_key(CHECKS_BY_SERVICE, node, service_id))]
