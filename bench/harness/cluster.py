@@ -37,6 +37,7 @@ IDLE_CPU_FRACTION = 0.15
 PEER_PORT_OFFSET, ADMIN_PORT_OFFSET = 1000, 2000
 """The offsets of a node's peer and admin ports from its client port."""
 PROXY_PORT_OFFSET = 3000
+DNS_PORT_OFFSET = 4000
 
 
 CA_ENV_VAR = "BENCH_AUTHORITY"
@@ -388,7 +389,7 @@ class QuorateNodes:
         """The interpreter's arguments that run the `quorate` command."""
         self._get_mode = get_mode
         member_offset = PROXY_PORT_OFFSET if is_proxied else PEER_PORT_OFFSET
-        base_port = find_free_ports(nodes, [*{0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET, member_offset}])
+        base_port = find_free_ports(nodes, [*{0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET, DNS_PORT_OFFSET, member_offset}])
         self.endpoints = [f"127.0.0.1:{base_port + i}" for i in range(nodes)]
         self.proxy_routes = {base_port + member_offset + i: base_port + PEER_PORT_OFFSET + i for i in range(nodes)}
         self.processes: list[subprocess.Popen[bytes]] = []
@@ -398,12 +399,13 @@ class QuorateNodes:
         members = "".join(f'{i} = "127.0.0.1:{base_port + member_offset + i}"\n' for i in range(nodes))
         for i, node_dir in enumerate(self._node_dirs):
             node_dir.mkdir(parents=True)
+            dns = f'dns = "127.0.0.1:{base_port + DNS_PORT_OFFSET + i}"\n' if service == "consul" else ""
             (node_dir / "node.toml").write_text(
                 f'cluster = "bench"\nnode = {i}\ndata = "data"\nservices = ["{service}"]\n'
                 f'[listen]\n{service} = "127.0.0.1:{base_port + i}"\nadmin = '
                 f'"127.0.0.1:{base_port + ADMIN_PORT_OFFSET + i}"\n'
                 f'peer = "127.0.0.1:{base_port + PEER_PORT_OFFSET + i}"\n'
-                f"[members]\n{members}{settings(i)}"
+                f"{dns}[members]\n{members}{settings(i)}"
             )
 
     def __enter__(self) -> QuorateNodes:
