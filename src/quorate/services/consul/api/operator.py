@@ -12,7 +12,7 @@ import logging
 from collections.abc import Iterator
 from typing import Any, Final
 
-from quorate import __version__
+from quorate._version import __version__
 from quorate.consensus.api.replica import Leadership, NodeId
 from quorate.net.http1.messages import Response
 from quorate.services.api import ClusterAdmin, ClusterChangeError, Member
