@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from quorate.services.config import ServiceConfig
-from quorate.services.consul.agent.allow_list import AllowList
+from quorate.services.consul.allow_list import AllowList
 from quorate.services.settings import REDACTED, int_setting, secret_setting
 
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from quorate.services.consul.agent.allow_list import AllowList
 from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES, HttpProbe, Outcome, TcpProbe, run_probe
+from quorate.services.consul.allow_list import AllowList
 
 RESPONSES = {
     b"/busy": b"HTTP/1.1 429 Busy\r\ncontent-length: 0\r\n\r\n",

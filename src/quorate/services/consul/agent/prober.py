@@ -13,8 +13,8 @@ from typing import Final
 
 from quorate.runtime.random_source import RandomSource
 from quorate.runtime.scheduler import Priority, Scheduler
-from quorate.services.consul.agent.allow_list import AllowList
 from quorate.services.consul.agent.probes import HttpProbe, Outcome, TcpProbe, run_probe
+from quorate.services.consul.allow_list import AllowList
 from quorate.services.consul.store.catalog_rows import CRITICAL, WARNING, CheckDefinition
 
 MIN_INTERVAL_MS: Final = 1_000

@@ -25,7 +25,7 @@ from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 import h11
 
 from quorate.net.http1.client import READ_BYTES, ClientResponse, HttpConnection
-from quorate.services.consul.agent.allow_list import AllowList
+from quorate.services.consul.allow_list import AllowList
 
 MAX_OUTPUT_BYTES: Final = 4096
 MAX_REDIRECTS: Final = 10
