@@ -28,6 +28,8 @@ MAX_TERMS: Final = 64
 """This counts matches, negations and parentheses, so it also bounds the depth of recursion."""
 MAX_REGEX_INSTRUCTIONS: Final = 1000
 """The total size of the compiled regular expressions of one filter."""
+MAX_REGEX_WORK: Final = 2_000_000
+"""The limit, for one item, on the bytes searched times the instructions. At worst, that takes about 20 ms."""
 
 Predicate: TypeAlias = Callable[[Any], bool]
 Schema: TypeAlias = type | list["Schema"] | Mapping[str, "Schema"]
@@ -117,14 +119,20 @@ def compile_filter(expression: str, schema: Schema) -> Predicate:
     """Return a function that tells whether a JSON-shaped item satisfies `expression`.
 
     Raises:
-        FilterError: The expression is malformed, exceeds a limit, or does not fit `schema`.
+        FilterError: The expression is malformed, exceeds a limit, or does not fit `schema`. The returned function
+            raises it for an item that is too large for the regular expressions.
     """
     if len(expression) > MAX_LENGTH:
         raise FilterError(f"the expression has {len(expression)} characters, and the limit is {MAX_LENGTH}")
     parser = _Parser(_tokenize(expression), schema)
     predicate = parser.expression()
     parser.expect("")
-    return predicate
+
+    def matches(item: Any) -> bool:
+        parser.regex_work = 0
+        return predicate(item)
+
+    return matches
 
 
 def _tokenize(expression: str) -> list[str]:
@@ -147,6 +155,8 @@ class _Parser:
         self._schema = schema
         self._terms = 0
         self._regex_instructions = 0
+        self.regex_work = 0
+        """The work of the regular expressions on the item that is being tested."""
 
     def _accept(self, token: str) -> bool:
         if self._tokens[-1] != token:
@@ -276,20 +286,26 @@ class _Parser:
         if operator == "in" and (is_map or schema in (str, [str])):
             return lambda field: value in (field or ("" if schema is str else ()))
         if operator == "matches" and schema is str:
-            search = self._compile_regex(value)
-            return lambda field: search((field or "").encode(errors="replace")) is not None
+            return self._regex_test(value)
         if operator == "==" and isinstance(schema, type):
             expected, zero = _coerce(value, schema, selector), schema()
             return lambda field: bool((field or zero) == expected)
         return None
 
-    def _compile_regex(self, pattern: str) -> Callable[[bytes], object]:
+    def _regex_test(self, pattern: str) -> Predicate:
         regex = compile_regex(pattern)
         self._regex_instructions += regex.programsize
         if self._regex_instructions > MAX_REGEX_INSTRUCTIONS:
             raise FilterError(f"the regular expressions need more than {MAX_REGEX_INSTRUCTIONS} instructions")
-        search: Callable[[bytes], object] = regex.search
-        return search
+
+        def test(field: str | None) -> bool:
+            text = (field or "").encode(errors="replace")
+            self.regex_work += (len(text) + 1) * regex.programsize
+            if self.regex_work > MAX_REGEX_WORK:
+                raise FilterError("an item is too large for these regular expressions; use simpler ones")
+            return regex.search(text) is not None
+
+        return test
 
 
 def compile_regex(pattern: str) -> Any:

@@ -71,6 +71,13 @@ def test_regular_expression_does_not_backtrack() -> None:
     assert not compile_filter("Service matches `^(a+)+$`", SERVICE)({"Service": "a" * 5000 + "!"})
 
 
+def test_work_of_regular_expressions_is_bounded_for_each_item() -> None:
+    matches = compile_filter("Service matches `a[ab]{400}c`", SERVICE)
+    assert not any(matches({"Service": "a" * 1000}) for _ in range(10))
+    with pytest.raises(FilterError, match="too large"):
+        matches({"Service": "a" * 10_000})
+
+
 WORDS = 'Meta Tags Port Service . [ ] ( ) == != not in is empty and or matches contains "k" `(` 1 -1.5 "\\ud800"'
 
 

@@ -158,10 +158,17 @@ class Request:
         except FilterError as error:
             raise ConsulError(500, f"Failed to create boolean expression evaluator: {error}") from None
 
+    @property
+    def has_filter(self) -> bool:
+        return self._predicate is not None
+
     def filter(self, items: Iterable[T]) -> list[T]:
         """Return the JSON-shaped items that match the `filter` parameter."""
         matches = self._predicate
-        return list(items) if matches is None else [item for item in items if matches(msgspec.to_builtins(item))]
+        try:
+            return list(items if matches is None else filter(matches, items))
+        except FilterError as error:
+            raise ConsulError(500, f"Failed to evaluate the filter: {error}") from None
 
     # --- Logging -------------------------------------------------------------------------------
 

@@ -291,7 +291,9 @@ def checks(request: Request) -> HandlerResult:
 
 def _read_map(request: Request, prefix: bytes, build: Callable[[Source], Steps[Any]]) -> HandlerResult:
     index_key = rows.node_index_key(request.backend.node_name)
-    return request.read(lambda state: find(state, index_key, build, (prefix,)), can_block=False, has_index=False)
+    return request.read(
+        lambda state: find(request, state, index_key, build, (prefix,)), can_block=False, has_index=False
+    )
 
 
 def service(request: Request) -> HandlerResult:

@@ -150,7 +150,7 @@ def nodes(request: Request) -> HandlerResult:
     def build(source: Source) -> Steps[Any]:
         return to_list(request, items(source))
 
-    return request.read(lambda state: find(state, rows.NODES_INDEX_KEY, build, (rows.NODE_PREFIX,)))
+    return request.read(lambda state: find(request, state, rows.NODES_INDEX_KEY, build, (rows.NODE_PREFIX,)))
 
 
 def services(request: Request) -> HandlerResult:
@@ -177,7 +177,7 @@ def services(request: Request) -> HandlerResult:
         return {name: sorted(tags[name]) for name in sorted(tags)}
 
     prefixes = rows.SERVICE_PREFIX, rows.NODE_PREFIX
-    return request.read(lambda state: find(state, rows.SERVICES_INDEX_KEY, build, prefixes))
+    return request.read(lambda state: find(request, state, rows.SERVICES_INDEX_KEY, build, prefixes))
 
 
 def service(request: Request) -> HandlerResult:
@@ -190,7 +190,7 @@ def service(request: Request) -> HandlerResult:
             for each in visible_instances(request, encoded)
         )
         steps = to_list(request, items)
-        return find(state, rows.service_index_key(name), lambda _: steps, (), len(encoded))
+        return find(request, state, rows.service_index_key(name), lambda _: steps, (), len(encoded))
 
     return request.read(query)
 
@@ -219,7 +219,7 @@ def _read_node(request: Request, *, as_map: bool) -> HandlerResult:
         steps = to_map(request, items, "ID") if as_map else to_list(request, items)
         return {"Node": node_json(node, datacenter), "Services": (yield from steps)}
 
-    return request.read(lambda state: find(state, rows.node_index_key(name), build, (key, prefix)))
+    return request.read(lambda state: find(request, state, rows.node_index_key(name), build, (key, prefix)))
 
 
 ROUTES: Final = (

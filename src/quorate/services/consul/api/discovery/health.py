@@ -44,7 +44,7 @@ def service(request: Request) -> HandlerResult:
     def query(state: State) -> Found | Scan:
         encoded = rows.encoded_instances(state.table, name)
         steps = to_list(request, items(encoded))
-        return find(state, rows.health_index_key(name), lambda _: steps, (), len(encoded))
+        return find(request, state, rows.health_index_key(name), lambda _: steps, (), len(encoded))
 
     return request.read(query)
 
@@ -62,7 +62,7 @@ def service_checks(request: Request) -> HandlerResult:
     def query(state: State) -> Found | Scan:
         encoded = rows.encoded_instances(state.table, name)
         steps = to_list(request, items(encoded))
-        return find(state, rows.health_index_key(name), lambda _: steps, (), len(encoded))
+        return find(request, state, rows.health_index_key(name), lambda _: steps, (), len(encoded))
 
     return request.read(query)
 
@@ -87,7 +87,7 @@ def _read_checks(request: Request, prefix: bytes, index_key: bytes, status: str)
     def build(source: Source) -> Steps[Any]:
         return to_list(request, items(source))
 
-    return request.read(lambda state: find(state, index_key, build, (prefix, *node_meta.prefixes)))
+    return request.read(lambda state: find(request, state, index_key, build, (prefix, *node_meta.prefixes)))
 
 
 ROUTES: Final = (

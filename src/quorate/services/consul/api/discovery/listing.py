@@ -17,7 +17,7 @@ from quorate.services.consul.store.catalog_rows import Check, EncodedInstance, I
 from quorate.services.consul.store.state import State
 
 MAX_INLINE_ITEMS: Final = 50
-"""A list with more items is built in steps."""
+"""A list with more items is built in steps. So is a filtered one, because one item may then take milliseconds."""
 ITEM_WORK: Final = 15
 """The work of decoding, filtering and encoding one item, in the units of `Steps`."""
 _BATCH_ITEMS: Final = 16
@@ -26,6 +26,7 @@ Source: TypeAlias = State | View
 
 
 def find(
+    request: Request,
     state: State,
     index_key: bytes,
     build: Callable[[Source], Steps[Any]],
@@ -41,14 +42,14 @@ def find(
     def steps(source: Source) -> Steps[Found]:
         return Found((yield from build(source)), index, (index_key,))
 
-    if item_count + sum(map(state.count, prefixes)) <= MAX_INLINE_ITEMS:
+    if not request.has_filter and item_count + sum(map(state.count, prefixes)) <= MAX_INLINE_ITEMS:
         return run_to_completion(steps(state))
     return Scan((index_key, *prefixes), steps)
 
 
 def select(request: Request, items: Iterable[Json | None], emit: Callable[[Json], None]) -> Steps[None]:
     """Pass the items that match the `filter` parameter to `emit`. None stands for a row that is left out."""
-    for batch in batches(items, _BATCH_ITEMS):
+    for batch in batches(items, 1 if request.has_filter else _BATCH_ITEMS):
         for item in request.filter([item for item in batch if item is not None]):
             emit(item)
         yield ITEM_WORK * len(batch)
