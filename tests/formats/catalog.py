@@ -32,6 +32,7 @@ from quorate.objects.protocol.messages import ObjectName, without_shared_positio
 from quorate.objects.protocol.slot_contexts import SlotContext
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.runtime.format_version import EVENTUAL_FORMAT, OLDEST
+from quorate.services.consul.store import store as consul_store
 from quorate.services.etcd.store import snapshot as etcd_snapshot
 from quorate.services.etcd.store.store import Store as EtcdStore
 from quorate.services.membership import commands as cluster_commands
@@ -343,7 +344,7 @@ FORMATS = {
     "object_state": Format(write_object_state, read_object_state),
     "local_log": Format(write_local_log, read_local_log, EVENTUAL_FORMAT),
     **{
-        f"{name}_{kind}": Format(partial(write, service), partial(read, service))
+        f"{name}_{kind}": Format(partial(write, service), partial(read, service), service.since)
         for name, service in SERVICES.items()
         for kind, write, read in (("commands", write_commands, read_commands), ("snapshot", write_store, read_store))
     },
@@ -366,6 +367,8 @@ STORED_TYPES: dict[str, Any] = {
     "objects command": objects_commands.Command,
     "objects response": objects_commands.CachedResult,
     "objects snapshot": objects_snapshot.SnapshotHeader | objects_snapshot.RowChunk,
+    "consul command": consul_store.AnyCommand,
+    "consul snapshot": consul_store.SnapshotHeader | consul_store.RowChunk,
     "eventual record": eventual_records.Record,
     "statemachine snapshot": machine_store._SnapshotHeader,
 }

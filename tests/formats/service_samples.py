@@ -20,7 +20,11 @@ import msgspec
 
 import quorate
 from quorate.objects.protocol.messages import ObjectName, Problem, TaskSpec
+from quorate.runtime.format_version import CONSUL_FORMAT, OLDEST
 from quorate.services.common.shard_map import SlotMove
+from quorate.services.consul.store import kv as consul_kv
+from quorate.services.consul.store.store import Store as ConsulStore
+from quorate.services.consul.store.txn import Operation, Outcome, Transaction
 from quorate.services.etcd.store import auth_store
 from quorate.services.etcd.store import commands as etcd
 from quorate.services.etcd.store.store import Store as EtcdStore
@@ -73,6 +77,8 @@ class ServiceSample:
     apply: Callable[[Any, Sequence[bytes]], object]
     """Applies the commands to a store and describes the results."""
     describe: Callable[[Any], object]
+    since: int = OLDEST
+    """The format version that introduced the service."""
 
 
 # --- ZooKeeper -------------------------------------------------------------------------------
@@ -383,6 +389,29 @@ def describe_objects(store: ObjectsStore) -> object:
     }
 
 
+# --- Consul ----------------------------------------------------------------------------------
+
+
+def consul_commands(version: int) -> list[bytes]:
+    commands = [
+        consul_kv.SetKey("a/1", b"one", 7),
+        consul_kv.SetKey("a/1", b"refused", cas=0),
+        Transaction((Operation("set", "a/2", b"two"), Operation("cas", "b/1"), Operation("set", "c"))),
+        Transaction((Operation("delete", "a/1"), Operation("get", "a/1"))),
+        consul_kv.DeleteKey("c", cas=3),
+        consul_kv.DeleteTree("b/"),
+    ]
+    return [msgspec.msgpack.encode(command) for command in commands]
+
+
+def apply_consul(store: ConsulStore, commands: Sequence[bytes]) -> object:
+    return [result.errors if isinstance(result, Outcome) else result for result in store.apply(commands, NOW_MS)]
+
+
+def describe_consul(store: ConsulStore) -> object:
+    return {"index": store.index, "min_index": store.min_index, "rows": list(store.scan(b""))}
+
+
 # --- user-defined state machines -------------------------------------------------------------
 
 
@@ -457,6 +486,7 @@ SERVICES = {
     "etcd": ServiceSample(EtcdStore, etcd_commands, apply_etcd, describe_etcd),
     "cluster": ServiceSample(ClusterStore, cluster_commands, apply_cluster, describe_cluster),
     "objects": ServiceSample(ObjectsStore, objects_commands, apply_objects, describe_objects),
+    "consul": ServiceSample(ConsulStore, consul_commands, apply_consul, describe_consul, CONSUL_FORMAT),
     "statemachine": ServiceSample(
         lambda: StateMachineStore(SHELF),
         lambda version: [SHELF.command_codec.encode(Shelf.put, ("key", sample_values()), {})],

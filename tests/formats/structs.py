@@ -58,6 +58,7 @@ from quorate.textbook.two_phase_commit import records as two_phase_commit_record
 from quorate.textbook.two_phase_commit import table as two_phase_commit_table
 from tests.formats.consul_acl_structs import ACL_SAMPLES
 from tests.formats.consul_catalog_structs import CATALOG_SAMPLES
+from tests.formats.consul_kv_structs import KV_SAMPLES
 from tests.formats.consul_session_structs import SESSION_SAMPLES
 
 _CONTEXT = crdt_context.CausalContext(bounds={"s90": (91, 92)})
@@ -883,5 +884,6 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
     two_phase_commit_table.Delete(key="s1"),
     *ACL_SAMPLES,
     *CATALOG_SAMPLES,
+    *KV_SAMPLES,
     *SESSION_SAMPLES,
 )

@@ -30,7 +30,8 @@ HANDLERS: Final[Handlers] = MappingProxyType(
         **sessions.HANDLERS,
     }
 )
-decode_command: Final = msgspec.msgpack.Decoder(reduce(operator.or_, HANDLERS)).decode
+AnyCommand: Final[Any] = reduce(operator.or_, HANDLERS)
+decode_command: Final = msgspec.msgpack.Decoder(AnyCommand).decode
 
 
 class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True, tag=1, forbid_unknown_fields=True):
