@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from http import HTTPStatus
+from types import MappingProxyType
 from typing import Final
 
 from quorate.net.http1.messages import Response
@@ -19,6 +20,7 @@ _REQUEST_LINE: Final = re.compile(rb"(GET|POST|PUT|DELETE) ([!-~]+) HTTP/1\.1")
 _STATUS_LINE: Final = re.compile(rb"HTTP/1\.1 ([2-5][0-9][0-9]) [ -~]*")
 _SLOW_PATH_HEADERS: Final = frozenset({"connection", "expect", "te", "trailer", "transfer-encoding", "upgrade"})
 """Header fields that affect the connection or the framing of the body."""
+_STATUS_LINES: Final = MappingProxyType({status: f"HTTP/1.1 {status.value} {status.phrase}" for status in HTTPStatus})
 _CONTENT_LENGTH: Final = re.compile(r"[0-9]{1,9}")
 
 
@@ -101,5 +103,10 @@ def encode_simple_response(response: Response) -> bytes:
 @lru_cache(maxsize=256)
 def _response_prefix(status: HTTPStatus, content_type: str, extra_headers: tuple[tuple[str, str], ...]) -> bytes:
     """Return the response head up to the Content-Length value. Raise ValueError if a field contains a line break."""
-    headers = (("content-type", content_type), *extra_headers, ("content-length", ""))
-    return encode_head(f"HTTP/1.1 {status.value} {status.phrase}", headers).removesuffix(b"\r\n\r\n")
+    # Headers that hold an index or a token rarely repeat, so this is written for speed although it is cached.
+    head = f"{_STATUS_LINES[status]}\r\ncontent-type: {content_type}\r\n"
+    for name, value in extra_headers:
+        head += f"{name}: {value}\r\n"
+    if not head.count("\n") == head.count("\r") == len(extra_headers) + 2:
+        encode_head("", (("content-type", content_type), *extra_headers))  # This raises the error.
+    return f"{head}content-length: ".encode("latin-1")

@@ -26,26 +26,26 @@ _MAX_CHARS: Final = 100
 
 def parse_duration_ns(text: str) -> int:
     """Return the nanoseconds of a duration, which may be negative. Raise `ValueError` with Go's text if invalid."""
-    invalid = ValueError(f"time: invalid duration {text[:_MAX_CHARS]}")
+    invalid = f"time: invalid duration {text[:_MAX_CHARS]}"
     terms = text[1:] if text.startswith(("-", "+")) else text
     if terms == "0":
         return 0
     if not terms or len(terms) > _MAX_CHARS:
-        raise invalid
+        raise ValueError(invalid)
     total_ns = 0
     for match in _TERM.finditer(terms):
         if not match[0]:
             break
         whole, fraction, unit = match.groups("")
         if not whole and not fraction:
-            raise invalid
+            raise ValueError(invalid)
         if not unit:
             raise ValueError(f"time: missing unit in duration {text}")
         if unit not in _UNITS_NS:
             raise ValueError(f"time: unknown unit {unit} in duration {text}")
         total_ns += int(whole + fraction) * _UNITS_NS[unit] // 10 ** len(fraction)
     if total_ns >= 1 << 63:
-        raise invalid
+        raise ValueError(invalid)
     return -total_ns if text.startswith("-") else total_ns
 
 

@@ -272,9 +272,12 @@ class Request:
         is_stale = self.is_stale
         read = _Read(self, function, has_index, is_stale)
         query = Query(self._queries, read, is_stale)
-        seen_index, wait_s = self._parse_blocking() if self.query and can_block else (0, 0.0)
         read.response.on_abandoned = query.cancel
-        self._queries.run(query, seen_index, wait_s, 2 * (len(self.http.path) + len(self.http.query)))
+        if can_block and ("index" in self.query or "wait" in self.query):
+            seen_index, wait_s = self._parse_blocking()
+            self._queries.run(query, seen_index, wait_s, 2 * (len(self.http.path) + len(self.http.query)))
+        else:
+            self._queries.run(query)
         return read.response
 
     def _parse_blocking(self) -> tuple[int, float]:
