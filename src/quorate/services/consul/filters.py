@@ -29,7 +29,7 @@ MAX_TERMS: Final = 64
 MAX_REGEX_INSTRUCTIONS: Final = 1000
 """The total size of the compiled regular expressions of one filter."""
 MAX_REGEX_WORK: Final = 2_000_000
-"""The limit, for one item, on the bytes searched times the instructions. At worst, that takes about 20 ms."""
+"""The limit, for one item, on the bytes searched times the instructions. At worst, that takes about 25 ms."""
 
 Predicate: TypeAlias = Callable[[Any], bool]
 Schema: TypeAlias = type | list["Schema"] | Mapping[str, "Schema"]
@@ -43,42 +43,52 @@ def _strings(names: str) -> dict[str, Schema]:
     return dict.fromkeys(names.split(), str)
 
 
-_STRING_MAP: Final[Schema] = {ANY_KEY: str}
-_PROXY: Final[Schema] = {
-    **_strings("DestinationServiceName DestinationServiceID LocalServiceAddress Mode"),
-    "LocalServicePort": int,
-    "MeshGateway": {"Mode": str},
-    "Upstreams": [
-        _strings("DestinationType DestinationNamespace DestinationName Datacenter LocalBindAddress")
-        | {"LocalBindPort": int, "MeshGateway": {"Mode": str}}
-    ],
-}
-_SERVICE_FIELDS: Final[dict[str, Schema]] = {
-    **_strings("Kind ID Address"),
-    "Tags": [str],
-    "Meta": _STRING_MAP,
-    "Port": int,
-    "TaggedAddresses": {ANY_KEY: {"Address": str, "Port": int}},
-    "Weights": {"Passing": int, "Warning": int},
-    "EnableTagOverride": bool,
-    "Proxy": _PROXY,
-    "Connect": {"Native": bool},
-}
-_NODE_FIELDS: Final[dict[str, Schema]] = _strings("ID Node Address Datacenter") | {"TaggedAddresses": _STRING_MAP}
+_STRING_MAP: Final[Schema] = MappingProxyType({ANY_KEY: str})
+_PROXY: Final[Schema] = MappingProxyType(
+    {
+        **_strings("DestinationServiceName DestinationServiceID LocalServiceAddress Mode"),
+        "LocalServicePort": int,
+        "MeshGateway": {"Mode": str},
+        "Upstreams": [
+            _strings("DestinationType DestinationNamespace DestinationName Datacenter LocalBindAddress")
+            | {"LocalBindPort": int, "MeshGateway": {"Mode": str}}
+        ],
+    }
+)
+_SERVICE_FIELDS: Final[Mapping[str, Schema]] = MappingProxyType(
+    {
+        **_strings("Kind ID Address"),
+        "Tags": [str],
+        "Meta": _STRING_MAP,
+        "Port": int,
+        "TaggedAddresses": {ANY_KEY: {"Address": str, "Port": int}},
+        "Weights": {"Passing": int, "Warning": int},
+        "EnableTagOverride": bool,
+        "Proxy": _PROXY,
+        "Connect": {"Native": bool},
+    }
+)
+_NODE_FIELDS: Final[Mapping[str, Schema]] = MappingProxyType(
+    {**_strings("ID Node Address Datacenter"), "TaggedAddresses": _STRING_MAP}
+)
 
-NODE: Final[Schema] = {**_NODE_FIELDS, "Meta": _STRING_MAP}
-SERVICE: Final[Schema] = {**_SERVICE_FIELDS, "Service": str}
-CHECK: Final[Schema] = {
-    **_strings("Node CheckID Name Status Notes Output ServiceID ServiceName Type"),
-    "ServiceTags": [str],
-}
-CATALOG_SERVICE: Final[Schema] = {
-    **_NODE_FIELDS,
-    "NodeMeta": _STRING_MAP,
-    "ServiceName": str,
-    **{f"Service{name}": schema for name, schema in _SERVICE_FIELDS.items()},
-}
-SERVICE_HEALTH: Final[Schema] = {"Node": NODE, "Service": SERVICE, "Checks": [CHECK]}
+NODE: Final[Schema] = MappingProxyType({**_NODE_FIELDS, "Meta": _STRING_MAP})
+SERVICE: Final[Schema] = MappingProxyType({**_SERVICE_FIELDS, "Service": str})
+CHECK: Final[Schema] = MappingProxyType(
+    {
+        **_strings("Node CheckID Name Status Notes Output ServiceID ServiceName Type"),
+        "ServiceTags": [str],
+    }
+)
+CATALOG_SERVICE: Final[Schema] = MappingProxyType(
+    {
+        **_NODE_FIELDS,
+        "NodeMeta": _STRING_MAP,
+        "ServiceName": str,
+        **{f"Service{name}": schema for name, schema in _SERVICE_FIELDS.items()},
+    }
+)
+SERVICE_HEALTH: Final[Schema] = MappingProxyType({"Node": NODE, "Service": SERVICE, "Checks": [CHECK]})
 SCHEMAS: Final[Mapping[str, Schema]] = MappingProxyType(
     {
         "/v1/agent/checks": CHECK,
@@ -100,12 +110,14 @@ _TOKEN: Final = re.compile(
     r"""[ \t\r\n]*(==|!=|[().\[\]]|"(?:[^"\\]|\\.)*"|`[^`]*`|[A-Za-z]\w*|-?(?:0|[1-9]\d*)(?:\.\d+)?(?![\w.]))""",
     re.ASCII,
 )
-_OPERATOR_NAMES: Final = {
-    "==": ("Equal", "Not Equal"),
-    "in": ("In", "Not In"),
-    "empty": ("Is Empty", "Is Not Empty"),
-    "matches": ("Matches", "Not Matches"),
-}
+_OPERATOR_NAMES: Final = MappingProxyType(
+    {
+        "==": ("Equal", "Not Equal"),
+        "in": ("In", "Not In"),
+        "empty": ("Is Empty", "Is Not Empty"),
+        "matches": ("Matches", "Not Matches"),
+    }
+)
 _BOOLEANS: Final = dict.fromkeys(("1", "t", "T", "true", "True", "TRUE"), True) | dict.fromkeys(
     ("0", "f", "F", "false", "False", "FALSE"), False
 )

@@ -8,12 +8,13 @@ default policy. If several policies have a rule for the same name or prefix, `de
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from types import MappingProxyType
 from typing import Final
 
 from quorate.services.consul.authorizer import Access, Authorizer, Resource
 from quorate.services.consul.store.acl_rows import Identity, Role, RowReader, Rule, Token, get_policy, get_role
 
-_RANKS: Final = {"read": 1, "list": 2, "write": 3, "deny": 4}
+_RANKS: Final = MappingProxyType({"read": 1, "list": 2, "write": 3, "deny": 4})
 """A rule grants its own access and those of lower rank, unless it is `deny`."""
 _DENY: Final = _RANKS["deny"]
 _WRITE: Final = _RANKS["write"]

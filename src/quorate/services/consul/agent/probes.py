@@ -19,6 +19,7 @@ import ssl
 from collections.abc import Mapping, Sequence
 from functools import cache
 from http.client import responses
+from types import MappingProxyType
 from typing import Final, NamedTuple
 from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 
@@ -30,7 +31,7 @@ from quorate.services.consul.allow_list import AllowList
 MAX_OUTPUT_BYTES: Final = 4096
 MAX_REDIRECTS: Final = 10
 _REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
-_DEFAULT_HEADERS: Final = {"user-agent": "Consul Health Check", "accept": "text/plain, text/*, */*"}
+_DEFAULT_HEADERS: Final = MappingProxyType({"user-agent": "Consul Health Check", "accept": "text/plain, text/*, */*"})
 _FRAMING_HEADERS: Final = frozenset({"content-length", "transfer-encoding", "expect"})
 _ORIGIN_HEADERS: Final = frozenset({"authorization", "cookie", "host"})
 """The header fields that a redirect to another server must not receive."""
