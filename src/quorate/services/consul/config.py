@@ -21,6 +21,8 @@ class ConsulConfig(ServiceConfig):
     """The maximum size of a value, in bytes. `limits.max_request_bytes` also applies."""
     request_timeout_ms: int = int_setting(7_000, 100, 600_000)
     """Milliseconds that a request may wait for a leader or a quorum."""
+    min_session_ttl_ms: int = int_setting(10_000, 1_000, 86_400_000)
+    """The shortest TTL that a session may have, like Consul's `session_ttl_min`."""
     node_name: str = ""
     """The name of this node's agent in the catalog, which must be unique unless `shared_agent` is set. The default is
     `node-N`, or `quorate` for the shared agent. Changing it drops the services that were registered with the agent.

@@ -61,6 +61,9 @@ class Recorder(Generic[HistoryT]):
 class ActivityClient(ABC):
     """Base class of the simulated client that is passed to each activity, with its random generator and rate limit."""
 
+    call_cost = 1
+    """The number of the plan's operations for which one request counts in the rate limit."""
+
     def __init__(self, workload: Workload, world: ClientWorld) -> None:
         plan = self._plan = workload.plan
         self.number = world.number
@@ -85,7 +88,7 @@ class ActivityClient(ABC):
     async def throttle(self) -> None:
         """Sleep long enough for the calls made since the last invocation to stay within the target rate."""
         now_s = asyncio.get_running_loop().time()
-        calls, interval_s = self.call_count(), self._plan.clients / self._plan.operations_per_s
+        calls, interval_s = self.call_count(), self.call_cost * self._plan.clients / self._plan.operations_per_s
         delay_s = max(calls - self._throttled_calls, 1) * interval_s * self.random.uniform(0.5, 1.5)
         self._throttled_calls = calls
         # After a stall, catch up on at most one second of missed calls.

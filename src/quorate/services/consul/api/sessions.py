@@ -19,7 +19,6 @@ from quorate.services.consul.store.catalog_rows import SERF_CHECK_ID
 from quorate.services.consul.store.sessions import Session
 from quorate.services.consul.store.state import State
 
-MIN_TTL_NS: Final = 10 * SECOND_NS
 MAX_TTL_NS: Final = 24 * 3_600 * SECOND_NS
 DEFAULT_LOCK_DELAY_NS: Final = 15 * SECOND_NS
 MAX_CHECKS: Final = 256
@@ -58,7 +57,7 @@ def create(request: Request) -> HandlerResult:
         lock_delay_ns,
         body.behavior == "delete",
         body.ttl,
-        _parse_ttl_ms(body.ttl),
+        _parse_ttl_ms(body.ttl, request.backend.settings.min_session_ttl_ms),
         (SERF_CHECK_ID,)
         if has_default_checks
         else tuple(dict.fromkeys((body.node_checks or []) + (body.checks or []))),
@@ -80,14 +79,14 @@ def _parse_lock_delay_ns(value: str | float | None) -> int:
     return int(value) * SECOND_NS if value < 1_000 else int(value)
 
 
-def _parse_ttl_ms(text: str) -> int:
+def _parse_ttl_ms(text: str, min_ttl_ms: int) -> int:
     try:
         ttl_ns = parse_duration_ns(text or "0")
     except ValueError as error:
         raise ConsulError(500, f"Session TTL '{text}' invalid: {error}") from None
-    if ttl_ns and not MIN_TTL_NS <= ttl_ns <= MAX_TTL_NS:
+    if ttl_ns and not min_ttl_ms * MILLISECOND_NS <= ttl_ns <= MAX_TTL_NS:
         # Patroni matches the beginning of this text.
-        raise ConsulError(500, f"Invalid Session TTL '{ttl_ns}', must be between [10s=24h0m0s]")
+        raise ConsulError(500, f"Invalid Session TTL '{ttl_ns}', must be between [{min_ttl_ms / 1_000:g}s=24h0m0s]")
     return -(-ttl_ns // MILLISECOND_NS)
 
 

@@ -53,6 +53,8 @@ class Reply:
 class WorkloadClient(ActivityClient):
     """One simulated Consul client. It uses one server until a request fails, and is passed to each activity."""
 
+    call_cost = 2  # Simulating an HTTP request takes about twice as much CPU time as one of the other APIs.
+
     def __init__(self, workload: Workload, history: ConsulHistory, world: ClientWorld) -> None:
         super().__init__(workload, world)
         self.world = world

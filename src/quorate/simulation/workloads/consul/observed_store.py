@@ -11,6 +11,7 @@ from quorate.services.api import Service, SnapshotChunks, SnapshotLoader
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.service import create_service
 from quorate.services.consul.store.store import Store
+from quorate.services.consul.store.txn import Outcome
 from quorate.simulation.invariants.state_hash import StateHashChecker, checksum_of
 from quorate.simulation.workloads.etcd.observed_store import COMMAND_COUNT, CountedChunks, CountedLoader
 
@@ -18,7 +19,7 @@ ROWS_PER_CHUNK: Final = 16
 """Simulated stores are small. Small chunks make a snapshot take many steps, so that commands can interleave with it."""
 MAX_TOMBSTONES: Final = 4
 """Small enough that tombstones are dropped while queries depend on them."""
-SETTINGS: Final = ConsulConfig()
+SETTINGS: Final = ConsulConfig(min_session_ttl_ms=1_000)
 
 
 def make_observed_consul(node: NodeId, checker: StateHashChecker) -> Service:
@@ -40,7 +41,8 @@ class ObservedStore(Store):
         results = super().apply(commands, time_ms)
         for command, result in zip(commands, results, strict=False):
             self.applied_count += 1
-            self._checker.check_batch(self._node, self.applied_count, checksum_of(command, time_ms, result))
+            fields = (result.entries, result.errors) if isinstance(result, Outcome) else result
+            self._checker.check_batch(self._node, self.applied_count, checksum_of(command, time_ms, fields))
         return results
 
     def checksum(self, part: bytes) -> int:

@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final
 
 from quorate.checking.models import KV
+from quorate.simulation.harness.cluster import node_host
+from quorate.simulation.harness.operator import members_of
 from quorate.simulation.harness.workload import ClientWorld, Scenario, SimulatedService, Workload
 from quorate.simulation.workloads.consul.checker import ConsulHistory
 from quorate.simulation.workloads.consul.client import WorkloadClient, describe_http
+from quorate.simulation.workloads.consul.heartbeats import send_heartbeats
+from quorate.simulation.workloads.consul.locks import LOCK_PREFIX, fail_bound_check, use_lock, use_session
 from quorate.simulation.workloads.consul.observed_store import make_observed_consul
 from quorate.simulation.workloads.consul.values import (
     REGISTER_PREFIX,
     REGISTERS,
     check_and_set,
     read_keys,
+    use_pair,
     use_register,
+    use_transaction,
 )
-from quorate.simulation.workloads.consul.watches import watch_keys
+from quorate.simulation.workloads.consul.watches import watch_keys, watch_service
 
 Activity = Callable[[WorkloadClient], Awaitable[None]]
 
@@ -26,14 +33,29 @@ BASE_WEIGHTS: Final[Mapping[Activity, float]] = MappingProxyType(
     {
         use_register: 8.0,
         check_and_set: 2.0,
+        use_transaction: 1.5,
+        use_pair: 1.5,
+        use_session: 0.05,
+        use_lock: 0.1,
+        fail_bound_check: 0.2,
         watch_keys: 0.5,
+        watch_service: 0.3,
+        send_heartbeats: 0.05,
     }
 )
 """The relative frequency of each activity, for all clients."""
-ROLE_WEIGHTS: Final[Sequence[Mapping[Activity, float]]] = (MappingProxyType({watch_keys: 20.0}),)
+ROLE_WEIGHTS: Final[Sequence[Mapping[Activity, float]]] = (
+    MappingProxyType({use_lock: 10.0}),
+    MappingProxyType({watch_keys: 20.0}),
+    MappingProxyType({use_lock: 4.0, use_session: 3.0}),
+    MappingProxyType({watch_service: 15.0, fail_bound_check: 1.0, send_heartbeats: 1.5}),
+    MappingProxyType({check_and_set: 3.0, use_transaction: 3.0}),
+)
 """Additional weights for each role."""
 SWITCH_PROBABILITY: Final = 0.1
 """The probability that a client moves to a random server before an activity."""
+SETTLE_TIMEOUT_S: Final = 25.0
+"""The time within which a healthy cluster must settle. It is much longer than any TTL."""
 
 
 class ConsulClients:
@@ -60,9 +82,36 @@ class ConsulClients:
     async def inspect(self, world: ClientWorld) -> None:
         """Wait for the cluster to settle after all clients have ended, and read the registers a last time."""
         client = WorkloadClient(self._workload, self.history, world)
+        deadline_s = world.now_s() + SETTLE_TIMEOUT_S
+        while (problem := await self._find_unsettled(client)) is not None:
+            check, text = problem
+            if check and world.now_s() > deadline_s:
+                world.fail(check, f"{SETTLE_TIMEOUT_S:.0f} s after the clients stopped, {text}")
+            await asyncio.sleep(0.5)
         while not (await read_keys(client, f"kv/{REGISTER_PREFIX}?recurse", REGISTERS)).is_answer:
             pass
         await client.close()
+
+    async def _find_unsettled(self, client: WorkloadClient) -> tuple[str, str] | None:
+        """Return the name of a check that does not pass yet and the reason, or two empty strings if a read failed."""
+        paths = ("catalog/nodes", "health/state/any", "session/list", f"kv/{LOCK_PREFIX}?recurse")
+        replies = [await client.read(path) for path in paths]
+        if not all(reply.is_answer for reply in replies):
+            return "", ""
+        nodes, checks, sessions, locks = (reply.json() or () for reply in replies)
+        addresses = {node["Node"]: node["Address"] for node in nodes}
+        agents = {addresses.get(each["Node"]): each["Status"] for each in checks if each["CheckID"] == "serfHealth"}
+        assert self._workload.world is not None
+        members = sorted(members_of(self._workload.world.operator.latest_members()))
+        if agents != {node_host(node): "passing" for node in members}:
+            return "agent health", f"the members are {members}, but the agents are {agents}"
+        if unexpired := [each["CheckID"] for each in checks if each["ServiceID"] and each["Status"] != "critical"]:
+            return "check expiry", f"the TTL checks {unexpired} are not critical"
+        if unexpired := [session["ID"] for session in sessions if session["TTL"]]:
+            return "session expiry", f"the sessions {unexpired} still exist"
+        if held := [entry["Key"] for entry in locks if entry.get("Session")]:
+            return "session expiry", f"the locks {held} are held by sessions that have ended"
+        return None
 
 
 CONSUL: Final = SimulatedService(
@@ -72,9 +121,12 @@ CONSUL: Final = SimulatedService(
     lambda workload: ConsulClients(workload).scenario(),
     clients_can_restart=False,
     required_coverage=(
-        *("get", "put", "delete", "cas", "cas conflicts", "unknown outcomes"),
+        *("get", "put", "delete", "cas", "cas conflicts", "txns succeeded", "txns failed", "unknown outcomes"),
         *("default reads", "consistent reads", "stale reads"),
-        *("queries woken by key writes", "queries woken by key deletions"),
+        *("sessions renewed", "sessions expired", "sessions destroyed", "sessions ended by checks"),
+        *("locks acquired", "locks released", "held locks refused", "free locks refused"),
+        *("fenced writes accepted", "fenced writes rejected", "heartbeats verified"),
+        *("queries woken by key writes", "queries woken by key deletions", "queries woken by service changes"),
         *("queries woken by prefix writes", "queries woken by prefix deletions"),
     ),
 )
