@@ -120,7 +120,7 @@ async def get_health(request: Request) -> Response:
         for member, name, fields in members
     ]
     is_healthy = all(server["Healthy"] for server in servers)
-    voters = [server["Healthy"] for server in servers if server["Voter"]]
+    voters = [bool(server["Healthy"]) for server in servers if server["Voter"]]
     tolerance = max(sum(voters) - (len(voters) // 2 + 1), 0)
     body = {"Healthy": is_healthy, "FailureTolerance": tolerance, "Servers": servers}
     return request.respond(body, 200 if is_healthy else 429)

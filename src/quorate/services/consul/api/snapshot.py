@@ -16,7 +16,7 @@ from http import HTTPStatus
 from itertools import chain
 from typing import Final
 
-from quorate.net.http1.messages import Response
+from quorate.net.http1.messages import AnyResponse, Response
 from quorate.runtime.scheduler import Priority
 from quorate.runtime.steps import TURN_WORK, Steps
 from quorate.services.common.table import CHUNK_BYTES, CHUNK_ROWS, Rows
@@ -37,7 +37,7 @@ FORMAT_LINE: Final = b"Quorate's Consul store, format %d\n" % FORMAT_VERSION
 _TOO_LARGE: Final = "the data is too large for this endpoint; use `quorate snapshot save`"
 
 
-async def save(request: Request) -> Response:
+async def save(request: Request) -> AnyResponse:
     backend, group = request.backend, request.backend.group
 
     def read(state: State) -> Scan:
