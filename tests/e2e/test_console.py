@@ -21,6 +21,7 @@ import quorate
 from quorate.node.config.config import render_config
 from quorate.services.common.shard_map import MoveObstacle
 from tests.e2e.test_eventual_objects import call, start_cluster, start_nodes
+from tests.support.consul_http import call_consul
 from tests.support.e2e import bank
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually, running, succeed
 from tests.support.e2e.up_command import UpCommand
@@ -251,6 +252,44 @@ def test_data_view_forgets_a_disabled_service(up: UpCommand, operator: Page, cli
     tree = operator.get_by_role("tree", name="zookeeper")
     tree.get_by_role("treeitem").first.wait_for()
     assert "twin" not in tree.inner_text()
+
+
+@pytest.mark.thorough
+def test_consul_services_keys_and_locks(up: UpCommand, operator: Page, errors: list[object]) -> None:
+    def put(path: str, body: object = None) -> Any:
+        return call_consul(f"127.0.0.1:{up.ports['consul']}", "PUT", path, body)
+
+    for number, status in enumerate(("passing", "critical", "warning")):
+        service = {"ID": f"web-{number}", "Service": "web", "Port": 8080, "Tags": ["v2", XSS_PAYLOAD]}
+        check = {"Name": "HTTP", "ServiceID": f"web-{number}", "Status": status, "Output": f"{status} {XSS_PAYLOAD}"}
+        put(
+            "catalog/register",
+            {"Node": f"vm-{number}", "Address": f"10.0.0.{number}", "Service": service, "Check": check},
+        )
+    session = put("session/create", {"Name": "deployer"})["ID"]
+    assert put(f"kv/app/leader?acquire={session}", "blue")
+    for language in ("zh", "en"):
+        translations = json.loads((TRANSLATIONS_DIR / f"words.{language}.json").read_text(encoding="utf-8"))
+        operator.locator("header select").select_option(language)
+        operator.get_by_role("link", name=translations["view.services"], exact=True).click()
+        web = operator.get_by_role("region", name="web")
+        web.locator("header").get_by_text(f"1 {translations['health.critical']}").wait_for()
+        playwright.expect(web.locator("tbody th")).to_have_text(["web-1", "web-2", "web-0"])
+        web.get_by_text(f"critical {XSS_PAYLOAD}", exact=True).wait_for()
+    operator.get_by_role("button", name="Unhealthy").click()
+    playwright.expect(operator.locator(".catalog h2")).to_have_text(["web"])
+
+    open_view(operator, "sessions")
+    operator.get_by_role("link", name="app/leader").click()
+    operator.locator("pre.value").get_by_text("blue").wait_for()
+    operator.locator(".facts").get_by_text(session).wait_for()
+    operator.get_by_role("treeitem", name="leader").wait_for()
+    open_view(operator, "locks")
+    operator.locator(".line", has_text="deployer").get_by_role("button", name="Unlock").click()
+    operator.get_by_role("dialog").get_by_text("lock delay").wait_for()
+    operator.get_by_role("dialog").get_by_role("button", name="Release lock").click()
+    playwright.expect(operator.locator(".line", has_text="deployer")).to_have_count(0)
+    assert operator.locator("img[src=x]").count() == 0 and not errors
 
 
 def start_cluster_in_zones(make_cluster: MakeCluster, directory: Path) -> Cluster:

@@ -143,7 +143,7 @@ class ConsulFrontend:
         return self.backend.is_idle() and all(component.is_idle() for component in self._components)
 
     def stats(self) -> dict[str, int]:
-        stats = {"connections": len(self.server.connections)}
+        stats = {"connections": len(self.server.connections), "requests": self.router.request_count}
         for component in self._components:
             stats |= component.stats()
         return stats

@@ -62,6 +62,7 @@ class Router:
     """Passes each HTTP request to its handler, and turns errors into responses."""
 
     def __init__(self, backend: Backend) -> None:
+        self.request_count = 0
         self._backend = backend
         self._queries = backend.component(BlockingQueries)
         self._access_control = backend.component(AccessControl)
@@ -72,6 +73,7 @@ class Router:
     def handle(self, http: messages.Request) -> HandlerResult:
         if self._backend.store.is_applying:
             return self._handle_later(http)
+        self.request_count += 1
         if (rejection := _check_path(http)) is not None:
             return rejection
         prefix = self._match(http.path)

@@ -148,6 +148,7 @@ class Store(State):
         return {
             "index": self.index,
             "keys": self.count(kv_rows.ENTRIES),
+            "sessions": self.count(sessions.SESSIONS),
             "rows": len(self.table),
             "size_bytes": self.size_bytes,
         }

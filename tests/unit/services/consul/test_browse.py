@@ -1,0 +1,57 @@
+"""Tests for the web console's view of the Consul service."""
+
+from __future__ import annotations
+
+from quorate.services.common.browse import HOLDER_CHANGED, MAX_INSTANCES_PER_SERVICE, PAGE_SIZE
+from quorate.services.consul.browse import ConsulBrowser
+from tests.support.consul_cluster import Cluster
+
+
+def start() -> tuple[Cluster, ConsulBrowser]:
+    cluster = Cluster(node_count=1)
+    return cluster, ConsulBrowser(cluster.frontend(0).backend)
+
+
+def test_keys_are_listed_in_pages_and_deleted() -> None:
+    cluster, browser = start()
+    for key in ("app", "app0", *(f"app/{number:03}" for number in range(PAGE_SIZE + 1))):
+        cluster.put(f"/v1/kv/{key}", b"secret")
+    root = cluster.run(0, browser.entries(b"", b"", b""))
+    assert [(entry.path, entry.descendants) for entry in root.entries] == [("app", 0), ("app/", 101), ("app0", 0)]
+    start_of_second = cluster.run(0, browser.entries(b"app/", b"", b"")).next.encode()
+    assert [entry.name for entry in cluster.run(0, browser.entries(b"app/", start_of_second, b"")).entries] == ["100"]
+    assert [entry.path for entry in cluster.run(0, browser.entries(b"", b"", b"077")).entries] == ["app/077"]
+    item = cluster.run(0, browser.item(b"app", with_value=False))
+    assert item is not None and (item.value, item.size_bytes) == (None, 6)
+    assert cluster.run(0, browser.delete(b"app")) is None and cluster.get("/v1/kv/app").status == 404
+    assert cluster.run(0, browser.delete(b"\xff")) == "the key does not exist"
+
+
+def test_only_the_listed_holder_is_unlocked() -> None:
+    cluster, browser = start()
+    cluster.put("/v1/catalog/register", {"Node": "vm", "Address": "10.0.0.1"})
+    session = cluster.put("/v1/session/create", {"Name": "ann", "Node": "vm", "Checks": []}).json["ID"]
+    assert cluster.put(f"/v1/kv/a/b?acquire={session}").json
+    [listed] = cluster.run(0, browser.sessions()).sessions
+    assert (listed.session, listed.keys, listed.count) == (session, ["a/b"], 1)
+    [lock] = cluster.run(0, browser.wait_queues())
+    assert (lock.name, lock.claims[0].owner) == ("a/b", "ann")
+    assert cluster.run(0, browser.unlock(b"a/b", lock.claims[0].token - 1)) == HOLDER_CHANGED
+    assert cluster.run(0, browser.unlock(b"a/b", lock.claims[0].token)) is None
+    assert cluster.run(0, browser.wait_queues()) == [] and cluster.run(0, browser.sessions()).count == 0
+
+
+def test_least_healthy_instances_are_listed_and_output_is_hidden_from_observers() -> None:
+    cluster, browser = start()
+    for number in range(MAX_INSTANCES_PER_SERVICE + 1):
+        check = {"Name": "disk", "Status": "warning" if number == 9 else "passing", "Output": "secret"}
+        service = {"Service": "web", "Port": 80}
+        cluster.put(
+            "/v1/catalog/register", {"Node": f"vm{number}", "Address": "::1", "Service": service, "Check": check}
+        )
+    for with_output, output in ((True, "secret"), (False, "")):
+        web = cluster.run(0, browser.catalog(with_output)).services[0]
+        assert web.counts == {"passing": MAX_INSTANCES_PER_SERVICE, "warning": 1}
+        assert len(web.instances) == MAX_INSTANCES_PER_SERVICE
+        first = web.instances[0]
+        assert (first.node, first.address, first.checks[0].output) == ("vm9", "[::1]:80", output)
