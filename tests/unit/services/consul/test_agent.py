@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import permutations
 from typing import Any
 
 import pytest
@@ -53,6 +54,20 @@ def test_only_the_crashed_leader_becomes_critical_and_it_recovers() -> None:
         assert check.status == "critical" if node == crashed else check == before[node]
     cluster.nodes.start(crashed)
     cluster.wait_until(lambda: get_check(cluster, f"node-{crashed}", "serfHealth").status == "passing", 5)
+
+
+@pytest.mark.thorough
+def test_partition_without_a_quorum_makes_no_node_critical() -> None:
+    cluster = start_cluster()
+    index = cluster.store(cluster.leader).index
+    links = list(permutations([cluster.nodes.machine(node).host for node in range(3)], 2))
+    for link in links:
+        cluster.simulation.network.cut(*link)
+    cluster.sleep(7)
+    for link in links:
+        cluster.simulation.network.heal(*link)
+    cluster.sleep(7)
+    assert cluster.store(cluster.leader).index == index
 
 
 def test_heartbeats_through_any_node_write_nothing_and_the_ttl_expires_without_them() -> None:

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from typing import Any
 
+import dns.asyncquery
 import dns.flags
 import dns.message
 import dns.rcode
 import pytest
 
+from quorate.net.server.input_scheduler import InputScheduler
+from quorate.runtime.memory import MemoryBudget
+from quorate.runtime.scheduler import Scheduler
 from quorate.runtime.steps import run_to_completion
+from quorate.services.consul.config import ConsulConfig
+from quorate.services.consul.dns.server import MAX_CONNECTIONS, MAX_PENDING_DATAGRAMS, DnsServer
 from quorate.services.consul.dns.service import DnsService
 from quorate.services.consul.store.catalog import Register
 from quorate.services.consul.store.catalog_rows import Check, Node, Service
@@ -106,3 +113,33 @@ def test_corrupt_queries_get_a_response_or_none(service: DnsService) -> None:
             wire[generator.randrange(len(wire))] = generator.choice([0, 0xC0, generator.randrange(256)])
             response = run_to_completion(service.respond(bytes(wire), False))
             assert response is None or (response[:2] == wire[:2] and not wire[2] & 0x80)
+
+
+@pytest.mark.parametrize(("token", "count"), [("", 0), ("unknown", 0), ("root", 3)])
+def test_queries_have_the_permissions_of_the_dns_token(token: str, count: int) -> None:
+    settings = ConsulConfig(acl_enabled=True, acl_default_policy="deny", acl_management_token="root", dns_token=token)
+    cluster = Cluster(settings=settings)
+    cluster.sleep(1)
+    service = cluster.frontend(0).backend.component(DnsService)
+    assert len(ask(service, "consul.service.consul", "A").answer) == count
+    assert bool(ask(service, "node-0.node.consul", "A").answer) == bool(count)
+
+
+def test_udp_and_tcp_are_served_after_floods(service: DnsService) -> None:
+    async def run() -> None:
+        server = DnsServer(service.respond, InputScheduler(Scheduler(), MemoryBudget()))
+        await server.bind("127.0.0.1", 0)
+        await server.open()
+        for _ in range(MAX_PENDING_DATAGRAMS + 10):
+            server.datagram_received(b"junk", ("127.0.0.1", 9))
+        assert server.dropped_count == 10
+        idle = [await asyncio.open_connection("127.0.0.1", server.port) for _ in range(MAX_CONNECTIONS)]
+        query = dns.message.make_query("web.service.consul", "A")
+        for send in (dns.asyncquery.tcp, dns.asyncquery.udp):
+            assert len((await send(query, "127.0.0.1", 10, server.port)).answer[0]) == 2
+        assert await asyncio.wait_for(idle[0][0].read(), 5) == b""
+        for _, writer in idle:
+            writer.close()
+        server.close()
+
+    asyncio.run(run())

@@ -140,11 +140,13 @@ async def _connect(
     addresses = [host]
     if not allow_list.allows(host):
         addresses = [address for address in await _resolve(host, port) if allow_list.allows(address)]
-    options = {"ssl": tls, "server_hostname": server_name or host} if tls else {}
+    server_hostname = (server_name or host) if tls else None
     failure: OSError = PermissionError(f"{host} is not in consul.check_allow_list")
     for address in addresses:
         try:
-            return await asyncio.open_connection(address, port, limit=READ_BYTES, **options)
+            return await asyncio.open_connection(
+                address, port, limit=READ_BYTES, ssl=tls, server_hostname=server_hostname
+            )
         except OSError as error:
             failure = error
     raise failure

@@ -94,7 +94,7 @@ def respond(resolve: Resolver, flags_truncation: bool, wire: bytes, is_tcp: bool
     if has_edns:
         renderer.add_edns(0, resolution.code >> 4 << 24, MAX_UDP_BYTES)
     renderer.write_header()
-    return renderer.get_wire()
+    return bytes(renderer.get_wire())
 
 
 def _parse(wire: bytes) -> dns.message.Message | None:

@@ -227,7 +227,7 @@ class Lookup:
 
     def _soa(self) -> RRset:
         serial = self._group.wall_ms() // 1000 & 0xFFFFFFFF
-        server, mailbox = Name([b"ns", *DOMAIN]), Name([b"hostmaster", *DOMAIN])
+        server, mailbox = Name([b"ns", *DOMAIN.labels]), Name([b"hostmaster", *DOMAIN.labels])
         return _record(DOMAIN, SOA(IN, RdataType.SOA, server, mailbox, serial, 3600, 600, 86400, 0))
 
 
