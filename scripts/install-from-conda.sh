@@ -2,7 +2,10 @@
 # Install the programs that Debian lacks from conda-forge, each into its own directory in .venv/conda:
 #
 #   kubernetes-server 1.34   kube-apiserver and kubeadm, for tests/compat/etcd/test_kubernetes.py
-#   vault 2.0                for tests/compat/zookeeper/test_vault.py
+#   vault 2.0                for tests/compat/zookeeper/test_vault.py and tests/compat/consul
+#   consul 1.7               the reference server and the CLI, for tests/compat/consul
+#   traefik 3.7              for tests/compat/consul/test_consumers.py
+#   prometheus 2.34          for the same tests; Debian's build lacks Consul service discovery
 #
 # `make thorough` runs this script. Without micromamba it installs nothing, and the tests use the programs on the PATH or
 # skip themselves.
@@ -26,4 +29,7 @@ install_package() {
 status=0
 install_package kubernetes-server 1.34 kube-apiserver || status=$?
 install_package vault 2.0 vault || status=$?
+install_package consul 1.7 consul || status=$?
+install_package traefik 3.7 traefik || status=$?
+install_package prometheus 2.34 prometheus || status=$?
 exit $status

@@ -16,7 +16,7 @@
 #   mmdebstrap                        builds the clean root file system for testing deploy/Containerfile
 #   fish, zsh                         shells for which the command line's completion is tested
 #
-# Kubernetes and Vault are not Debian packages: see scripts/install-from-conda.sh.
+# For Kubernetes, Vault, Consul and its consumers, see scripts/install-from-conda.sh.
 #
 # This script is idempotent. Debian may start etcd as a system service on ports 2379 and 2380, which `quorate up`
 # needs. Free them with `systemctl disable --now etcd`. Debian may also start Prometheus on port 9090.

@@ -1,0 +1,1 @@
+"""Tests of the Consul API with real clients, and against a real Consul."""

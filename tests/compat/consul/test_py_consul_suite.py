@@ -1,0 +1,81 @@
+"""Runs py-consul's own test suite against a real Consul and against Quorate, one module at a time.
+
+Only the source distribution contains the tests, so pip downloads it into a cache directory.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import shutil
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from tests.support.e2e.conda_programs import find_program
+from tests.support.etcd.python_etcd3 import parse_outcomes
+from tests.support.paths import ROOT
+
+RELEASE = "1.8.0"
+CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "quorate-py-consul"
+API_MODULES = ("acl", "agent", "catalog", "event", "health", "kv", "operator", "session", "snapshot", "status", "txn")
+MODULES = (*(f"api/test_{name}" for name in API_MODULES), "test_aio", "test_std")
+"""The other modules need no server, or test the service mesh, config entries, coordinates and prepared queries."""
+OUT_OF_SCOPE: dict[str, str] = {}
+"""Maps each test that passes only on Consul to the feature that it needs."""
+TIMEOUT_S = 900
+
+pytestmark = [
+    pytest.mark.thorough,
+    pytest.mark.processes,
+    pytest.mark.timeout(TIMEOUT_S),
+    pytest.mark.skipif(
+        not all(map(importlib.util.find_spec, ("aiohttp", "requests"))),
+        reason="PY-CONSUL'S TEST SUITE WAS NOT RUN: pip install --editable '.[thorough]'",
+    ),
+]
+
+
+@pytest.fixture(scope="module")
+def suite(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directory of the client and its tests."""
+    find_program("consul")
+    archive = CACHE / f"py_consul-{RELEASE}.tar.gz"
+    pip = [sys.executable, "-m", "pip", "--quiet"]
+    if not archive.exists():
+        download = ["download", "--no-deps", "--no-binary=py-consul", f"--dest={CACHE}", f"py-consul=={RELEASE}"]
+        subprocess.run([*pip, *download], check=True)
+    if not (CACHE / "plugins").exists():
+        # In this project's environment, pytest would load the plugin for every test run.
+        subprocess.run([*pip, "install", "--no-deps", f"--target={CACHE / 'plugins'}", "pytest-asyncio"], check=True)
+    directory = tmp_path_factory.mktemp("py-consul")
+    with tarfile.open(archive) as files:
+        files.extractall(directory, filter="data")
+    suite = directory / f"py_consul-{RELEASE}"
+    (suite / "conftest.py").unlink()
+    (suite / "pytest.ini").write_text("[pytest]\nasyncio_mode = auto\n")
+    # Both projects have a package named `tests`, and the plugin imports this project's helpers from it.
+    shutil.copytree(ROOT / "tests" / "support", suite / "tests" / "support")
+    return suite
+
+
+def run_module(suite: Path, module: str, server: str) -> set[str]:
+    """Return the names of the tests that passed."""
+    report = suite / f"{server}.xml"
+    command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--show-capture=no", f"--junit-xml={report}"]
+    command += ["--timeout=90", "-p", "tests.support.consul.py_consul_plugin", f"tests/{module}.py"]
+    path = os.pathsep.join([str(Path(find_program("consul")).parent), *os.get_exec_path()])
+    environment = {**os.environ, "CONSUL_SERVER": server, "PATH": path, "PYTHONPATH": str(CACHE / "plugins")}
+    result = subprocess.run(command, cwd=suite, env=environment, capture_output=True, text=True, check=False)
+    print(f"{module} on {server}:", result.stdout, result.stderr)
+    return {name for name, outcome in parse_outcomes(report.read_text()).items() if outcome == "passed"}
+
+
+@pytest.mark.parametrize("module", MODULES)
+def test_what_passes_on_consul_passes_on_quorate(suite: Path, module: str) -> None:
+    expected = run_module(suite, module, "consul")
+    assert expected
+    assert expected - run_module(suite, module, "quorate") <= OUT_OF_SCOPE.keys()

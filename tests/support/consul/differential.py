@@ -1,0 +1,168 @@
+"""Sends the same requests to Consul and to Quorate, and compares the responses.
+
+Indexes differ between the servers, so they are compared through their relations:
+
+- An index in a body is replaced by the number of the step in which it first appeared. The whole state is read after
+  every write, so that number identifies the write.
+- A blocking query is parked before every write. On Quorate, it must return if the write changes its result, and must
+  stay parked if the write changes neither the result nor the index on Consul. Consul's index changes more often, because
+  it is often that of a whole table.
+
+`DIFFERENCES` and the two sets of fields below are the only exceptions. docs/reference/consul.md describes them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import select
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from tests.support.consul.random_requests import Request, get
+from tests.support.consul.servers import Agent, Response, receive
+
+NEWER_FIELDS: frozenset[str] = frozenset()
+"""Fields that Consul added after 1.7."""
+OMITTED_FIELDS: frozenset[str] = frozenset()
+"""Fields whose values are not compared."""
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """A response without the values that are specific to one server."""
+
+    status: int
+    body: Any
+    headers: tuple[str, ...]
+
+
+DIFFERENCES: dict[str, Callable[[Request, Outcome, Outcome], bool]] = {}
+"""Maps each intended difference to a predicate of the request, Consul's outcome and Quorate's outcome."""
+
+_WAKE_TIMEOUT_S = 10
+_HEADERS = ("X-Consul-Index", "X-Consul-KnownLeader", "X-Consul-LastContact")
+_UNORDERED = re.compile(r"session/(list|node)")
+"""Sessions are sorted by their random IDs."""
+
+
+class Side:
+    """One server, with the values that its placeholders stand for."""
+
+    def __init__(self, agent: Agent, *, is_reference: bool) -> None:
+        self.agent = agent
+        self.is_reference = is_reference
+        self.name: str = agent.get("agent/self")["Config"]["NodeName"]
+        self.sessions: list[str] = []
+        self.step = 0
+        self._steps_by_index = {0: -1}
+
+    def _fill(self, text: str) -> str:
+        def modify_index(match: re.Match[str]) -> str:
+            entries = self.agent.get(f"kv/{match[1]}")
+            return str(entries[0]["ModifyIndex"] if entries else 0)
+
+        text = re.sub(r"\$S(\d+)", lambda match: self.sessions[int(match[1])], text.replace("$AGENT", self.name))
+        return re.sub(r"\$INDEX\((.*?)\)", modify_index, text)
+
+    def call(self, request: Request) -> Response:
+        body = None if request.body is None else self._fill(request.body).encode()
+        response = self.agent.call(request.method, self._fill(request.path), body)
+        if request.path == "session/create" and response.status == 200:
+            self.sessions.append(response.body["ID"])
+        return response
+
+    def write_while_blocked(self, write: Request, read: Request) -> tuple[Response, bool]:
+        """Send `write` while `read` is parked. Return its response, and whether it woke the read."""
+        before = self.call(read)
+        if not before.index:
+            return self.call(write), False
+        path = f"{self._fill(read.path)}{'&' if '?' in read.path else '?'}index={before.index}"
+        with contextlib.closing(self.agent.send("GET", path)) as parked:
+            response = self.call(write)
+            after = self.call(read)
+            context = (
+                f"{self.name}: {read} during {write}: from {before.index} {before.body} to {after.index} {after.body}"
+            )
+            has_changed = after.body != before.body
+            if has_changed and after.index > before.index:
+                assert parked.sock is not None
+                parked.sock.settimeout(_WAKE_TIMEOUT_S)
+                try:
+                    assert receive(parked).index > before.index, f"returned without a new index: {context}"
+                except TimeoutError:
+                    assert self.is_reference, f"did not return: {context}"
+            elif not self.is_reference:
+                assert after.index >= before.index, f"the index decreased: {context}"
+                assert not has_changed, f"missed a change: {context}"
+                has_returned = select.select([parked.sock], [], [], 0)[0]
+                assert after.index > before.index or not has_returned, f"returned early: {context}"
+        return response, has_changed or after.index != before.index
+
+    def outcome(self, request: Request, response: Response) -> Outcome:
+        body = self._normalize(response.body)
+        if _UNORDERED.match(request.path) and isinstance(body, list):
+            body.sort(key=lambda session: session["ID"])
+        if request.path == "catalog/services" and isinstance(body, dict):
+            body = {name: sorted(tags) for name, tags in body.items()}
+        headers = tuple(name for name in _HEADERS if name in response.headers and response.status in (200, 404))
+        return Outcome(response.status, body, headers)
+
+    def _normalize(self, value: Any) -> Any:
+        if isinstance(value, str):
+            for number, session in enumerate(self.sessions):
+                value = value.replace(session, f"$S{number}")
+            return re.sub(r"(current modify index) \d+ != \d+", r"\1", value.replace(self.name, "$AGENT")).strip()
+        if isinstance(value, list):
+            return [self._normalize(item) for item in value]
+        if not isinstance(value, dict):
+            return value
+        fields = {name: item for name, item in value.items() if name not in NEWER_FIELDS | OMITTED_FIELDS}
+        if fields.get("Node") == self.name and "Address" in fields:
+            # The agent's own node has a random ID and the metadata of its gossip protocol.
+            fields = {name: item for name, item in fields.items() if name == "Node" or name.startswith("Service")}
+        for name in ("CreateIndex", "ModifyIndex"):
+            if name in fields:
+                fields[name] = self._steps_by_index.setdefault(fields[name], self.step)
+        return {name: self._normalize(item) for name, item in fields.items()}
+
+
+class Comparison:
+    """Runs requests on both servers, and collects the differences that are not in `DIFFERENCES`."""
+
+    def __init__(self, reference: Agent, quorate: Agent) -> None:
+        self.sides = Side(reference, is_reference=True), Side(quorate, is_reference=False)
+        self.mismatches: list[str] = []
+        self.writes: list[Request] = []
+
+    def send(self, request: Request) -> None:
+        self._compare(request, [side.call(request) for side in self.sides])
+
+    def write(self, request: Request, blocked: Request, state: Sequence[str]) -> None:
+        """Send a write while the read `blocked` is parked, and then compare the paths in `state`."""
+        self.writes.append(request)
+        for side in self.sides:
+            side.step = len(self.writes)
+        responses, woken = zip(*(side.write_while_blocked(request, blocked) for side in self.sides), strict=True)
+        self._compare(request, responses)
+        if woken == (False, True):
+            self.mismatches.append(f"{request} woke {blocked} only on Quorate")
+        for path in state:
+            self.send(get(path))
+
+    def _compare(self, request: Request, responses: Sequence[Response]) -> None:
+        expected, actual = (side.outcome(request, r) for side, r in zip(self.sides, responses, strict=True))
+        if expected != actual and not any(applies(request, expected, actual) for applies in DIFFERENCES.values()):
+            self.mismatches.append(f"{request}: {_describe(vars(expected), vars(actual))}")
+
+
+def _describe(expected: Any, actual: Any, path: str = "") -> str:
+    """Return the places where two JSON values differ."""
+    if isinstance(expected, list) and isinstance(actual, list) and len(expected) == len(actual):
+        expected, actual = dict(enumerate(expected)), dict(enumerate(actual))
+    if not (isinstance(expected, dict) and isinstance(actual, dict)):
+        return f"\n    {path}: Consul {json.dumps(expected)[:400]}, Quorate {json.dumps(actual)[:400]}"
+    pairs = {name: (expected.get(name, "<absent>"), actual.get(name, "<absent>")) for name in expected | actual}
+    return "".join(_describe(*pair, f"{path}/{name}") for name, pair in pairs.items() if pair[0] != pair[1])

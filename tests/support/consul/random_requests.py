@@ -1,0 +1,226 @@
+"""Generates random requests for the differential test.
+
+A request names values that differ between servers with placeholders: `$AGENT` is the agent's node name, `$S3` is the ID
+of the fourth session that was created, and `$INDEX(key)` is the current ModifyIndex of a key.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from dataclasses import dataclass
+from random import Random
+from typing import Any
+
+KEYS = ("a", "a/", "a/b", "a/b/c", "ab", "b", "b/%C3%A9")
+PREFIXES = ("", "a", "a/", "a/b", "b", "z")
+NODES = ("n1", "n2")
+SERVICES = ("web", "db")
+SERVICE_IDS = ("web", "web-2", "db")
+CHECK_IDS = ("c1", "c2", "c3")
+STATUSES = ("passing", "passing", "warning", "critical")
+TAGS = (None, [], ["v1"], ["v1", "v2"])
+UNKNOWN_ID = "00000000-1111-2222-3333-444444444444"
+
+
+@dataclass(frozen=True)
+class Request:
+    method: str
+    path: str
+    body: str | None = None
+
+    def __str__(self) -> str:
+        return f"{self.method} {self.path} {(self.body or '')[:300]}"
+
+
+def get(path: str) -> Request:
+    return Request("GET", path)
+
+
+def put(path: str, body: object = None) -> Request:
+    return Request("PUT", path, body if body is None or isinstance(body, str) else json.dumps(body))
+
+
+class RequestGenerator:
+    """Makes reads and writes over a few names, so that they often collide."""
+
+    def __init__(self, seed: int) -> None:
+        self.random = Random(seed)
+        self.sessions = 0
+        """The number of sessions that were created so far. The caller updates it."""
+
+    def _some(self, **fields: Any) -> dict[str, Any]:
+        """Return a random subset of the fields, each with one of its possible values."""
+        return {name: self.random.choice(values) for name, values in fields.items() if self.random.random() < 0.5}
+
+    def _session(self) -> str:
+        if not self.sessions or self.random.random() < 0.05:
+            return UNKNOWN_ID
+        return f"$S{self.random.randrange(max(0, self.sessions - 3), self.sessions)}"
+
+    def _index(self, key: str) -> str:
+        return self.random.choice(["0", "999999", f"$INDEX({key})", f"$INDEX({key})"])
+
+    def kv_read(self) -> Request:
+        key, prefix = self.random.choice(KEYS), self.random.choice(PREFIXES)
+        paths = [key, f"{key}?raw", f"{key}?consistent", f"{key}?stale&dc=dc1", f"{prefix}?recurse", f"{prefix}?keys"]
+        return get("kv/" + self.random.choice([*paths, f"{prefix}?keys&separator=/", f"{prefix}?keys&separator=b"]))
+
+    def kv_write(self) -> Request:
+        choose = self.random.choice
+        key = choose(KEYS)
+        if self.random.random() < 0.2:
+            return Request("DELETE", "kv/" + choose([key, f"{key}?cas={self._index(key)}", f"{key}?recurse"]))
+        session = self._session()
+        query = choose(
+            ["", f"cas={self._index(key)}", f"acquire={session}", f"acquire={session}", f"release={session}"]
+        )
+        flags = choose(["", "", "&flags=7", f"&flags={2**64 - 1}"])
+        return put(f"kv/{key}?{query}{flags}", choose(["", "x", "y"]))
+
+    def transaction(self) -> Request:
+        verbs = ["set", "set", "set", "cas", "lock", "unlock", "get", "get-tree", "delete", "delete-tree", "delete-cas"]
+        verbs += ["check-index", "check-session", "check-not-exists"]
+        operations = []
+        for _ in range(self.random.choice([1, 1, 2, 3])):
+            verb, key = self.random.choice(verbs), self.random.choice(KEYS[:-1])
+            operation = {"Verb": verb, "Key": key, **self._some(Flags=[7], Value=[base64.b64encode(b"x").decode()])}
+            if verb in ("lock", "unlock", "check-session"):
+                operation["Session"] = self._session()
+            if verb in ("cas", "delete-cas", "check-index"):
+                operation["Index"] = f"<{self._index(key)}>"
+            operations.append({"KV": operation})
+        return put("txn", json.dumps(operations).replace('"<', "").replace('>"', ""))
+
+    def session_read(self) -> Request:
+        node = self.random.choice(["$AGENT", *NODES])
+        return get("session/" + self.random.choice(["list", f"info/{self._session()}", f"node/{node}"]))
+
+    def session_write(self) -> Request:
+        if self.random.random() < 0.45:
+            return put(f"session/{self.random.choice(['destroy', 'destroy', 'renew'])}/{self._session()}")
+        # The durations are either zero or longer than a run, so that no outcome depends on timing.
+        body = self._some(Name=["s"], TTL=["600s", "1h"], Behavior=["release", "delete"])
+        body["LockDelay"] = self.random.choice(["0s", "0s", "0s", "60s"])
+        if self.random.random() < 0.4:
+            body |= {
+                "Node": self.random.choice(NODES),
+                "Checks": self.random.sample(CHECK_IDS, self.random.randrange(2)),
+            }
+        return put("session/create", body)
+
+    def catalog_read(self) -> Request:
+        choose = self.random.choice
+        node, service = choose(NODES), choose(SERVICES)
+        query = choose(["", "", "?tag=v1", "?tag=v1&tag=v2", "?node-meta=rack:1"])
+        paths = ["catalog/nodes", "catalog/nodes?node-meta=rack:1", "catalog/services", "catalog/datacenters"]
+        paths += [f"catalog/node/{node}", f"catalog/service/{service}{query}", f"health/service/{service}{query}"]
+        paths += [f"health/service/{service}?passing", f"health/node/{node}", f"health/checks/{service}"]
+        return get(choose([*paths, f"health/state/{choose(['any', *STATUSES])}"]))
+
+    def _service_fields(self) -> dict[str, Any]:
+        weights = [{"Passing": 3, "Warning": 2}]
+        return self._some(Tags=TAGS, Port=[80, 81], Address=["10.1.0.1"], Meta=[{"k": "v"}], Weights=weights)
+
+    def catalog_write(self) -> Request:
+        choose = self.random.choice
+        node, service_id, check_id = choose(NODES), choose(SERVICE_IDS), choose(CHECK_IDS)
+        if self.random.random() < 0.2:
+            part = choose([{}, {"ServiceID": service_id}, {"ServiceID": service_id}, {"CheckID": check_id}])
+            return put("catalog/deregister", {"Node": node, **part})
+        service = {"ID": service_id, "Service": service_id.partition("-")[0], **self._service_fields()}
+        check = {"CheckID": check_id, "Name": "check", "Status": choose(STATUSES), **self._some(Output=["out"])}
+        if check_id != "c1":
+            check["ServiceID"] = {"c2": "web", "c3": "db"}[check_id]
+        body = self._some(Service=[service], Check=[check], NodeMeta=[{"rack": "1"}], SkipNodeUpdate=[True])
+        return put("catalog/register", {"Node": node, "Address": choose(["10.0.0.1"] * 3 + ["10.0.0.2"]), **body})
+
+    def agent_read(self) -> Request:
+        service = self.random.choice(SERVICES)
+        paths = ["agent/services", "agent/checks", f"agent/service/{self.random.choice(SERVICE_IDS)}"]
+        return get(self.random.choice([*paths, f"health/service/{service}", f"health/service/{service}?passing"]))
+
+    def agent_write(self) -> Request:
+        choose = self.random.choice
+        service_id = choose(SERVICE_IDS)
+        check_id = choose([f"service:{service_id}", "own"])
+        service = {"ID": service_id, "Name": service_id.partition("-")[0], **self._service_fields()}
+        registration = put("agent/service/register", {**service, "Check": {"TTL": "1h"}})
+        requests = [
+            registration,
+            registration,
+            put(f"agent/service/deregister/{service_id}"),
+            put(f"agent/service/maintenance/{service_id}?enable={choose(['true', 'false'])}&reason=why"),
+            put("agent/check/register", {"Name": "own", "TTL": "1h", "Notes": "notes"}),
+            put("agent/check/deregister/own"),
+            put(f"agent/check/{choose(['pass', 'warn', 'fail'])}/{check_id}?note=note"),
+            put(f"agent/check/update/{check_id}", {"Status": choose(STATUSES), "Output": "out"}),
+        ]
+        return choose(requests)
+
+
+MALFORMED = [
+    get("kv/"),
+    get("kv/a?stale&consistent"),
+    get("kv/a?index=x"),
+    get("kv/a?index=1&wait=x"),
+    get("kv/a?dc=other"),
+    get("no/such/endpoint"),
+    put("kv/", "x"),
+    put("kv/a?cas=x", "x"),
+    put("kv/a?flags=-1", "x"),
+    put(f"kv/a?flags={2**64}", "x"),
+    put(f"kv/a?cas=0&acquire={UNKNOWN_ID}", "x"),
+    put(f"kv/a?acquire={UNKNOWN_ID}", "x"),
+    put("kv/a", "x" * (512 * 1024 + 1)),
+    Request("POST", "kv/a", "x"),
+    Request("DELETE", "kv/"),
+    Request("DELETE", "kv/a?recurse&cas=1"),
+    get("txn"),
+    put("txn", "{"),
+    put("txn", {}),
+    put("txn", []),
+    put("txn", [{"KV": {"Verb": "frob", "Key": "a"}}]),
+    put("txn", [{"KV": {"Verb": "set", "Key": ""}}]),
+    put("txn", [{"KV": {"Verb": "set", "Key": "a", "Value": "not base64"}}]),
+    put("txn", [{"KV": {"Verb": "get", "Key": "a"}}] * 129),
+    get("session/create"),
+    get("session/info/"),
+    get("session/node/"),
+    put("session/create", "{"),
+    put("session/create", {"TTL": "1s"}),
+    put("session/create", {"TTL": "25h"}),
+    put("session/create", {"TTL": "x"}),
+    put("session/create", {"LockDelay": "x"}),
+    put("session/create", {"Behavior": "x"}),
+    put("session/create", {"Node": "missing"}),
+    put("session/create", {"Checks": ["missing"]}),
+    put("session/destroy/"),
+    put("session/renew/"),
+    put(f"session/renew/{UNKNOWN_ID}"),
+    get("catalog/service/"),
+    get("catalog/node/"),
+    get("health/node/"),
+    get("health/checks/"),
+    get("health/service/"),
+    get("health/service/web?passing=x"),
+    get("health/state/"),
+    put("catalog/register", "{"),
+    put("catalog/register", {}),
+    put("catalog/register", {"Node": "n1"}),
+    put("catalog/register", {"Node": 1, "Address": "10.0.0.1"}),
+    put("catalog/register", {"Node": "n1", "Address": "10.0.0.1", "Service": {"ID": "x"}}),
+    put("catalog/deregister", {}),
+    put("agent/service/register", "{"),
+    put("agent/service/register", {}),
+    put("agent/service/register", {"Name": "x", "Port": "x"}),
+    put("agent/service/register", {"Name": "x", "Check": {"HTTP": "http://127.0.0.1:1/"}}),
+    put("agent/service/register", {"Name": "x", "Check": {"TTL": "1h", "Status": "x"}}),
+    put("agent/service/register", {"Name": "x", "Weights": {"Passing": 0}}),
+    put("agent/service/maintenance/x"),
+    put("agent/maintenance?enable=x"),
+    put("agent/check/register", {"TTL": "1h"}),
+    put("agent/check/register", {"Name": "x"}),
+    put("agent/check/register", {"Name": "x", "TTL": "1h", "ServiceID": "missing"}),
+    put("agent/check/update/x", {"Status": "x"}),
+]
