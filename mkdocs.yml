@@ -1,6 +1,6 @@
 # `make docs` builds the site into site/, and `make docs-serve` previews it. CONTRIBUTING.md explains how to write a page.
 site_name: Quorate
-site_description: Distributed locks, elections, queues and replicated Python objects, with etcd and ZooKeeper APIs.
+site_description: Distributed locks, elections, queues and replicated Python objects, with etcd, ZooKeeper and Consul APIs.
 strict: true
 
 validation:
@@ -136,6 +136,7 @@ nav:
       - operations/tuning.md
       - operations/migrate-from-etcd.md
       - operations/migrate-from-zookeeper.md
+      - operations/migrate-from-consul.md
       - operations/troubleshoot.md
       - operations/disaster-recovery.md
   - Concepts:
@@ -172,6 +173,7 @@ nav:
       - reference/limits.md
       - reference/etcd.md
       - reference/zookeeper.md
+      - reference/consul.md
       - reference/benchmarks.md
       - reference/glossary.md
   - Internals:
