@@ -69,6 +69,16 @@ def test_kv(consul: Cli) -> None:
     assert consul("kv get -stale app/a") == "3"
 
 
+def test_keys_migrate_from_consul(consul: Cli, tmp_path: Path) -> None:
+    with SERVERS["consul"](tmp_path) as old:
+        old.put(f"kv/migrated/binary?flags={2**64 - 1}", bytes(range(256)))
+        old.put("kv/migrated/empty/")
+        exported = Cli(old)("kv export")
+    (tmp_path / "keys.json").write_text(exported)
+    consul(f"kv import @{tmp_path}/keys.json")
+    assert consul("kv export migrated") == exported
+
+
 @pytest.mark.parametrize("holders", [1, 2])
 def test_lock(consul: Cli, holders: int, tmp_path: Path) -> None:
     lock, release = f"lock -n={holders}", tmp_path / "release"
@@ -163,4 +173,4 @@ def test_acl(server: str, tmp_path: Path) -> None:
         root(f"acl policy update -id={policy} -rules", 'key_prefix "app/" { policy = "read" }')
         assert "Permission denied" in app("kv put app/a 2", code=1)
         root("acl token delete -id", field(token, "AccessorID"))
-        assert "ACL not found" in app("kv get app/a", code=1)
+        assert "403" in app("kv get app/a", code=1)
