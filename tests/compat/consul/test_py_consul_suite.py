@@ -10,7 +10,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -52,8 +51,7 @@ def suite(tmp_path_factory: pytest.TempPathFactory) -> Path:
         # In this project's environment, pytest would load the plugin for every test run.
         subprocess.run([*pip, "install", "--no-deps", f"--target={CACHE / 'plugins'}", "pytest-asyncio"], check=True)
     directory = tmp_path_factory.mktemp("py-consul")
-    with tarfile.open(archive) as files:
-        files.extractall(directory, filter="data")
+    subprocess.run(["tar", "-xzf", archive], cwd=directory, check=True)
     suite = directory / f"py_consul-{RELEASE}"
     (suite / "conftest.py").unlink()
     (suite / "pytest.ini").write_text("[pytest]\nasyncio_mode = auto\n")
