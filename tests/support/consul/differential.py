@@ -8,7 +8,7 @@ Indexes differ between the servers, so they are compared through their relations
   stay parked if the write changes neither the result nor the index on Consul. Consul's index changes more often, because
   it is often that of a whole table.
 
-`DIFFERENCES` and the two sets of fields below are the only exceptions. docs/reference/consul.md describes them.
+`DIFFERENCES` lists the exceptions. docs/reference/consul.md describes them.
 """
 
 from __future__ import annotations
@@ -24,11 +24,6 @@ from typing import Any
 from tests.support.consul.random_requests import Request, get
 from tests.support.consul.servers import Agent, Response, receive
 
-NEWER_FIELDS: frozenset[str] = frozenset()
-"""Fields that Consul added after 1.7."""
-OMITTED_FIELDS: frozenset[str] = frozenset()
-"""Fields whose values are not compared."""
-
 
 @dataclass(frozen=True)
 class Outcome:
@@ -39,9 +34,19 @@ class Outcome:
     headers: tuple[str, ...]
 
 
-DIFFERENCES: dict[str, Callable[[Request, Outcome, Outcome], bool]] = {}
+DIFFERENCES: dict[str, Callable[[Request, Outcome, Outcome], bool]] = {
+    "an invalid number is a client error": lambda request, consul, quorate: (
+        (consul.status, quorate.status) == (500, 400) and "strconv.ParseUint" in consul.body
+    ),
+    "errors about JSON syntax, sizes and unknown endpoints have other details": lambda request, consul, quorate: (
+        consul.status == quorate.status >= 400 and isinstance(consul.body, str) and bool(_REWORDED.match(consul.body))
+    ),
+}
 """Maps each intended difference to a predicate of the request, Consul's outcome and Quorate's outcome."""
 
+_REWORDED = re.compile(
+    r"$|Request decode failed: |Failed to parse body: |Request body\(|Conflicting flags: |Transaction contains too many"
+)
 _WAKE_TIMEOUT_S = 10
 _HEADERS = ("X-Consul-Index", "X-Consul-KnownLeader", "X-Consul-LastContact")
 _UNORDERED = re.compile(r"session/(list|node)")
@@ -119,10 +124,12 @@ class Side:
             return [self._normalize(item) for item in value]
         if not isinstance(value, dict):
             return value
-        fields = {name: item for name, item in value.items() if name not in NEWER_FIELDS | OMITTED_FIELDS}
+        fields = dict(value)
         if fields.get("Node") == self.name and "Address" in fields:
             # The agent's own node has a random ID and the metadata of its gossip protocol.
             fields = {name: item for name, item in fields.items() if name == "Node" or name.startswith("Service")}
+        if fields.get("Node") == self.name and "CheckID" in fields:
+            fields.pop("ModifyIndex", None)  # Consul's anti-entropy rewrites an agent's checks at random times.
         for name in ("CreateIndex", "ModifyIndex"):
             if name in fields:
                 fields[name] = self._steps_by_index.setdefault(fields[name], self.step)

@@ -33,6 +33,6 @@ def consul_port(tmp_path: Path) -> Iterator[Instance]:
 
 @pytest.fixture
 def acl_consul_instance(tmp_path: Path) -> Iterator[tuple[Instance, str]]:
-    token = uuid.uuid4().hex
+    token = str(uuid.uuid4())
     with SERVERS[os.environ["CONSUL_SERVER"]](tmp_path, acl={"default_policy": "allow", "token": token}) as agent:
         yield _describe(agent), token

@@ -136,7 +136,7 @@ def quorate_server(directory: Path, *, acl: dict[str, Any] | None = None) -> Ite
     if acl is not None:
         settings = {"acl_enabled": True, "acl_default_policy": acl["default_policy"]}
     if token:
-        settings["acl_initial_management_token"] = token
+        settings["acl_management_token"] = token
     cluster = Cluster(directory, 1, {"consul": settings}, services=["consul"], spare_services=["dns"])
     with contextlib.closing(cluster):
         agent = agent_of(cluster.start().nodes[0], token)
