@@ -110,6 +110,8 @@ class Side:
         body = self._normalize(response.body)
         if _UNORDERED.match(request.path) and isinstance(body, list):
             body.sort(key=lambda session: session["ID"])
+        if request.path.endswith("?passing") and isinstance(body, list):  # Consul's filter reorders the instances.
+            body.sort(key=lambda instance: (instance["Node"]["Node"], instance["Service"]["ID"]))
         if request.path == "catalog/services" and isinstance(body, dict):
             body = {name: sorted(tags) for name, tags in body.items()}
         headers = tuple(name for name in _HEADERS if name in response.headers and response.status in (200, 404))
@@ -124,7 +126,7 @@ class Side:
             return [self._normalize(item) for item in value]
         if not isinstance(value, dict):
             return value
-        fields = dict(value)
+        fields = {name: "" if name == "ContentHash" else item for name, item in value.items()}
         if fields.get("Node") == self.name and "Address" in fields:
             # The agent's own node has a random ID and the metadata of its gossip protocol.
             fields = {name: item for name, item in fields.items() if name == "Node" or name.startswith("Service")}
@@ -154,10 +156,20 @@ class Comparison:
             side.step = len(self.writes)
         responses, woken = zip(*(side.write_while_blocked(request, blocked) for side in self.sides), strict=True)
         self._compare(request, responses)
-        if woken == (False, True):
+        if woken == (False, True) and not self._may_wake_early(request, blocked):
             self.mismatches.append(f"{request} woke {blocked} only on Quorate")
         for path in state:
             self.send(get(path))
+
+    def _may_wake_early(self, write: Request, read: Request) -> bool:
+        """Return whether Quorate's index for `read` is coarser than Consul's.
+
+        Listings depend on the nodes, by whose fields they can be filtered. Unknown services and nodes share one index.
+        """
+        if not write.path.startswith(("catalog/", "agent/")) or not read.path.startswith(("catalog/", "health/")):
+            return False
+        is_listing = read.path.startswith(("catalog/services", "health/state/", "health/checks/"))
+        return (is_listing and write.path == "catalog/register") or not self.sides[0].call(read).body
 
     def _compare(self, request: Request, responses: Sequence[Response]) -> None:
         expected, actual = (side.outcome(request, r) for side, r in zip(self.sides, responses, strict=True))

@@ -19,7 +19,8 @@ SERVICES = ("web", "db")
 SERVICE_IDS = ("web", "web-2", "db")
 CHECK_IDS = ("c1", "c2", "c3")
 STATUSES = ("passing", "passing", "warning", "critical")
-TAGS = (None, [], ["v1"], ["v1", "v2"])
+TAGS = {"web": ["v1"], "web-2": None, "db": ["v1", "v2"]}
+"""The tags of each instance. They change only on one without checks, because Consul's checks keep outdated tags."""
 UNKNOWN_ID = "00000000-1111-2222-3333-444444444444"
 
 
@@ -118,9 +119,10 @@ class RequestGenerator:
         paths += [f"health/service/{service}?passing", f"health/node/{node}", f"health/checks/{service}"]
         return get(choose([*paths, f"health/state/{choose(['any', *STATUSES])}"]))
 
-    def _service_fields(self) -> dict[str, Any]:
+    def _service_fields(self, service_id: str) -> dict[str, Any]:
         weights = [{"Passing": 3, "Warning": 2}]
-        return self._some(Tags=TAGS, Port=[80, 81], Address=["10.1.0.1"], Meta=[{"k": "v"}], Weights=weights)
+        fields = self._some(Port=[80, 81], Address=["10.1.0.1"], Meta=[{"k": "v"}], Weights=weights)
+        return {"Tags": TAGS[service_id], **fields}
 
     def catalog_write(self) -> Request:
         choose = self.random.choice
@@ -128,7 +130,9 @@ class RequestGenerator:
         if self.random.random() < 0.2:
             part = choose([{}, {"ServiceID": service_id}, {"ServiceID": service_id}, {"CheckID": check_id}])
             return put("catalog/deregister", {"Node": node, **part})
-        service = {"ID": service_id, "Service": service_id.partition("-")[0], **self._service_fields()}
+        service = {"ID": service_id, "Service": service_id.partition("-")[0], **self._service_fields(service_id)}
+        if service_id == "web-2":
+            service["Tags"] = choose(list(TAGS.values()))
         check = {"CheckID": check_id, "Name": "check", "Status": choose(STATUSES), **self._some(Output=["out"])}
         if check_id != "c1":
             check["ServiceID"] = {"c2": "web", "c3": "db"}[check_id]
@@ -144,7 +148,7 @@ class RequestGenerator:
         choose = self.random.choice
         service_id = choose(SERVICE_IDS)
         check_id = choose([f"service:{service_id}", "own"])
-        service = {"ID": service_id, "Name": service_id.partition("-")[0], **self._service_fields()}
+        service = {"ID": service_id, "Name": service_id.partition("-")[0], **self._service_fields(service_id)}
         registration = put("agent/service/register", {**service, "Check": {"TTL": "1h"}})
         requests = [
             registration,

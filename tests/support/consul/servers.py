@@ -104,6 +104,7 @@ def reference_server(directory: Path, *, acl: dict[str, Any] | None = None) -> I
         "ports": {**ports, "grpc": -1},
         "connect": {"enabled": False},
         "disable_coordinates": True,
+        "check_update_interval": "0s",
         "log_level": "warn",
     }
     token = (acl or {}).get("token", "")
