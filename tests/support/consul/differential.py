@@ -5,10 +5,11 @@ Indexes differ between the servers, so they are compared through their relations
 - An index in a body is replaced by the number of the step in which it first appeared. The whole state is read after
   every write, so that number identifies the write.
 - A blocking query is parked before every write. On Quorate, it must return if the write changes its result, and must
-  stay parked if the write changes neither the result nor the index on Consul. Consul's index changes more often, because
-  it is often that of a whole table.
+  stay parked if the write changes neither the result nor the index on Consul. Consul's index changes more often,
+  because it is often that of a whole table.
 
-`DIFFERENCES` lists the exceptions. docs/reference/consul.md describes them.
+The exceptions are `DIFFERENCES`, `_may_wake_early` and the commented normalizations. docs/reference/consul.md lists
+them.
 """
 
 from __future__ import annotations
@@ -34,7 +35,22 @@ class Outcome:
     headers: tuple[str, ...]
 
 
+def _differs_in_unchanged_keys(request: Request, consul: Outcome, quorate: Outcome) -> bool:
+    """Consul 1.7 reports a transaction's index for a key that it rewrote unchanged, although it does not store it."""
+    if request.path != "txn" or not consul.status == quorate.status == 200:
+        return False
+    expected, actual = ([result["KV"] for result in outcome.body["Results"]] for outcome in (consul, quorate))
+    return len(expected) == len(actual) and all(
+        {**theirs, "ModifyIndex": min(theirs["ModifyIndex"], ours["ModifyIndex"])} == ours
+        for theirs, ours in zip(expected, actual, strict=True)
+    )
+
+
 DIFFERENCES: dict[str, Callable[[Request, Outcome, Outcome], bool]] = {
+    "a transaction reports the stored ModifyIndex": _differs_in_unchanged_keys,
+    "a read-only transaction has an index": lambda request, consul, quorate: (
+        request.path == "txn" and (consul.status, consul.body) == (quorate.status, quorate.body)
+    ),
     "an invalid number is a client error": lambda request, consul, quorate: (
         (consul.status, quorate.status) == (500, 400) and "strconv.ParseUint" in consul.body
     ),

@@ -104,10 +104,9 @@ class RequestGenerator:
         body = self._some(Name=["s"], TTL=["600s", "1h"], Behavior=["release", "delete"])
         body["LockDelay"] = self.random.choice(["0s", "0s", "0s", "60s"])
         if self.random.random() < 0.4:
-            body |= {
-                "Node": self.random.choice(NODES),
-                "Checks": self.random.sample(CHECK_IDS, self.random.randrange(2)),
-            }
+            # Consul 1.7 adds serfHealth to a list in `Checks` that is not empty, although its documentation does not.
+            checks = self.random.choice([{"Checks": []}, {"NodeChecks": [self.random.choice(CHECK_IDS)]}])
+            body |= {"Node": self.random.choice(NODES), **checks}
         return put("session/create", body)
 
     def catalog_read(self) -> Request:

@@ -45,7 +45,8 @@ def set_key(state: State, command: SetKey) -> bool:
     if old is None:
         entry = Entry(command.value, command.flags, state.next_index)
     else:
-        entry = Entry(command.value, command.flags, old.create_index, old.lock_index, old.session)
+        # As in Consul, a plain write resets LockIndex.
+        entry = Entry(command.value, command.flags, old.create_index, 0, old.session)
     kv_rows.put_entry(state, command.key, entry, old)
     return True
 
