@@ -156,7 +156,7 @@ def _new_token(request: Request, body: Body) -> Token:
     if expires_ms := acl_json.parse_expiration_ms(body, now_ms):
         acl_json.check_lifetime(expires_ms - now_ms)
     return Token(
-        acl_json.check_new_id("AccessorID", body.accessor_id).lower() if body.accessor_id else backend.new_uuid(),
+        acl_json.check_new_id("AccessorID", body.accessor_id) if body.accessor_id else backend.new_uuid(),
         acl_json.check_new_id("SecretID", body.secret_id) if body.secret_id else backend.new_uuid(),
         body.description,
         is_local=body.local,
@@ -198,7 +198,7 @@ def delete_token(request: Request) -> HandlerResult:
     token_id = _id_in_path(request, "token")
     request.authorizer.require("acl", "", "write")
     own = request.backend.component(AccessControl).find_token(request.token)
-    if own is not None and own.id == token_id != rows.ANONYMOUS_ID:
+    if own is not None and own.id.lower() == token_id != rows.ANONYMOUS_ID:
         raise ConsulError(500, "Deletion of the request's authorization token is not permitted")
     return request.write(acl.DeleteToken(token_id))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import posixpath
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from typing import Final
@@ -36,6 +37,11 @@ ROUTES: Final[tuple[Route, ...]] = (
 _LOCAL_PATHS: Final = ("/v1/agent/self", "/v1/agent/members")
 """These answer also without a quorum."""
 _MAX_PREFIX_SEGMENTS: Final = 6
+_OUT_OF_SCOPE: Final = re.compile(
+    r"/v1/(acl|agent|catalog|config|connect|coordinate|discovery-chain|exported-services|health|internal|namespaces?"
+    r"|operator|partitions?|peerings?|query)(/|$)"
+)
+"""Consul has further endpoints here. They get 501, because clients take a 404 for an empty result, even for a write."""
 
 
 def _check_path(http: messages.Request) -> Response | None:
@@ -78,7 +84,8 @@ class Router:
             return rejection
         prefix = self._match(http.path)
         if prefix is None:
-            return text_response(f"Quorate does not support the endpoint {http.path}", HTTPStatus.NOT_FOUND)
+            status = HTTPStatus.NOT_IMPLEMENTED if _OUT_OF_SCOPE.match(http.path) else HTTPStatus.NOT_FOUND
+            return text_response(f"Quorate does not support the endpoint {http.path}", status)
         handlers = self._handlers[prefix]
         handler = handlers.get(http.method)
         if handler is None:

@@ -139,8 +139,9 @@ def put_token(state: State, command: PutToken) -> Token | Failure:
         token = replace(token, expires_ms=old.expires_ms, created_ms=old.created_ms, create_index=old.create_index)
     else:
         # An accessor ID is public, so it must never be the secret of any token.
-        for field, value in (("AccessorID", token.id), ("SecretID", token.secret)):
-            if rows.get_token(state, value) or rows.token_by_secret(state, value) or token.id == token.secret.lower():
+        for field, value in (("AccessorID", token.id), ("AccessorID", token.id.lower()), ("SecretID", token.secret)):
+            is_used = rows.get_token(state, value) or rows.token_by_secret(state, value)
+            if is_used or token.id.lower() == token.secret.lower():
                 return Failure(500, f"Invalid Token: {field} is already in use")
         token = replace(token, create_index=state.next_index)
         state.put(rows.secret_key(token.secret), token.id.encode())
