@@ -18,15 +18,20 @@ from kazoo.exceptions import ConnectionLoss
 
 import quorate
 from quorate.node.main import EXIT_BAD_CONFIG
-from quorate.runtime.format_version import NEWEST
-from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, running
+from quorate.runtime.format_version import CONSUL_FORMAT, NEWEST
+from tests.support.e2e.cluster import SMALL_STORAGE, Cluster, Node, eventually, fail, running
+from tests.support.e2e.cluster import quorate as run_quorate
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
 
 NEXT = NEWEST + 1
 CHANGES = {
-    "runtime/format_version.py": {f"NEWEST: Final = {NEWEST}": f"NEWEST: Final = {NEXT}"},
+    "runtime/format_version.py": {
+        f"NEWEST: Final = {NEWEST}": f"NEWEST: Final = {NEXT}",
+        # The Consul service stands in for a service that the next release adds.
+        f"CONSUL_FORMAT: Final = {CONSUL_FORMAT}": f"CONSUL_FORMAT: Final = {NEXT}",
+    },
     "services/zookeeper/store/store.py": {
         # From the next format on, the store's time has a resolution of one second, which clients see in each znode's
         # Stat.
@@ -108,6 +113,8 @@ def test_rolling_upgrade_under_load_allows_rollback_until_complete(
         restart(cluster, second, None)  # A rollback is possible ...
         restart(cluster, second, next_release)
         assert formats_of(cluster) == [NEWEST] * 3
+        refusal = fail(run_quorate("service", "enable", "consul", "--endpoint", str(first.config.listen.admin)))
+        assert f"until the cluster has adopted format {NEXT}: node 2 runs a release that is too old" in refusal
         restart(cluster, third, next_release)
         eventually(lambda: formats_of(cluster) == [NEXT] * 3, "every node writes the next format")
         written = len(writer.acknowledged)
