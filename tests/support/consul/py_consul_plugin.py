@@ -26,9 +26,14 @@ def _describe(agent: Agent) -> Instance:
 
 
 @pytest.fixture
-def consul_port(tmp_path: Path) -> Iterator[Instance]:
+def consul_instance(tmp_path: Path) -> Iterator[Instance]:
     with SERVERS[os.environ["CONSUL_SERVER"]](tmp_path) as agent:
         yield _describe(agent)
+
+
+@pytest.fixture
+def consul_port(consul_instance: Instance) -> Instance:
+    return consul_instance
 
 
 @pytest.fixture
