@@ -66,9 +66,15 @@ def _server_id(backend: Backend, member: Member) -> str:
     return agent_id(backend.config.cluster_id, member.node)
 
 
+def leader_address(backend: Backend) -> str:
+    """Return the leader's peer address, or an empty string if it is unknown."""
+    leader, cluster = backend.group.leadership.leader, backend.config.cluster
+    members = () if cluster is None else cluster.members()
+    return next((member.address for member in members if member.node == leader), "")
+
+
 def get_leader(request: Request) -> Response:
-    leader, members = request.backend.group.leadership.leader, _cluster(request.backend).members()
-    return request.respond(next((member.address for member in members if member.node == leader), ""))
+    return request.respond(leader_address(request.backend))
 
 
 def get_peers(request: Request) -> Response:
@@ -97,7 +103,7 @@ async def _read_servers(request: Request) -> list[tuple[Member, str, dict[str, A
 
 async def get_configuration(request: Request) -> Response:
     servers = [fields | {"Node": name, "ProtocolVersion": "3"} for _, name, fields in await _read_servers(request)]
-    return request.respond({"Servers": servers, "Index": _cluster(request.backend).membership().version})
+    return request.respond({"Servers": servers, "Index": 0})  # Consul always reports 0.
 
 
 async def get_health(request: Request) -> Response:

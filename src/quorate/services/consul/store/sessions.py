@@ -42,7 +42,8 @@ MAX_LOCK_DELAY_MS: Final = 60_000
 NEGLIGIBLE_LOCK_DELAY_MS: Final = 1
 """Clients ask for this delay to get none, because their libraries omit 0. A timer would stretch it to a whole tick."""
 _ID_CHARS: Final = 36
-_UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
+_UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}|[0-9a-fA-F]{36}")
+"""Consul also accepts 36 digits without hyphens, which match no session."""
 
 
 class Session(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -10,6 +10,7 @@ from typing import Final
 
 from quorate.net.http1.messages import Response
 from quorate.services.consul.api.discovery.json_forms import Json
+from quorate.services.consul.api.operator import leader_address
 from quorate.services.consul.api.request import Request, Route
 from quorate.services.consul.errors import NO_LEADER, ConsulError
 from quorate.services.consul.store import catalog_rows as rows
@@ -39,7 +40,12 @@ def describe_self(request: Request) -> Response:
             "Member": _member_json(agent, datacenter),
             "Stats": {
                 "build": {"version": CONSUL_VERSION, "revision": "quorate", "prerelease": ""},
-                "consul": {"server": "true", "leader": str(is_leader).lower(), "known_datacenters": "1"},
+                "consul": {
+                    "server": "true",
+                    "leader": str(is_leader).lower(),
+                    "leader_addr": leader_address(backend),
+                    "known_datacenters": "1",
+                },
                 "serf_lan": {"members": str(len(agents))},
             },
             "Meta": agent.node.meta or {},
