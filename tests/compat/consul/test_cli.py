@@ -131,6 +131,15 @@ def test_services_catalog_and_maint(consul: Cli) -> None:
     assert "web" not in consul("catalog services").split()
 
 
+def test_services_register_from_a_file(consul: Cli, tmp_path: Path) -> None:
+    path = tmp_path / "service.json"
+    path.write_text(json.dumps({"service": {"name": "from-file", "port": 80, "check": {"ttl": "1h"}}}))
+    consul("services register", path)
+    assert [check["Status"] for check in consul.agent.get("health/checks/from-file")] == ["critical"]
+    consul("services deregister", path)
+    assert consul.agent.get("catalog/service/from-file") == []
+
+
 def test_members_and_raft_peers(consul: Cli) -> None:
     assert re.search(rf"{consul.node} .* alive +server .* dc1", consul("members"))
     assert re.search(rf"{consul.node} .* leader +true", consul("operator raft list-peers"))

@@ -25,6 +25,10 @@ from typing import Any
 from tests.support.consul.random_requests import Request, get
 from tests.support.consul.servers import Agent, Response, receive
 
+_REWORDED = re.compile(
+    r"$|Request decode failed: |Failed to parse body: |Request body\(|Conflicting flags: |Transaction contains too many"
+)
+
 
 @dataclass(frozen=True)
 class Outcome:
@@ -60,9 +64,6 @@ DIFFERENCES: dict[str, Callable[[Request, Outcome, Outcome], bool]] = {
 }
 """Maps each intended difference to a predicate of the request, Consul's outcome and Quorate's outcome."""
 
-_REWORDED = re.compile(
-    r"$|Request decode failed: |Failed to parse body: |Request body\(|Conflicting flags: |Transaction contains too many"
-)
 _WAKE_TIMEOUT_S = 10
 _HEADERS = ("X-Consul-Index", "X-Consul-KnownLeader", "X-Consul-LastContact")
 _UNORDERED = re.compile(r"session/(list|node)")
@@ -142,7 +143,7 @@ class Side:
             return [self._normalize(item) for item in value]
         if not isinstance(value, dict):
             return value
-        fields = {name: "" if name == "ContentHash" else item for name, item in value.items()}
+        fields: dict[str, Any] = {name: "" if name == "ContentHash" else item for name, item in value.items()}
         if fields.get("Node") == self.name and "Address" in fields:
             # The agent's own node has a random ID and the metadata of its gossip protocol.
             fields = {name: item for name, item in fields.items() if name == "Node" or name.startswith("Service")}

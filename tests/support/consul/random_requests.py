@@ -105,7 +105,8 @@ class RequestGenerator:
         body["LockDelay"] = self.random.choice(["0s", "0s", "0s", "60s"])
         if self.random.random() < 0.4:
             # Consul 1.7 adds serfHealth to a list in `Checks` that is not empty, although its documentation does not.
-            checks = self.random.choice([{"Checks": []}, {"NodeChecks": [self.random.choice(CHECK_IDS)]}])
+            options: list[dict[str, Any]] = [{"Checks": []}, {"NodeChecks": [self.random.choice(CHECK_IDS)]}]
+            checks = self.random.choice(options)
             body |= {"Node": self.random.choice(NODES), **checks}
         return put("session/create", body)
 
