@@ -18,6 +18,7 @@ from tests.mutation.consensus_mutants import (
 from tests.mutation.mutant import Mutant
 from tests.mutation.node_mutants import groups, membership, rejoin, replication, storage
 from tests.mutation.service_mutants import (
+    consul,
     etcd_auth,
     etcd_frontend,
     etcd_maintenance,
@@ -55,6 +56,7 @@ ALL: Final[tuple[Mutant, ...]] = (
     *objects.MUTANTS,
     *sharding.MUTANTS,
     *eventual.MUTANTS,
+    *consul.MUTANTS,
 )
 
 MUTANTS: Final[Mapping[str, Mutant]] = MappingProxyType({mutant.name: mutant for mutant in ALL})

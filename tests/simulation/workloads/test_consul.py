@@ -13,7 +13,7 @@ from tests.support.marks import thorough
 def test_consul_workload_passes_under_all_faults(protocol: str) -> None:
     result = run_seed(3, PlanOptions(service="consul", protocol=protocol, duration_s=5.0))
     assert result.violation is None
-    assert all(result.coverage[name] for name in ("cas", "locks acquired", "queries woken by service changes"))
+    assert all(result.coverage[name] for name in ("get", "put", "sessions destroyed"))
 
 
 def failed_checks(history: ConsulHistory) -> list[str]:

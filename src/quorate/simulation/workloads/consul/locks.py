@@ -49,8 +49,8 @@ class ActiveSession:
             self.note_ended(reply.received_s)
 
     def note_ended(self, at_s: float) -> None:
-        if not self.has_ended:
-            self._client.coverage["sessions expired"] += not self.record.is_bound
+        if not self.has_ended and not self.record.is_bound and at_s < self.record.destroyed_s:
+            self._client.coverage["sessions expired"] += 1
         self.has_ended = True
         self.record.seen_ended_s = min(self.record.seen_ended_s, at_s)
 
@@ -142,6 +142,9 @@ async def use_lock(client: WorkloadClient) -> None:
         await _fenced_write(client, session, hold)
         return
     await session.destroy()
+    if hold is not None and roll > 0.8:
+        await _work_until(client, client.world.now_s() + session.record.lock_delay_s + 0.3)
+        await _fenced_write(client, session, hold)
 
 
 async def _acquire(client: WorkloadClient, session: ActiveSession, lock: str) -> Hold | None:

@@ -73,8 +73,12 @@ async def use_register(client: WorkloadClient) -> None:
         await read_keys(client, f"kv/{REGISTER_PREFIX}?recurse", REGISTERS)
     elif roll < 0.5:
         await client.read(f"kv/{key}", STALE)
+    elif roll < 0.75:
+        await put_key(client, key)
     elif roll < 0.92:
         await put_key(client, key)
+        client.switch_server()  # Another node is most likely to be behind right after a write.
+        await read_keys(client, f"kv/{key}", [key])
     else:
         await delete_keys(client, f"kv/{key}", [key])
 

@@ -66,6 +66,9 @@ async def watch_service(client: WorkloadClient) -> None:
 
 async def _watch(client: WorkloadClient, path: str, kind: str, change: Callable[[], Awaitable[object]]) -> None:
     server, mode = client.server, client.random.choice((DEFAULT, CONSISTENT, STALE))
+    if mode == STALE:
+        # Clients move away from a node that is cut off, but such a node may later receive the change in a snapshot.
+        server = client.random.choice(client.world.servers)
     before = await client.read(path, mode, server=server)
     if not before.is_answer:
         return
@@ -73,11 +76,12 @@ async def _watch(client: WorkloadClient, path: str, kind: str, change: Callable[
     query = asyncio.ensure_future(client.read(path, mode, server=server, after_index=before.index, wait_s=WAIT_S))
     # Without a delay, the change races with the query's first evaluation.
     await asyncio.sleep(client.random.choice((0.0, 0.002, 0.05, 0.5)))
-    client.switch_server()
+    if server == client.server:
+        client.switch_server()
     await change()
     deadline_s = client.world.now_s() + OBSERVATION_S
     due_since_s: float | None = None
-    while is_reachable() and client.world.now_s() < deadline_s:
+    while is_reachable() and (client.world.now_s() < deadline_s or due_since_s is not None):
         await asyncio.wait([query], timeout=POLL_INTERVAL_S)
         if query.done():
             _check_response(client, path, kind, before, query.result())

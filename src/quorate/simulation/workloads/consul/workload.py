@@ -48,8 +48,8 @@ ROLE_WEIGHTS: Final[Sequence[Mapping[Activity, float]]] = (
     MappingProxyType({use_lock: 10.0}),
     MappingProxyType({watch_keys: 20.0}),
     MappingProxyType({use_lock: 4.0, use_session: 3.0}),
-    MappingProxyType({watch_service: 15.0, fail_bound_check: 1.0, send_heartbeats: 1.5}),
-    MappingProxyType({check_and_set: 3.0, use_transaction: 3.0}),
+    MappingProxyType({watch_service: 15.0, fail_bound_check: 3.0, send_heartbeats: 1.0}),
+    MappingProxyType({check_and_set: 3.0, use_transaction: 3.0, fail_bound_check: 1.0, send_heartbeats: 0.7}),
 )
 """Additional weights for each role."""
 SWITCH_PROBABILITY: Final = 0.1

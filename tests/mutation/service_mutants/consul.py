@@ -1,0 +1,118 @@
+"""Mutants of the Consul service: keys, transactions, sessions, locks, blocking queries and agents."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tests.mutation.mutant import Change, Mutant
+
+_BLOCKING: Final = "quorate.services.consul.api.blocking"
+_CATALOG: Final = "quorate.services.consul.store.catalog"
+_CHECK_RUNNER: Final = "quorate.services.consul.agent.check_runner"
+_KV: Final = "quorate.services.consul.store.kv"
+_KV_API: Final = "quorate.services.consul.api.kv"
+_LIVENESS: Final = "quorate.services.consul.agent.liveness"
+_SESSION_TIMERS: Final = "quorate.services.consul.session_timers"
+_SESSIONS: Final = "quorate.services.consul.store.sessions"
+_TOMBSTONES: Final = "quorate.services.consul.store.tombstones"
+_TXN: Final = "quorate.services.consul.store.txn"
+
+
+def _mutant(name: str, description: str, *changes: Change) -> Mutant:
+    return Mutant(f"consul_{name}", description, changes, service="consul")
+
+
+MUTANTS: Final = (
+    _mutant(
+        "read_without_read_index",
+        "Linearizability: default and consistent reads are answered from the local store",
+        Change(
+            _BLOCKING, "self.backend.when_current(query.on_current)", "self.backend.when_readable(query.on_current)"
+        ),
+    ),
+    _mutant(
+        "cas_accepts_older_index",
+        "Linearizability: a check-and-set succeeds although the key has been written since",
+        Change(_KV, "command.cas != kv_rows.modify_index(", "command.cas > kv_rows.modify_index("),
+    ),
+    _mutant(
+        "failed_txn_keeps_writes",
+        "Atomicity: a failed transaction is not rolled back",
+        Change(_TXN, "yield from state.roll_back()", "state.commit()"),
+    ),
+    _mutant(
+        "acquire_held_lock",
+        "Mutual exclusion: a session takes a lock that another session holds",
+        Change(_SESSIONS, 'elif old.session in ("", session.id):', "elif session.id:"),
+    ),
+    _mutant(
+        "release_by_other_session",
+        "Mutual exclusion: a session releases a lock that another session holds",
+        Change(_SESSIONS, "if old is None or old.session != command.session.lower():", "if old is None:"),
+    ),
+    _mutant(
+        "fence_accepts_any_holder",
+        "Fencing: check-session passes if any session holds the lock",
+        Change(_TXN, "if entry.session != operation.session:", "if not entry.session:"),
+    ),
+    _mutant(
+        "lock_delay_too_short",
+        "Lock delay: a lock becomes available after half of the delay",
+        Change(_SESSIONS, "Timer(session.id, delay_ms)", "Timer(session.id, delay_ms // 2)"),
+    ),
+    _mutant(
+        "session_ttl_not_doubled",
+        "Session lifetime: a session expires after its TTL instead of twice that time",
+        Change(_SESSIONS, "TTL_MULTIPLIER * session.ttl_ms", "session.ttl_ms"),
+    ),
+    _mutant(
+        "renewal_not_confirmed",
+        "Session lifetime: a renewal succeeds before the leader has confirmed it",
+        Change(
+            _SESSION_TIMERS,
+            "self._expiry.schedule_report()\n",
+            "self._expiry.schedule_report()\n        self._finish_renewal(timer_id, True)\n",
+        ),
+    ),
+    _mutant(
+        "session_survives_critical_check",
+        "Bound sessions: a check that turns critical does not invalidate its sessions",
+        Change(
+            _CATALOG,
+            "    if check.status == CRITICAL:\n        yield from sessions.",
+            "    if False:\n        yield from sessions.",
+        ),
+    ),
+    _mutant(
+        "prefix_index_ignores_deletions",
+        "Blocking queries: the index of a prefix does not cover its tombstones",
+        Change(_KV_API, "self._index = max(self._index, deleted_index)", "pass"),
+    ),
+    _mutant(
+        "tombstone_dropped_without_floor",
+        "Index order: dropping the oldest tombstone lowers the index of its key",
+        Change(_TOMBSTONES, "self.raise_floor(state, state.index_of(oldest[-1]))", "pass"),
+    ),
+    _mutant(
+        "prefix_query_sleeps_through_creation",
+        "Blocking queries: a new key does not wake the queries on its prefix",
+        Change(_BLOCKING, "        if self._by_prefix:\n", "        if self._by_prefix and old_row is not None:\n"),
+    ),
+    _mutant(
+        "health_index_ignores_checks",
+        "Blocking queries: a change of a check's status does not raise the index of its service",
+        Change(_CATALOG, "_touch(state, rows.health_index_key(check.service_name))", "pass"),
+    ),
+    _mutant(
+        "heartbeat_does_not_restart_ttl",
+        "Check lifetime: a heartbeat with an unchanged status is acknowledged without restarting the TTL",
+        Change(_CHECK_RUNNER, " or not await self._timers.renew(key):", ":"),
+    ),
+    _mutant(
+        "agent_never_recovers",
+        "Agent health: a node that was marked as failed does not register again",
+        Change(
+            _LIVENESS, "if node is not None and is_alive and (not can_update", "if node is not None and (not can_update"
+        ),
+    ),
+)
