@@ -21,6 +21,7 @@ Exit code: 0 if all targets were met, 1 if any was missed or an attack could not
 from __future__ import annotations
 
 import argparse
+import base64
 import contextlib
 import itertools
 import os
@@ -49,6 +50,7 @@ from harness.cluster import (
     wait_idle,
     zookeeper_mode,
 )
+from harness.consul_cluster import call, consul_mode
 from harness.etcd_cluster import TXN, UnaryClient, etcd_mode
 from harness.helper_process import HelperProcess, sigint_blocked
 from harness.report import memory_mib
@@ -147,6 +149,11 @@ def populate(service: str, endpoint: str, directory: Path) -> None:
         with quorate.Objects(f"http://{endpoint}", timeout=60.0) as objects:
             for first in range(0, KEYS, OBJECTS_PER_TRANSACTION):
                 objects.run(fill_some, first, OBJECTS_PER_TRANSACTION)
+        return
+    if service == "consul":
+        operation = {"Verb": "set", "Value": base64.b64encode(VALUE).decode()}
+        for first in range(0, KEYS, KEYS_PER_TXN):
+            call(endpoint, "txn", [{"KV": operation | {"Key": f"key/{first + i:06}"}} for i in range(KEYS_PER_TXN)])
         return
     txns = []
     for first in range(0, KEYS, KEYS_PER_TXN):
@@ -307,7 +314,9 @@ class PopulatedCluster:
         settings = f'[tls.{service}]\ncert = "{certificates}/node-0.pem"\nkey = "{certificates}/node-0.key"\n'
         if not tls:
             settings = f'[objects]\ncode = "{OBJECTS_CODE}"\n' if service == "objects" else ""
-        get_mode = {"etcd": etcd_mode, "zookeeper": zookeeper_mode, "objects": objects_mode}[service]
+        get_mode = {"etcd": etcd_mode, "zookeeper": zookeeper_mode, "objects": objects_mode, "consul": consul_mode}[
+            service
+        ]
         self.nodes = QuorateNodes(self._directory, service=service, get_mode=get_mode, settings=lambda _: settings)
 
     def __enter__(self) -> PopulatedCluster:

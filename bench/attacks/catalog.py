@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from attacks import admin, connections, etcd, http2, json_gateway, objects, zookeeper
+from attacks import admin, connections, consul, etcd, http2, json_gateway, objects, zookeeper
 from attacks.target import AttackTarget
 
 
@@ -30,4 +30,5 @@ ATTACKS = (
     *(Attack("etcd", run, tls=True) for run in connections.TLS_ATTACKS),
     *(Attack("zookeeper", run) for run in (*zookeeper.ATTACKS, *connections.ATTACKS)),
     *(Attack("objects", run) for run in (etcd.nothing, *objects.ATTACKS, *admin.ATTACKS, *connections.ATTACKS[::3])),
+    *(Attack("consul", run) for run in (etcd.nothing, *consul.ATTACKS)),
 )

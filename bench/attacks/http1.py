@@ -26,6 +26,10 @@ def post(path: str, arguments: dict[str, Any]) -> bytes:
     return f"{head}\r\n\r\n".encode() + body
 
 
+def put(path: str, body: bytes) -> bytes:
+    return f"PUT {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body
+
+
 class _RequestLoop(asyncio.Protocol):
     """An HTTP/1.1 connection that sends the next request as soon as the previous response is complete."""
 

@@ -6,7 +6,7 @@ import json
 import os
 from collections import Counter
 
-from harness.cluster import ADMIN_PORT_OFFSET, PEER_PORT_OFFSET
+from harness.cluster import ADMIN_PORT_OFFSET, DNS_PORT_OFFSET, PEER_PORT_OFFSET
 from harness.helper_process import wait_for_start_signal
 
 
@@ -22,6 +22,7 @@ class AttackTarget:
         self.address = host, int(port)
         self.peer_port = int(port) + PEER_PORT_OFFSET
         self.admin_port = int(port) + ADMIN_PORT_OFFSET
+        self.dns_port = int(port) + DNS_PORT_OFFSET
         self._result_counts: Counter[str] = Counter()
 
     def wait_for_start(self) -> None:

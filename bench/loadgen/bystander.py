@@ -120,30 +120,14 @@ class ZooKeeperClient:
             client.close()
 
 
-class ObjectsClient:
-    """A bystander's client for the objects service, with one HTTP connection per call in flight."""
+class HttpClient:
+    """The base of the clients for HTTP services, with one HTTP connection per call in flight."""
 
     def __init__(self, endpoint: str, name: str) -> None:
         self._endpoint = endpoint
         self._name = name
         self._threads = ThreadPoolExecutor(MAX_HTTP_CONCURRENCY)
         self._thread_local = threading.local()
-
-    def write(self, number: int, on_done: DoneCallback) -> None:
-        self._threads.submit(self._request_and_notify, on_done, "POST", f"/mark/{self._name}-{number:06}/set")
-
-    def read(self, on_done: DoneCallback) -> None:
-        self._threads.submit(self._request_and_notify, on_done, "GET", f"/mark/{self._name}-000000")
-
-    def stored_writes(self) -> set[int]:
-        numbers: set[int] = set()
-        path = f"/mark?after={self._name}-&limit=1000"
-        while path and len(numbers) % 1000 == 0:
-            page = msgspec.json.decode(self._request("GET", path))
-            names = [item["key"].rpartition("-") for item in page["objects"]]
-            numbers.update(int(number) for name, _, number in names if name == self._name)
-            path = page["next"]
-        return numbers
 
     def _request(self, method: str, path: str) -> bytes:
         """Send a request on this thread's connection and return the body. Raise `OSError` on failure."""
@@ -173,6 +157,40 @@ class ObjectsClient:
         self._threads.shutdown(cancel_futures=True)
 
 
+class ObjectsClient(HttpClient):
+    """A bystander's client for the objects service."""
+
+    def write(self, number: int, on_done: DoneCallback) -> None:
+        self._threads.submit(self._request_and_notify, on_done, "POST", f"/mark/{self._name}-{number:06}/set")
+
+    def read(self, on_done: DoneCallback) -> None:
+        self._threads.submit(self._request_and_notify, on_done, "GET", f"/mark/{self._name}-000000")
+
+    def stored_writes(self) -> set[int]:
+        numbers: set[int] = set()
+        path = f"/mark?after={self._name}-&limit=1000"
+        while path and len(numbers) % 1000 == 0:
+            page = msgspec.json.decode(self._request("GET", path))
+            names = [item["key"].rpartition("-") for item in page["objects"]]
+            numbers.update(int(number) for name, _, number in names if name == self._name)
+            path = page["next"]
+        return numbers
+
+
+class ConsulClient(HttpClient):
+    """A bystander's client for the Consul service."""
+
+    def write(self, number: int, on_done: DoneCallback) -> None:
+        self._threads.submit(self._request_and_notify, on_done, "PUT", f"/v1/kv/bystander/{self._name}/{number:06}")
+
+    def read(self, on_done: DoneCallback) -> None:
+        self._threads.submit(self._request_and_notify, on_done, "GET", "/v1/kv/key/000000")
+
+    def stored_writes(self) -> set[int]:
+        keys = msgspec.json.decode(self._request("GET", f"/v1/kv/bystander/{self._name}/?keys"))
+        return {int(key.rpartition("/")[2]) for key in keys}
+
+
 def _notify_when_done(call: IAsyncResult, on_done: DoneCallback) -> None:
     call.rawlink(lambda call: on_done(None if call.exception is None else type(call.exception).__name__))
 
@@ -181,6 +199,7 @@ CLIENTS: dict[str, Callable[[str, str], ServiceClient]] = {
     "etcd": EtcdClient,
     "zookeeper": ZooKeeperClient,
     "objects": ObjectsClient,
+    "consul": ConsulClient,
 }
 
 
