@@ -20,7 +20,13 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from quorate.net.http1.messages import Request, Response, json_response
+from quorate.net.http1.messages import (
+    HEALTH_CHECK_HEADER,
+    HEALTH_CHECK_REJECTED_MESSAGE,
+    Request,
+    Response,
+    json_response,
+)
 from quorate.node.config.config import NodeConfig
 from quorate.node.security.bearer_tokens import TokenFile
 from quorate.node.security.browser_sessions import BrowserSessionSigner
@@ -166,10 +172,12 @@ class Authorizer:
         return None if name is None else Principal(name, AuthMethod.TOKEN)
 
     def check_origin(self, request: Request) -> Response | None:
-        """Return an error response if the request may be cross-site or DNS-rebound, otherwise None.
+        """Return an error response if the request may be cross-site, DNS-rebound or a health check, otherwise None.
 
         Credentials are ignored.
         """
+        if HEALTH_CHECK_HEADER in request.headers:
+            return json_response({"problem": HEALTH_CHECK_REJECTED_MESSAGE}, HTTPStatus.FORBIDDEN)
         host, origin = request.headers.get("host", ""), request.headers.get("origin")
         if not self._is_allowed_host(host):
             problem = f"unknown host name {host!r}: use an IP address, or add the name to admin.allowed_hosts"

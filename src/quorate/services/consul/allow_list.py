@@ -27,5 +27,7 @@ class AllowList:
             address = ipaddress.ip_address(host)
         except ValueError:
             host = host.lower().removesuffix(".")
+            if not re.fullmatch(r"[\w.-]+", host, re.ASCII):  # The resolver ignores what follows a NUL character.
+                return False
             return any(host.endswith(name[1:]) if name[0] == "*" else host == name for name in self._names)
         return any(address in network for network in self._networks)

@@ -41,7 +41,15 @@ from urllib.parse import unquote
 from msgspec.structs import replace
 
 from quorate.consensus.api.replica import NodeId
-from quorate.net.http1.messages import DeferredResponse, HandlerResult, Request, Response, json_response
+from quorate.net.http1.messages import (
+    HEALTH_CHECK_HEADER,
+    HEALTH_CHECK_REJECTED_MESSAGE,
+    DeferredResponse,
+    HandlerResult,
+    Request,
+    Response,
+    json_response,
+)
 from quorate.net.http1.rebinding import foreign_host
 from quorate.net.http1.server import HttpOptions, HttpServer
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
@@ -251,6 +259,8 @@ class HttpListener:
             raise RequestError(
                 "misdirected", f"this node listens only on a loopback address, and does not serve the host {name}"
             )
+        if HEALTH_CHECK_HEADER in request.headers and request.path not in self._pages:
+            raise RequestError("unauthorized", HEALTH_CHECK_REJECTED_MESSAGE)
         if self._authenticate is not None and self._token_owner(request) is None and request.path not in self._pages:
             raise RequestError("unauthorized", "a valid token is required: -H 'authorization: Bearer TOKEN'")
         content_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()

@@ -236,3 +236,40 @@ def test_audit_log_names_the_accessor_and_never_a_secret(node: Fixture, monkeypa
     node.cluster.put("/v1/txn", [{"KV": {"Verb": "set", "Key": "audited"}}], headers=ROOT)
     assert [record[1].name for record in records] == [accessor] * 3
     assert ROOT_SECRET not in repr(records) and "audited" in repr(records)
+
+
+def service_token(cluster: Cluster, name: str) -> dict[str, str]:
+    token = cluster.put("/v1/acl/token", {"ServiceIdentities": [{"ServiceName": name}]}, headers=ROOT).json
+    return {"x-consul-token": token["SecretID"]}
+
+
+def test_same_id_on_another_agent_does_not_block_heartbeats() -> None:
+    cluster = secured_cluster()
+    victim, attacker = service_token(cluster, "victim"), service_token(cluster, "attacker")
+    for node, (name, headers) in enumerate((("victim", victim), ("attacker", attacker))):
+        body = {"Name": name, "ID": "id", "Check": {"TTL": "1h"}}
+        assert cluster.put("/v1/agent/service/register", body, node=node, headers=headers).status == 200
+    for node in range(3):
+        assert cluster.put("/v1/agent/check/pass/service:id", node=node, headers=victim).status == 200
+    assert cluster.put("/v1/agent/service/deregister/id", node=1, headers=victim).status == 200
+    assert cluster.put("/v1/agent/service/deregister/id", node=1, headers=victim).status == 403
+    assert cluster.get("/v1/health/checks/attacker", headers=ROOT).json[0]["Status"] == "critical"
+
+
+@pytest.mark.parametrize("check_id", ["_NODE_maintenance", "_service_maintenance:classified"])
+def test_service_cannot_occupy_the_id_of_a_maintenance_check(node: Fixture, check_id: str) -> None:
+    """Enabling maintenance would then do nothing."""
+    body = {"Name": "own", "Check": {"CheckID": check_id, "TTL": "1h", "Status": "passing"}}
+    headers = service_token(node.cluster, "own")
+    assert node.cluster.put("/v1/agent/service/register", body, headers=headers).status == 403
+
+
+def test_requests_from_other_sites_are_refused(node: Fixture) -> None:
+    for site, status in (("none", 200), ("same-origin", 200), ("same-site", 403), ("cross-site", 403)):
+        assert node.cluster.get("/v1/kv/classified", headers=ROOT | {"sec-fetch-site": site}).status == status
+
+
+def test_body_with_many_items_is_refused_before_it_is_decoded(node: Fixture) -> None:
+    reply = node.cluster.put("/v1/agent/service/register", {"Name": "a\\", "Checks": [{}] * 6_000})
+    assert reply.status == 400 and "more than 10000 items" in reply.text
+    assert node.cluster.put("/v1/session/create", {"Name": '",{' * 20_000}, headers=ROOT).status == 200

@@ -59,6 +59,9 @@ def probe(path: str | None, allowed: str = "127.0.0.0/8", timeout_s: float = 10,
         ("/moved", {"follow_redirects": False}, "critical", "307"),
         ("/echo", {"headers": {"X-Test": ["a", "b"]}}, "passing", "x-test: a, b"),
         ("/echo", {"headers": {"X-Test": ["a\r\nb: c"]}}, "critical", "line break"),
+        ("/echo", {"headers": {"Content-Length ": ["0"]}}, "critical", "invalid method or header name"),
+        ("/echo", {"method": "GET /other"}, "critical", "invalid method or header name"),
+        ("/moved", {}, "passing", "quorate-health-check: 1"),
         ("/loop", {}, "critical", "10 redirects"),
         ("/away", {}, "critical", "169.254.169.254 is not in consul.check_allow_list"),
         ("/endless", {}, "passing", "xxx"),
@@ -71,3 +74,8 @@ def test_outcome(path: str | None, options: dict[str, Any], status: str, text: s
     outcome = probe(path, **options)
     assert outcome.status == status and text in outcome.output
     assert len(outcome.output) < MAX_OUTPUT_BYTES + 100
+
+
+def test_allowed_domain_cannot_be_appended_to_another_host() -> None:
+    allow_list = AllowList(["*.example.com"])
+    assert allow_list.allows("a.example.com") and not allow_list.allows("127.0.0.1\0.example.com")

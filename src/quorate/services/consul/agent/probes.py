@@ -4,7 +4,7 @@ Every probe opens a new connection, as in Consul, because a server that accepts 
 
 Probes let a caller reach whatever the node can reach. The allow list is therefore applied to each connection, including
 those of redirects, and to the address that is dialed: a name cannot resolve to one address for the test and to another
-for the connection.
+for the connection. Every request carries `HEALTH_CHECK_HEADER`, by which Quorate's own listeners refuse it.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import base64
 import errno
 import ipaddress
 import os
+import re
 import socket
 import ssl
 from collections.abc import Mapping, Sequence
@@ -26,6 +27,7 @@ from urllib.parse import SplitResult, quote, unquote, urljoin, urlsplit
 import h11
 
 from quorate.net.http1.client import READ_BYTES, ClientResponse, HttpConnection
+from quorate.net.http1.messages import HEALTH_CHECK_HEADER
 from quorate.services.consul.allow_list import AllowList
 
 MAX_OUTPUT_BYTES: Final = 4096
@@ -35,6 +37,8 @@ _DEFAULT_HEADERS: Final = MappingProxyType({"user-agent": "Consul Health Check",
 _FRAMING_HEADERS: Final = frozenset({"content-length", "transfer-encoding", "expect"})
 _ORIGIN_HEADERS: Final = frozenset({"authorization", "cookie", "host"})
 """The header fields that a redirect to another server must not receive."""
+_TOKEN: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
+"""The syntax of methods and header names. Other text could make a request valid in another protocol."""
 _LOCAL_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 """Errors that say nothing about the target."""
 
@@ -93,6 +97,8 @@ async def _probe_tcp(probe: TcpProbe, allow_list: AllowList) -> Outcome:
 
 
 async def _probe_http(probe: HttpProbe, allow_list: AllowList) -> Outcome:
+    if not all(map(_TOKEN.fullmatch, (probe.method, *probe.headers))):
+        raise ValueError("invalid method or header name")
     headers = dict(_DEFAULT_HEADERS)
     for name, values in probe.headers.items():
         if name.lower() not in _FRAMING_HEADERS:
@@ -120,7 +126,7 @@ async def _exchange(
     if url.scheme not in ("http", "https") or not url.hostname:
         raise ValueError("expected a URL that starts with http:// or https:// and names a host")
     tls = _tls_context(probe.skip_verify) if url.scheme == "https" else None
-    fields = {"host": url.netloc.rpartition("@")[2]}
+    fields = {"host": url.netloc.rpartition("@")[2], HEALTH_CHECK_HEADER: "1"}
     if url.username is not None:
         credentials = unquote(f"{url.username}:{url.password or ''}").encode()
         fields["authorization"] = f"Basic {base64.b64encode(credentials).decode()}"

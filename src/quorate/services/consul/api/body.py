@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cache
 from types import UnionType
-from typing import Any, TypeVar, get_args, get_origin
+from typing import Any, Final, TypeVar, get_args, get_origin
 
 import msgspec
 
@@ -18,11 +18,16 @@ from quorate.services.consul.errors import ConsulError
 
 T = TypeVar("T")
 
+MAX_ITEMS: Final = 10_000
+"""A body is decoded in one step, before its sender is authorized. A megabyte of empty objects would take seconds."""
+
 
 def decode_body(body: bytes, body_type: type[T], error_prefix: str = "Request decode failed: ") -> T:
     """Decode a body into a struct or a list of structs. Raise `ConsulError` with status 400 if it is invalid."""
     if not body.strip():
         raise ConsulError(400, f"{error_prefix}EOF")
+    if len(body) > MAX_ITEMS and _has_too_many_items(body):
+        raise ConsulError(400, f"{error_prefix}the body has more than {MAX_ITEMS} items")
     try:
         document = msgspec.json.decode(body)
         if document is None:
@@ -30,6 +35,12 @@ def decode_body(body: bytes, body_type: type[T], error_prefix: str = "Request de
         return msgspec.convert(_rename(document, body_type), body_type)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise ConsulError(400, f"{error_prefix}{error}") from None
+
+
+def _has_too_many_items(body: bytes) -> bool:
+    """Count the commas and opening brackets outside of strings. An item has at most two strings."""
+    parts = body.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', 4 * MAX_ITEMS)
+    return len(parts) > 4 * MAX_ITEMS or sum(map(b"".join(parts[::2]).count, b",[{")) > MAX_ITEMS
 
 
 def _rename(value: Any, value_type: Any) -> Any:

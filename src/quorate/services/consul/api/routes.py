@@ -112,7 +112,9 @@ class Router:
             raise ConsulError(403, OBSERVER_DENIED_MESSAGE)
         if host := foreign_host(self._backend.config.host, http):
             raise ConsulError(421, f"this node listens only on a loopback address, and does not serve the host {host}")
-        if http.method == "POST" and "origin" in http.headers:  # Browsers send a POST without a CORS preflight.
+        # Browsers send a GET or a POST to another site without a CORS preflight.
+        is_cross_site = http.headers.get("sec-fetch-site") in ("cross-site", "same-site")
+        if is_cross_site or (http.method == "POST" and "origin" in http.headers):
             raise ConsulError(403, "requests from web pages are not allowed")
         if request.query:
             self._check_scope(request.query)

@@ -40,7 +40,13 @@ from quorate.services.consul.api.discovery.json_forms import (
     agent_service_json,
 )
 from quorate.services.consul.api.discovery.listing import Source, data_under, find, parse_bool, require_tail, to_map
-from quorate.services.consul.api.discovery.permissions import authorize_check, authorize_registration
+from quorate.services.consul.api.discovery.permissions import (
+    NODE_MAINTENANCE_ID,
+    SERVICE_MAINTENANCE_PREFIX,
+    authorize_check,
+    authorize_registration,
+    may_write,
+)
 from quorate.services.consul.api.request import EMPTY, TEXT, Request, Route
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import catalog
@@ -50,8 +56,6 @@ from quorate.services.consul.store.state import State
 
 R = TypeVar("R", Service, Check)
 
-NODE_MAINTENANCE_ID: Final = "_node_maintenance"
-SERVICE_MAINTENANCE_PREFIX: Final = "_service_maintenance:"
 _HEALTH_STATUS: Final = MappingProxyType({PASSING: 200, WARNING: 429, CRITICAL: 503, MAINTENANCE: 503})
 
 
@@ -86,7 +90,12 @@ def _find_check(request: Request, check_id: str) -> Check | None:
 
 
 def _choose(request: Request, kind: str, candidates: list[R]) -> R | None:
-    """Return this agent's candidate, or else the only one."""
+    """Return this agent's candidate, or else the only one.
+
+    Candidates that the caller may write come first, so that reusing an ID cannot block another service's heartbeats.
+    """
+    if len(candidates) > 1:
+        candidates = [candidate for candidate in candidates if may_write(request, candidate)] or candidates
     for candidate in candidates:
         if _is_local(request, candidate):
             return candidate

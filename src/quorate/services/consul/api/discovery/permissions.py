@@ -7,10 +7,21 @@ They depend on the rows that the change replaces. As in Consul, those are read b
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Final
 
 from quorate.services.consul.api.request import Request
 from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.catalog_rows import Check, Service
+
+NODE_MAINTENANCE_ID: Final = "_node_maintenance"
+SERVICE_MAINTENANCE_PREFIX: Final = "_service_maintenance:"
+
+
+def may_write(request: Request, row: Service | Check) -> bool:
+    """Return whether the caller may change a stored instance or check."""
+    name = row.name if isinstance(row, Service) else row.service_name
+    allows = request.authorizer.allows
+    return allows("service", name, "write") if name else allows("node", row.node, "write")
 
 
 def authorize_check(request: Request, check: Check) -> None:
@@ -29,6 +40,10 @@ def authorize_registration(request: Request, service: Service | None, checks: It
         if old_service := rows.get_service(table, service.node, service.id):
             require("service", old_service.name, "write")
     for check in checks:
+        node = rows.get_node(table, check.node)
+        node_name = check.node if node is None else node.name
+        if check.id.lower() == NODE_MAINTENANCE_ID or check.id.lower().startswith(SERVICE_MAINTENANCE_PREFIX):
+            require("node", node_name, "write")  # While such a check exists, enabling maintenance does nothing.
         if old_check := rows.get_check(table, check.node, check.id):
             authorize_check(request, old_check)
         if service is not None and check.service_id.lower() == service.id.lower():
@@ -36,5 +51,4 @@ def authorize_registration(request: Request, service: Service | None, checks: It
         if owner := rows.get_service(table, check.node, check.service_id):
             require("service", owner.name, "write")
         else:
-            node = rows.get_node(table, check.node)
-            require("node", check.node if node is None else node.name, "write")
+            require("node", node_name, "write")
