@@ -3,8 +3,8 @@
 The first record of an archive has the store's format and a signature, and each further one is a list of rows. An
 archive is held in memory, so its size is limited. `quorate snapshot` has no such limit, and covers all services.
 
-The store trusts that its rows are consistent with each other, so a forged archive could stop every node. A client may
-therefore restore only an archive that this cluster has signed. Any other archive needs an operator of the cluster.
+The store checks the restored rows (`row_checks`), but a rule that it misses would let a forged archive stop every node.
+A client may therefore restore only an archive that this cluster has signed. Any other needs an operator of the cluster.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ whether its target existed.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from types import MappingProxyType
 from typing import ClassVar, Final
@@ -32,6 +33,9 @@ from quorate.services.consul.store.catalog_rows import (
     Service,
 )
 from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Handlers, State, encode
+
+MAX_COPIED_BYTES: Final = 4 << 20
+"""Each check holds a copy of its service's name and tags. This limits the copies that one command writes."""
 
 
 class Register(Command, frozen=True, tag=30):
@@ -138,6 +142,8 @@ def register(state: State, command: Register) -> Steps[bool | Failure]:
                 return Failure(500, f'failed inserting check: Missing service registration on node "{name}"')
             if _is_protected_service(table, name, check.service_id):
                 return _owned_by_agent(f'service "{check.service_id}"', name)
+    if failure := _check_copied_bytes(state, name, service, [check.service_id for check in command.checks]):
+        return failure
     node = rows.get_node(table, name)
     if node is None or not (node.is_agent or command.skip_node_update):
         node = yield from _put_node(state, replace(command.node, is_agent=False))
@@ -161,6 +167,21 @@ def deregister(state: State, command: Deregister) -> Steps[bool | Failure]:
     if _is_agent(table, name):
         return Failure(400, f'Node "{name}" is a member of the cluster; it leaves the catalog when it is removed')
     return (yield from _delete_node(state, name))
+
+
+def _check_copied_bytes(state: State, node: str, service: Service | None, service_ids: list[str]) -> Failure | None:
+    """Refuse to write `service` and one check for each of `service_ids`, if that would multiply large tags."""
+    check_counts = Counter(rows.service_key(node, service_id) for service_id in service_ids if service_id)
+    size_bytes = 0
+    if service is not None:
+        old_count = state.count(rows.make_key(rows.CHECKS_BY_SERVICE, node, service.id))
+        new_count = check_counts.pop(rows.service_key(node, service.id), 0)
+        size_bytes = (old_count + new_count) * len(encode((service.name, service.tags)))
+    for key, count in check_counts.items():
+        size_bytes += count * len(rows.data_of(state.table, key))
+    if size_bytes > MAX_COPIED_BYTES:
+        return Failure(413, f"The service's tags, repeated in each of its checks, exceed {MAX_COPIED_BYTES} bytes")
+    return None
 
 
 def _is_agent(table: Table, name: str) -> bool:
@@ -212,6 +233,8 @@ def add_service(state: State, command: AddService) -> Steps[bool | Failure]:
     if node is None or not node.is_agent:
         return _unknown_agent(service.node)
     if failure := _check_reserved_ids(service.id, command.checks):
+        return failure
+    if failure := _check_copied_bytes(state, node.name, service, [service.id] * len(command.checks)):
         return failure
     yield from _put_service(state, replace(service, node=node.name, is_managed=True))
     for check in command.checks:
@@ -330,7 +353,7 @@ def _put_service(state: State, service: Service) -> Steps[None]:
     service = replace(service, create_index=index if old is None else old.create_index, modify_index=index)
     key = rows.service_key(service.node, service.id)
     state.put(key, encode(service))
-    for link in _service_links(service):
+    for link in rows.service_links(service):
         state.put(link, key)
     _on_service_changed(state, service)
     if old is not None:
@@ -352,16 +375,8 @@ def _delete_service(state: State, service: Service | None) -> Steps[bool]:
     return True
 
 
-def _service_links(service: Service) -> list[bytes]:
-    """Return the keys under which the secondary indexes refer to an instance."""
-    links = [rows.make_key(rows.SERVICES_BY_NAME, service.name, service.node, service.id)]
-    if service.is_managed:
-        links.append(rows.make_key(rows.MANAGED_SERVICES_BY_ID, service.id, service.node))
-    return links
-
-
 def _unlink_service(state: State, service: Service) -> None:
-    for link in _service_links(service):
+    for link in rows.service_links(service):
         state.delete(link)
 
 
@@ -391,7 +406,7 @@ def _put_check(state: State, check: Check) -> Steps[None]:
             return
     key = rows.check_key(check.node, check.id)
     state.put(key, encode(replace(check, modify_index=index)))
-    links, old_links = _check_links(check), [] if old is None else _check_links(old)
+    links, old_links = rows.check_links(check), [] if old is None else rows.check_links(old)
     if links != old_links:
         for link in old_links:
             state.delete(link)
@@ -408,7 +423,7 @@ def _delete_check(state: State, check: Check | None) -> Steps[bool]:
     if check is None:
         return False
     state.delete(rows.check_key(check.node, check.id))
-    for link in _check_links(check):
+    for link in rows.check_links(check):
         state.delete(link)
     yield from _on_check_changed(state, check)
     yield from sessions.invalidate_check(state, check.node, check.id)
@@ -419,14 +434,6 @@ def _scan_checks(state: State, node: str, service_id: str) -> Iterator[Check]:
     """Yield the checks of an instance, or of the node itself. The caller may change them meanwhile."""
     for _, _, key in state.scan(rows.make_key(rows.CHECKS_BY_SERVICE, node, service_id)):
         yield rows.decode_check(rows.data_of(state.table, key))
-
-
-def _check_links(check: Check) -> list[bytes]:
-    """Return the keys under which the secondary indexes refer to a check."""
-    links = [rows.make_key(rows.CHECKS_BY_SERVICE, check.node, check.service_id, check.id)]
-    if check.is_managed:
-        links.append(rows.make_key(rows.MANAGED_CHECKS_BY_ID, check.id, check.node))
-    return links
 
 
 def _on_check_changed(state: State, check: Check) -> Steps[None]:

@@ -120,7 +120,8 @@ class Instance(NamedTuple):
     checks: list[Check]
 
 
-EncodedInstance: TypeAlias = tuple[bytes, bytes, list[bytes]]
+EncodedInstance: TypeAlias = tuple[bytes, bytes, list[bytes], list[bytes]]
+"""A node, a service, the node's checks and the service's. The instances on one node share its list."""
 
 decode_node: Final = msgspec.msgpack.Decoder(Node).decode
 decode_service: Final = msgspec.msgpack.Decoder(Service).decode
@@ -159,6 +160,22 @@ def service_key(node: str, service_id: str) -> bytes:
 
 def check_key(node: str, check_id: str) -> bytes:
     return make_key(CHECK_PREFIX, node, check_id)
+
+
+def service_links(service: Service) -> list[bytes]:
+    """Return the keys under which the secondary indexes refer to an instance."""
+    links = [make_key(SERVICES_BY_NAME, service.name, service.node, service.id)]
+    if service.is_managed:
+        links.append(make_key(MANAGED_SERVICES_BY_ID, service.id, service.node))
+    return links
+
+
+def check_links(check: Check) -> list[bytes]:
+    """Return the keys under which the secondary indexes refer to a check."""
+    links = [make_key(CHECKS_BY_SERVICE, check.node, check.service_id, check.id)]
+    if check.is_managed:
+        links.append(make_key(MANAGED_CHECKS_BY_ID, check.id, check.node))
+    return links
 
 
 def service_index_key(name: str) -> bytes:
@@ -245,13 +262,14 @@ def encoded_instances(table: Table, name: str, *, with_checks: bool = True) -> l
         if node != last_node:
             last_node, node_data = node, data_of(table, NODE_PREFIX + node)
             node_checks = _follow(table, CHECKS_BY_SERVICE + node + b"\0") if with_checks else []
-        checks = node_checks + _follow(table, CHECKS_BY_SERVICE + node_and_id) if with_checks else []
-        result.append((node_data, data_of(table, key), checks))
+        checks = _follow(table, CHECKS_BY_SERVICE + node_and_id) if with_checks else []
+        result.append((node_data, data_of(table, key), node_checks, checks))
     return result
 
 
 def decode_instance(encoded: EncodedInstance) -> Instance:
-    return Instance(decode_node(encoded[0]), decode_service(encoded[1]), [decode_check(data) for data in encoded[2]])
+    node, service, node_checks, checks = encoded
+    return Instance(decode_node(node), decode_service(service), [decode_check(data) for data in node_checks + checks])
 
 
 def worst_status(checks: list[Check]) -> str:

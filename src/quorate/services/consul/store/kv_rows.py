@@ -16,7 +16,7 @@ from quorate.services.consul.store.state import ROW_WORK, State, encode
 from quorate.services.consul.store.tombstones import Tombstones
 
 ENTRIES: Final = b"kv"
-_LOCKS: Final = b"kl"
+LOCKS: Final = b"kl"
 TOMBSTONES: Final = Tombstones(b"kt")
 DELETE_WORK: Final = 6 * ROW_WORK
 """The work of `delete_entry`."""
@@ -92,10 +92,10 @@ def count_held_by(state: State, session: str) -> int:
 
 def held_locks(state: State) -> Iterator[tuple[str, str]]:
     """Yield the session and the key of every lock that is held."""
-    for row, _, _ in state.scan(_LOCKS):
-        session, _, key = row[len(_LOCKS) :].decode().partition("/")
+    for row, _, _ in state.scan(LOCKS):
+        session, _, key = row[len(LOCKS) :].decode().partition("/")
         yield session, key
 
 
 def _locks_prefix(session: str) -> bytes:
-    return b"%b%b/" % (_LOCKS, session.encode())
+    return b"%b%b/" % (LOCKS, session.encode())

@@ -14,7 +14,6 @@ x           the cluster's secret key for signing snapshots
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Final
 
@@ -22,7 +21,7 @@ import msgspec
 
 from quorate.runtime.steps import TURN_WORK, Steps
 from quorate.services.common.table import Rows, Table
-from quorate.services.consul.store import acl_rows, catalog_rows, events, kv_rows, sessions
+from quorate.services.consul.store import acl_rows, row_checks
 from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Handlers, State
 
 STAGING: Final = b"r"
@@ -31,25 +30,8 @@ _OWNER_KEY: Final = b"ro"
 _PARTS: Final = b"rp"
 _KEPT: Final = (SIGNING_KEY, acl_rows.MODES)
 """These rows describe the cluster and not its data, so a snapshot omits them and a restore keeps them."""
-_MAX_INDEX: Final = 1 << 62
 _SUPERSEDED: Final = Failure(500, "failed to restore snapshot: another restore has started")
 
-_DECODERS: Final[Mapping[bytes, Callable[[bytes], object]]] = MappingProxyType(
-    {
-        kv_rows.ENTRIES: kv_rows.decode_entry,
-        sessions.SESSIONS: sessions.decode_session,
-        sessions.TIMERS: sessions.decode_timer,
-        catalog_rows.NODE_PREFIX: catalog_rows.decode_node,
-        catalog_rows.SERVICE_PREFIX: catalog_rows.decode_service,
-        catalog_rows.CHECK_PREFIX: catalog_rows.decode_check,
-        acl_rows.TOKENS: msgspec.msgpack.Decoder(acl_rows.Token).decode,
-        acl_rows.POLICIES: msgspec.msgpack.Decoder(acl_rows.Policy).decode,
-        acl_rows.ROLES: msgspec.msgpack.Decoder(acl_rows.Role).decode,
-        events.EVENTS: events.decode_event,
-        events.LAST_KEY: int,
-    }
-)
-"""The decoder for the rows with each two-byte prefix. The references between rows are not verified."""
 _decode_rows: Final = msgspec.msgpack.Decoder(Rows).decode
 
 
@@ -126,7 +108,7 @@ def finish_restore(state: State, command: FinishRestore) -> Steps[Failure | None
 
 
 def _build_table(state: State, snapshot_index: int) -> Steps[Table]:
-    if snapshot_index > _MAX_INDEX:
+    if snapshot_index > row_checks.MAX_INDEX:
         raise ValueError(f"its index {snapshot_index} is too high")
     table, record, last_key = Table(), bytearray(), b""
     for _, _, part in state.scan(_PARTS):
@@ -137,12 +119,16 @@ def _build_table(state: State, snapshot_index: int) -> Steps[Table]:
         for key, index, data in _decode_rows(record):
             if key <= last_key or not is_saved(key) or not 0 < index <= snapshot_index:
                 raise ValueError(f"it has an unexpected row {key[:100]!r} with index {index}")
-            if (decode := _DECODERS.get(key[:2])) is not None:
-                decode(data)
             table.put(key, index, data)
             last_key = key
             yield ROW_WORK + (len(data) >> 12)
         record = bytearray()
+    restored = State()
+    restored.table = table
+    for key, _, data in restored.scan(b""):
+        if not row_checks.is_valid(restored, key, data):
+            raise ValueError(f"it has an invalid row {key[:100]!r}")
+        yield ROW_WORK + (len(data) >> 12)
     return table
 
 

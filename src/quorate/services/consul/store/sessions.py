@@ -32,7 +32,7 @@ from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Hand
 SESSIONS: Final = b"ss"
 TIMERS: Final = b"st"
 INDEX_KEY: Final = b"si"
-_BINDINGS: Final = b"sb"
+BINDINGS: Final = b"sb"
 _DELAYS: Final = b"sd"
 _DELAYS_BY_SESSION: Final = b"sk"
 
@@ -157,7 +157,7 @@ def is_in_lock_delay(state: State, key: str) -> bool:
 
 
 def _binding_keys(session: Session) -> list[bytes]:
-    return [catalog_rows.make_key(_BINDINGS, session.node, check, session.id) for check in ("", *session.checks)]
+    return [catalog_rows.make_key(BINDINGS, session.node, check, session.id) for check in ("", *session.checks)]
 
 
 # --- Sessions ------------------------------------------------------------------------------------
@@ -197,7 +197,7 @@ def invalidate_node(state: State, node: str) -> Steps[None]:
 
 def invalidate_check(state: State, node: str, check: str) -> Steps[None]:
     """Invalidate the sessions that are bound to a check that turns critical or is being deregistered."""
-    for _, _, session_id in state.scan(catalog_rows.make_key(_BINDINGS, node, check)):
+    for _, _, session_id in state.scan(catalog_rows.make_key(BINDINGS, node, check)):
         yield from _invalidate(state, session_id.decode())
 
 

@@ -7,6 +7,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from quorate.runtime.memory import RESPONSES
 from quorate.runtime.steps import Steps, batches, run_to_completion
 from quorate.services.consul.api.blocking import Found, Scan, View
 from quorate.services.consul.api.discovery.json_forms import Json
@@ -21,6 +22,8 @@ MAX_INLINE_ITEMS: Final = 50
 ITEM_WORK: Final = 15
 """The work of decoding, filtering and encoding one item, in the units of `Steps`."""
 _BATCH_ITEMS: Final = 16
+_SMALL_LIST_BYTES: Final = 256 << 10
+"""Such a list is returned even while larger ones use up the memory for responses."""
 
 Source: TypeAlias = State | View
 
@@ -57,19 +60,37 @@ def select(request: Request, items: Iterable[Json | None], emit: Callable[[Json]
 
 def to_list(request: Request, items: Iterable[Json | None]) -> Steps[list[msgspec.Raw]]:
     result: list[msgspec.Raw] = []
-    yield from select(request, items, lambda item: result.append(_encode(item)))
+    yield from _select_encoded(request, items, lambda _, encoded: result.append(encoded))
     return result
 
 
 def to_map(request: Request, items: Iterable[Json | None], key: str) -> Steps[dict[str, msgspec.Raw]]:
     """Return the matching items by their field `key`."""
     result: dict[str, msgspec.Raw] = {}
-    yield from select(request, items, lambda item: result.update({item[key]: _encode(item)}))
+    yield from _select_encoded(request, items, lambda item, encoded: result.update({item[key]: encoded}))
     return result
 
 
-def _encode(item: Json) -> msgspec.Raw:
-    return msgspec.Raw(msgspec.json.encode(item))
+def _select_encoded(
+    request: Request, items: Iterable[Json | None], emit: Callable[[Json, msgspec.Raw], None]
+) -> Steps[None]:
+    """Like `select`, but also encode each item. Items repeat their node, so a list can be far larger than the store."""
+    budget = request.backend.config.memory.for_use(RESPONSES)
+    charged_bytes = 0
+
+    def add(item: Json) -> None:
+        nonlocal charged_bytes
+        data = msgspec.json.encode(item)
+        charged_bytes += len(data)
+        budget.charge(len(data))
+        if budget.is_exceeded and charged_bytes > _SMALL_LIST_BYTES:
+            raise ConsulError(500, "the response is too large (limits.memory_bytes); use a filter")
+        emit(item, msgspec.Raw(data))
+
+    try:
+        yield from select(request, items, add)
+    finally:
+        budget.charge(-charged_bytes)
 
 
 def data_under(source: Source, prefix: bytes) -> Iterator[bytes]:
