@@ -7,8 +7,10 @@ from typing import Any
 
 import pytest
 
+from quorate.services.consul.agent import prober
 from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES, HttpProbe, Outcome, TcpProbe, run_probe
 from quorate.services.consul.allow_list import AllowList
+from tests.support.consul_cluster import Cluster
 
 RESPONSES = {
     b"/busy": b"HTTP/1.1 429 Busy\r\ncontent-length: 0\r\n\r\n",
@@ -79,3 +81,20 @@ def test_outcome(path: str | None, options: dict[str, Any], status: str, text: s
 def test_allowed_domain_cannot_be_appended_to_another_host() -> None:
     allow_list = AllowList(["*.example.com"])
     assert allow_list.allows("a.example.com") and not allow_list.allows("127.0.0.1\0.example.com")
+
+
+def test_silent_targets_of_one_service_do_not_stop_other_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def run_fake_probe(target: TcpProbe, timeout_s: float, allow_list: AllowList) -> Outcome:
+        await asyncio.sleep(timeout_s if target.address == "silent:1" else 0)
+        return Outcome("critical", "")
+
+    monkeypatch.setattr(prober, "run_probe", run_fake_probe)
+    monkeypatch.setattr(prober, "MAX_CONCURRENT_PROBES", 4)
+    monkeypatch.setattr(prober, "MAX_CONCURRENT_PROBES_PER_SERVICE", 2)
+    cluster = Cluster(node_count=1)
+    cluster.sleep(2)
+    for name, count in (("silent", 5), ("dead", 1)):
+        check = {"TCP": f"{name}:1", "Interval": "1s", "Timeout": "99h", "Status": "passing"}
+        assert cluster.put("/v1/agent/service/register", {"Name": name, "Checks": [check] * count}).status == 200
+        cluster.sleep(3)
+    assert cluster.get("/v1/health/checks/dead").json[0]["Status"] == "critical"

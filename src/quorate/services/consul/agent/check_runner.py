@@ -134,7 +134,8 @@ class CheckRunner(Component):
         self._timers.set(key, None if check is None else _ttl_timer(check))
         self._timers.set(b"deregister " + key, None if check is None else _deregistration_timer(check))
         if check is not None and self._is_probing and key.startswith(self._own_prefix):
-            self._prober.set(key, check.definition if check.definition.http or check.definition.tcp else None)
+            is_probe = check.definition.http or check.definition.tcp
+            self._prober.set(key, check.definition if is_probe else None, check.service_name)
         else:
             self._prober.set(key, None)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
+from weakref import WeakValueDictionary
 
 from quorate.runtime.random_source import RandomSource
 from quorate.runtime.scheduler import Priority, Scheduler
@@ -21,6 +22,8 @@ MIN_INTERVAL_MS: Final = 1_000
 DEFAULT_TIMEOUT_S: Final = 10.0
 MAX_CONCURRENT_PROBES: Final = 512
 """Bounds the file descriptors that unresponsive targets can occupy. A probe's timeout starts when it gets its turn."""
+MAX_CONCURRENT_PROBES_PER_SERVICE: Final = 192
+"""Otherwise the unresponsive targets of one service could keep the checks of all others from running."""
 BATCH_MS: Final = 250
 """Probes start in batches, which share event loop iterations and find the processor's caches warm."""
 PROBE_WORK: Final = 300
@@ -43,11 +46,12 @@ class Prober:
         self._random = random
         self._tasks: dict[bytes, tuple[CheckDefinition, asyncio.Task[None]]] = {}
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_PROBES)
+        self._service_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     def __len__(self) -> int:
         return len(self._tasks)
 
-    def set(self, key: bytes, definition: CheckDefinition | None) -> None:
+    def set(self, key: bytes, definition: CheckDefinition | None, service: str = "") -> None:
         """Start, replace or (with None) stop the probes of a check. An unchanged definition keeps its schedule."""
         if (current := self._tasks.get(key)) is not None:
             if current[0] == definition:
@@ -55,20 +59,22 @@ class Prober:
             del self._tasks[key]
             current[1].cancel()
         if definition is not None:
-            self._tasks[key] = (definition, asyncio.get_running_loop().create_task(self._repeat(key, definition)))
+            slots = self._service_slots.setdefault(service, asyncio.Semaphore(MAX_CONCURRENT_PROBES_PER_SERVICE))
+            task = asyncio.get_running_loop().create_task(self._repeat(key, definition, slots))
+            self._tasks[key] = (definition, task)
 
     def clear(self) -> None:
         for key in [*self._tasks]:
             self.set(key, None)
 
-    async def _repeat(self, key: bytes, definition: CheckDefinition) -> None:
+    async def _repeat(self, key: bytes, definition: CheckDefinition, service_slots: asyncio.Semaphore) -> None:
         probe = _probe_of(definition)
         interval_ms = max(definition.interval_ns // 1_000_000, MIN_INTERVAL_MS)
         timeout_s = definition.timeout_ns / 1e9 if definition.timeout_ns > 0 else DEFAULT_TIMEOUT_S
         successes = failures = 0
         await _sleep(self._random.randrange(0, interval_ms))
         while True:
-            async with self._slots:
+            async with service_slots, self._slots:
                 if not self._scheduler.has_time(PROBE_WORK):  # After a stall, many probes are due together.
                     await self._scheduler.turn(Priority.BULK, self, PROBE_WORK)
                 outcome = await run_probe(probe, timeout_s, self._allow_list)
