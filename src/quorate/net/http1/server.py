@@ -353,7 +353,9 @@ class HttpConnection(asyncio.Protocol):
     def update_reading(self) -> None:
         """Pause reading while input is queued or a response is pending, so that pipelined data stays in the socket."""
         if self._transport is not None and not self._transport.is_closing():
-            self._is_read_paused = self.has_queued_input or self._is_busy
+            # A paused socket does not report a disconnect, which must free a request that may wait for long.
+            awaits_eof = not (self._options.allow_half_close or self._pipelined_data) and self._drained.is_set()
+            self._is_read_paused = self.has_queued_input or (self._is_busy and not awaits_eof)
             if self._is_read_paused:
                 self._transport.pause_reading()
             else:
