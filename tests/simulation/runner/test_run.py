@@ -179,5 +179,5 @@ def test_all_services_run_together_with_their_own_groups_clients_and_protocols()
     assert all(result.coverage[name] for name in ("sessions opened", "Put", "calls completed", "power losses"))
     assert result.trace is not None
     roles = [event.text for event in result.trace.events if event.kind == "role"]
-    assert {text.partition(":")[0] for text in roles} == {f"group {group_id}" for group_id in range(4)}
+    assert {text.partition(":")[0] for text in roles} == {f"group {group_id}" for group_id in range(5)}
     assert {text.partition(":")[0] for text in roles if "epoch" in text} == {"group 1"}  # ZooKeeper runs on ZAB.

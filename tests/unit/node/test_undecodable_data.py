@@ -34,7 +34,7 @@ SETTINGS = """
 cluster = "lab"
 node = 1
 data = "data"
-services = ["zookeeper", "etcd", "objects"]
+services = ["zookeeper", "etcd", "objects", "consul"]
 [members]
 0 = "127.0.0.1:3181"
 1 = "127.0.0.1:3182"
