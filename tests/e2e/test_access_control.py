@@ -208,6 +208,7 @@ def test_loopback_admin_address_need_not_be_in_node_certificate(node: SecuredNod
     assert "cannot verify the server's certificate" in result.output
 
 
+@pytest.mark.thorough
 def test_up_requires_operator_token_on_etcd_port_and_survives_nohup(tmp_path: Path) -> None:
     up = UpCommand(tmp_path)
     previous = signal.signal(signal.SIGHUP, signal.SIG_IGN)

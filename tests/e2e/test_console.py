@@ -32,7 +32,7 @@ from tests.support.paths import ROOT
 if TYPE_CHECKING:
     from playwright.sync_api import Browser, Locator, Page
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.thorough]
 CHROMIUM = shutil.which("chromium")
 playwright: Any = pytest.importorskip("playwright.sync_api", reason="no playwright: pip install '.[dev]'")
 TRANSLATIONS_DIR = ROOT / "src" / "quorate" / "web" / "console"

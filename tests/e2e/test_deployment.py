@@ -72,6 +72,7 @@ def test_documented_cluster_is_secured_and_exports_the_monitored_metrics(tmp_pat
 
 
 @pytest.mark.processes
+@pytest.mark.thorough
 def test_config_printed_by_member_add_joins_an_up_cluster(tmp_path: Path) -> None:
     up = UpCommand(tmp_path)
     ports = PortReservation()

@@ -146,6 +146,7 @@ def test_backup_contains_both_services(cluster: Cluster, tmp_path: Path, make_cl
     assert restored.client().get("/znode")[0] == b"of ZooKeeper"
 
 
+@pytest.mark.thorough
 def test_recovered_survivor_serves_both_services(cluster: Cluster, make_cluster: MakeCluster) -> None:
     survivor = cluster.node(2)
     eventually(

@@ -169,6 +169,7 @@ def test_del(sessions: list[Session]) -> None:
     )
 
 
+@pytest.mark.thorough
 def test_txn(sessions: list[Session]) -> None:
     run_all(
         sessions,
@@ -209,6 +210,7 @@ def test_txn(sessions: list[Session]) -> None:
     )
 
 
+@pytest.mark.thorough
 def test_leases(sessions: list[Session]) -> None:
     run_all(
         sessions,
@@ -289,6 +291,7 @@ def test_compaction(sessions: list[Session]) -> None:
     )
 
 
+@pytest.mark.thorough
 def test_endpoints_and_members(sessions: list[Session]) -> None:
     run_all(
         sessions,
@@ -441,6 +444,7 @@ def lock_keys(session: Session, count: int) -> list[str]:
     return keys if len(keys) == count else []
 
 
+@pytest.mark.thorough
 def test_elect(sessions: list[Session]) -> None:
     for session in sessions:
         with session.start("elect chair one") as first:
@@ -459,6 +463,7 @@ def test_elect(sessions: list[Session]) -> None:
     compare(sessions)
 
 
+@pytest.mark.thorough
 def test_error_messages_match_etcd(sessions: list[Session]) -> None:
     run_all(
         sessions,

@@ -265,6 +265,7 @@ def up(tmp_path: Path) -> Iterator[UpCommand]:
     command.stop()
 
 
+@pytest.mark.thorough
 def test_example_printed_by_up_runs_unmodified(up: UpCommand, capsys: pytest.CaptureFixture[str]) -> None:
     text = up.wait_until_ready()
     program = "\n".join(re.findall(r"^  ((?:import quorate|with|    print).*)$", text, re.MULTILINE))

@@ -222,6 +222,7 @@ def test_node_rejects_data_dir_of_another_cluster(make_cluster: MakeCluster, tmp
     assert "belongs to cluster 'former', not 'latter'" in cluster.nodes[0].log_text()
 
 
+@pytest.mark.thorough
 def test_data_dir_cannot_be_opened_by_second_process(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     second = Node(node.config, node.directory / "second", ())
@@ -234,6 +235,7 @@ def members_version(node: Node) -> int:
     return int(node.require_status().raw["membership"]["version"])
 
 
+@pytest.mark.thorough
 def test_wiped_node_does_not_vote_until_resynced(cluster: Cluster) -> None:
     client = cluster.client()
     client.create("/kept", b"1")

@@ -94,6 +94,7 @@ def test_in_flight_writes_report_unknown_outcome_when_leader_fails(cluster: Clus
     assert clients[1].keys() == written
 
 
+@pytest.mark.thorough
 def test_acknowledged_writes_are_applied_and_rejected_writes_are_not(cluster: Cluster) -> None:
     """The leader is killed repeatedly while clients write through every node."""
     clients = [Client(node) for node in cluster.nodes]

@@ -205,6 +205,7 @@ def test_invalid_peer_handshake_is_rejected_with_reason_and_logged(cluster: Clus
 
 
 @pytest.mark.usefixtures("others_unaffected")
+@pytest.mark.thorough
 def test_silent_peer_connection_times_out(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     with socket.create_connection(node.config.listen.peer) as connection:
@@ -249,6 +250,7 @@ def raised_file_limit(count: int) -> Iterator[None]:
     "with_session", [pytest.param(True, id="sessions"), pytest.param(False, id="bare", marks=pytest.mark.thorough)]
 )
 @pytest.mark.usefixtures("others_unaffected")
+@pytest.mark.thorough
 def test_two_thousand_idle_connections_use_bounded_memory(cluster: Cluster, with_session: bool) -> None:
     node = cluster.nodes[0]
     before_bytes = node.resident_bytes()

@@ -61,6 +61,7 @@ def test_single_node_cluster_survives_kill_9(make_cluster: MakeCluster) -> None:
     assert quorate_status(cluster, 0).returncode == 0
 
 
+@pytest.mark.thorough
 def test_status_exit_code_reports_quorum(cluster: Cluster) -> None:
     leader = cluster.leader()
     result = quorate_status(cluster, leader.node, "--json")
@@ -85,6 +86,7 @@ def test_status_exit_code_reports_quorum(cluster: Cluster) -> None:
     assert quorate_status(cluster, leader.node).returncode == 1
 
 
+@pytest.mark.thorough
 def test_follower_behind_compacted_log_receives_snapshot(make_cluster: MakeCluster) -> None:
     settings = {**SMALL_STORAGE, "limits": {"max_log_cache_bytes": 1 << 16}}
     cluster = make_cluster(settings=settings).start()

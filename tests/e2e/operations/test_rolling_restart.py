@@ -60,6 +60,7 @@ def wait_for_increments(counters: list[CounterClient], more: int = 20) -> None:
     )
 
 
+@pytest.mark.thorough
 def test_rolling_restart_loses_no_write_and_needs_no_election_timeout(make_cluster: MakeCluster) -> None:
     timing = {"election_timeout_ms": ELECTION_TIMEOUT_MS, "max_election_timeout_ms": ELECTION_TIMEOUT_MS}
     cluster = make_cluster(settings={"timing": timing}).start()
