@@ -70,8 +70,10 @@ MUTANTS: Final = (
         "Session lifetime: a renewal succeeds before the leader has confirmed it",
         Change(
             _SESSION_TIMERS,
-            "self._expiry.schedule_report()\n",
-            "self._expiry.schedule_report()\n        self._finish_renewal(timer_id, True)\n",
+            "is_renewed = await self._renew(session.create_index)\n",
+            "self._keepalives.record_ping(session.create_index)\n"
+            "        self._expiry.schedule_report()\n"
+            "        is_renewed = True\n",
         ),
     ),
     _mutant(

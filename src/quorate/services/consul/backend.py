@@ -94,22 +94,6 @@ class Component:
         return {}
 
 
-class ComponentGroup:
-    """The group as a component's `ExpiryManager` sees it, whose messages must go to that component."""
-
-    def __init__(self, component: Component) -> None:
-        self._group = group = component.backend.group
-        self.node_id = group.node_id
-        self.read_index = group.read_index
-        self.send_message = component.send_message
-        self.quorum_contact_ms = group.quorum_contact_ms
-        self.now_ms = group.now_ms
-
-    @property
-    def leadership(self) -> Leadership:
-        return self._group.leadership
-
-
 class PendingWrite:
     """The waiter of a command."""
 

@@ -41,7 +41,7 @@ class ConsulFrontend:
         self._components: list[Component] = backend.components
         access_control = AccessControl(backend)
         self._components += [access_control, self._queries]
-        timers = Timers(backend)  # It must hear of a restore before the components that set timers.
+        timers = Timers(backend)  # It must handle a restore before the components that set timers.
         self._components += [timers, Liveness(backend, timers), CheckRunner(backend, timers)]
         self._components.append(DnsService(backend, access_control.dns_authorizer))
         self._components += [SessionTimers(backend), LeaderTransfer(backend)]
@@ -59,9 +59,9 @@ class ConsulFrontend:
         config.connections.count_connections = lambda: len(self.server.connections)
         self._watched_prefixes = tuple(prefix for each in self._components for prefix in each.watched_prefixes)
         self._changed_keys: dict[bytes, None] = {}
-        """The watched rows whose change the components have not been told of."""
+        """The watched rows that have changed since the last `on_rows_changed`."""
         self._min_index = store.min_index
-        """If the store's differs, a command has restored a snapshot and the components have not been told."""
+        """The store's `min_index` at the last `on_restored`. A command that restores a snapshot raises the store's."""
         store.on_change = self._on_row_change
 
     async def start(self) -> None:

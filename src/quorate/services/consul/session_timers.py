@@ -6,15 +6,12 @@ full timeout. The leader does not confirm a session whose expiry it has proposed
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
-from quorate.consensus.api.replica import Leadership, NodeId
-from quorate.services.common.expiry import ExpiryManager
-from quorate.services.common.keepalive_batches import KeepAliveBatcher
-from quorate.services.consul.backend import Backend, Component, ComponentGroup
+from quorate.services.consul.backend import Backend
 from quorate.services.consul.errors import NO_LEADER, ConsulError
+from quorate.services.consul.expiry_component import ExpiryComponent
 from quorate.services.consul.store import sessions
 from quorate.services.consul.store.state import State
 
@@ -37,27 +34,15 @@ class _TimerIds(Collection[int]):
         return isinstance(timer_id, int) and sessions.get_timer(self._state, timer_id) is not None
 
 
-class SessionTimers(Component):
-    """Connects the store's `Timer` rows to an `ExpiryManager`. Implements `ExpiryHost`."""
+class SessionTimers(ExpiryComponent):
+    """Connects the store's `Timer` rows to an `ExpiryManager`."""
 
     watched_prefixes = (sessions.TIMERS,)
     message_prefix = b"s"
 
     def __init__(self, backend: Backend) -> None:
-        super().__init__(backend)
-        config = backend.config
+        super().__init__(backend, MAX_EXPIRIES_PER_TICK)
         self._ids = _TimerIds(backend.store)
-        self._keepalives = KeepAliveBatcher()
-        self._expiry = ExpiryManager(
-            self,
-            ComponentGroup(self),
-            config.scheduler,
-            self._keepalives,
-            config.lease_margin_ms,
-            MAX_EXPIRIES_PER_TICK,
-        )
-        self._renewals: dict[int, asyncio.Future[bool]] = {}
-        """The renewals that wait for the leader, by timer. Concurrent renewals of a session share one future."""
 
     async def renew(self, session: sessions.Session) -> bool:
         """Restart the TTL of a session that is in the store. Return False if it ends first.
@@ -65,20 +50,10 @@ class SessionTimers(Component):
         Raises:
             ConsulError: No leader confirmed the renewal in time.
         """
-        timer_id = session.create_index
-        if timer_id not in self._renewals:
-            self._renewals[timer_id] = asyncio.get_running_loop().create_future()
-        renewal = self._renewals[timer_id]
-        self._keepalives.record_ping(timer_id)
-        self._expiry.schedule_report()
-        await asyncio.wait([renewal], timeout=self.backend.settings.request_timeout_ms / 1_000)
-        if not renewal.done():
+        is_renewed = await self._renew(session.create_index)
+        if is_renewed is None:
             raise ConsulError(500, NO_LEADER)
-        return renewal.result()
-
-    def _finish_renewal(self, timer_id: int, is_renewed: bool) -> None:
-        if (renewal := self._renewals.pop(timer_id, None)) is not None:
-            renewal.set_result(is_renewed)
+        return is_renewed
 
     # --- ExpiryHost ------------------------------------------------------------------------------
 
@@ -97,11 +72,7 @@ class SessionTimers(Component):
 
         self.backend.propose(sessions.ExpireTimers(tuple(ids), self.backend.store.min_index), on_result, term)
 
-    def on_confirmed(self, ids: list[int]) -> None:
-        for timer_id in ids:
-            self._finish_renewal(timer_id, True)
-
-    # --- Hooks -----------------------------------------------------------------------------------
+    # --- Component -------------------------------------------------------------------------------
 
     def on_rows_changed(self, keys: Sequence[bytes]) -> None:
         for key in keys:
@@ -109,26 +80,13 @@ class SessionTimers(Component):
             if self.backend.store.get(key) is not None:
                 self._expiry.add(timer_id)
             else:
-                self._expiry.remove(timer_id)
-                self._finish_renewal(timer_id, False)
+                self._remove(timer_id)
 
     def on_restored(self) -> None:
         for timer_id in list(self._renewals):
             self._keepalives.cancel_ping(timer_id)
             self._finish_renewal(timer_id, False)
         self._expiry.on_restored()
-
-    def on_leadership_change(self, leadership: Leadership) -> None:
-        self._expiry.on_leadership_change(leadership)
-
-    def on_message(self, sender: NodeId, message: bytes) -> None:
-        self._expiry.on_message(sender, message)
-
-    def tick(self, now_ms: int) -> None:
-        self._expiry.tick(now_ms)
-
-    def is_idle(self) -> bool:
-        return self._expiry.is_idle()
 
     def stats(self) -> dict[str, int]:
         return {"session_timers": len(self._ids)}

@@ -1,4 +1,4 @@
-"""Timers that submit a command unless they are renewed in time, built on the shared `ExpiryManager`.
+"""The timers of TTL checks, critical services and agents. Each submits a command unless it is renewed in time.
 
 Every node derives the same timers from the catalog, and only the leader runs them. They inherit the guarantees of
 sessions and leases: any node can renew a timer, a new leader starts each one again with its full timeout, and a stall
@@ -7,16 +7,13 @@ of the leader extends them. An election alone therefore never makes a timer fire
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 from collections.abc import Collection
 from functools import partial
 from typing import Final, NamedTuple
 
-from quorate.consensus.api.replica import Leadership, NodeId
-from quorate.services.common.expiry import ExpiryManager
-from quorate.services.common.keepalive_batches import KeepAliveBatcher
-from quorate.services.consul.backend import Backend, Component, ComponentGroup
+from quorate.services.consul.backend import Backend
+from quorate.services.consul.expiry_component import ExpiryComponent
 from quorate.services.consul.store.state import Command
 
 MAX_EXPIRIES_PER_TICK: Final = 100
@@ -29,26 +26,14 @@ class Timer(NamedTuple):
     command: Command
 
 
-class Timers(Component):
-    """A set of timers by name. Implements `ExpiryHost`. After a restore, the owners must set their timers again."""
+class Timers(ExpiryComponent):
+    """A set of timers by name. After a restore, the owners must set their timers again."""
 
     message_prefix = b"t"
 
     def __init__(self, backend: Backend) -> None:
-        super().__init__(backend)
+        super().__init__(backend, MAX_EXPIRIES_PER_TICK)
         self._timers: dict[int, Timer] = {}
-        self._renewals: dict[int, asyncio.Future[bool]] = {}
-        """The renewals that wait for the leader's confirmation. Concurrent renewals of a timer share one future."""
-        self._keepalives = KeepAliveBatcher()
-        config = backend.config
-        self._expiry = ExpiryManager(
-            self,
-            ComponentGroup(self),
-            config.scheduler,
-            self._keepalives,
-            config.lease_margin_ms,
-            MAX_EXPIRIES_PER_TICK,
-        )
 
     def set(self, name: bytes, timer: Timer | None) -> None:
         """Start, replace or (with None) stop a timer. A timer that equals the current one is not restarted."""
@@ -60,11 +45,9 @@ class Timers(Component):
             self._timers[id_] = timer
             self._expiry.add(id_)
 
-    def _remove(self, id_: int) -> None:
-        self._timers.pop(id_, None)
-        self._expiry.remove(id_)
-        if (renewal := self._renewals.pop(id_, None)) is not None:
-            renewal.set_result(False)
+    def _remove(self, timer_id: int) -> None:
+        self._timers.pop(timer_id, None)
+        super()._remove(timer_id)
 
     def touch(self, name: bytes) -> None:
         """Restart a timer with the next report to the leader, which may be lost."""
@@ -73,33 +56,11 @@ class Timers(Component):
     async def renew(self, name: bytes) -> bool:
         """Restart a timer. Return False if it was stopped or replaced, or no leader confirmed the renewal in time."""
         id_ = _id_of(name)
-        if id_ not in self._timers:
-            return False
-        if id_ not in self._renewals:
-            self._renewals[id_] = asyncio.get_running_loop().create_future()
-        renewal = self._renewals[id_]
-        self._keepalives.record_ping(id_)
-        self._expiry.schedule_report()
-        await asyncio.wait([renewal], timeout=self.backend.settings.request_timeout_ms / 1000)
-        return renewal.done() and renewal.result()
-
-    # --- Component -------------------------------------------------------------------------------
-
-    def tick(self, now_ms: int) -> None:
-        self._expiry.tick(now_ms)
+        return id_ in self._timers and bool(await self._renew(id_))
 
     def on_restored(self) -> None:
         for id_ in [*self._timers]:
             self._remove(id_)
-
-    def on_leadership_change(self, leadership: Leadership) -> None:
-        self._expiry.on_leadership_change(leadership)
-
-    def on_message(self, sender: NodeId, message: bytes) -> None:
-        self._expiry.on_message(sender, message)
-
-    def is_idle(self) -> bool:
-        return self._expiry.is_idle()
 
     # --- ExpiryHost ------------------------------------------------------------------------------
 
@@ -119,11 +80,6 @@ class Timers(Component):
 
     def _on_outcome(self, id_: int, _result: object) -> None:
         self._expiry.retry(id_)  # This has no effect once the command has stopped or replaced the timer.
-
-    def on_confirmed(self, ids: list[int]) -> None:
-        for id_ in ids:
-            if (renewal := self._renewals.pop(id_, None)) is not None:
-                renewal.set_result(True)
 
 
 def _id_of(name: bytes) -> int:

@@ -1,4 +1,4 @@
-"""Connects the DNS listener to the catalog and to the frontend's life cycle."""
+"""The frontend component that starts and stops the DNS listener, and resolves its queries from the catalog."""
 
 from __future__ import annotations
 

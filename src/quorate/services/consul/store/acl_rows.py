@@ -44,7 +44,7 @@ class RowReader(Protocol):
 
 
 class Mode(enum.IntEnum):
-    """What happens to a request that no rule covers, from the most permissive setting to the strictest."""
+    """The policy for requests that no rule covers, from the most permissive setting to the strictest."""
 
     DISABLED = 0
     ALLOW = 1

@@ -1,4 +1,4 @@
-"""The rows of the key-value store, which both its commands and the sessions change.
+"""The rows of the key-value store and the functions that access them, shared by the KV and session commands.
 
 kv KEY             an `Entry`; the row's index is its ModifyIndex
 kl SESSION / KEY   exists while the session holds the key's lock

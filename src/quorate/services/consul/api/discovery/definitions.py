@@ -29,7 +29,7 @@ Duration: TypeAlias = str | Int
 
 
 class ProbeBody(msgspec.Struct):
-    """The fields that say how a check is run."""
+    """The JSON form of a `CheckDefinition`. It is a separate type so that API changes cannot alter stored rows."""
 
     ttl: Duration = 0
     http: str = ""
