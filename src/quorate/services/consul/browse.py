@@ -164,7 +164,7 @@ class ConsulBrowser:
         await self._pace()
         for key in (key for _, _, key in self._store.scan(catalog_rows.SERVICES_BY_NAME)):
             if (instance := self._instance(key)) is not None:
-                name = names.setdefault(instance.service.name.lower(), instance.service.name)
+                name = names.setdefault(catalog_rows.fold_case(instance.service.name), instance.service.name)
                 status = catalog_rows.worst_status(instance.checks)
                 counts.setdefault(name, Counter())[status] += 1
                 candidates = [*worst.get(name, ()), (_WORST_FIRST.index(status), key)]

@@ -273,3 +273,10 @@ def test_body_with_many_items_is_refused_before_it_is_decoded(node: Fixture) -> 
     reply = node.cluster.put("/v1/agent/service/register", {"Name": "a\\", "Checks": [{}] * 6_000})
     assert reply.status == 400 and "more than 10000 items" in reply.text
     assert node.cluster.put("/v1/session/create", {"Name": '",{' * 20_000}, headers=ROOT).status == 200
+
+
+def test_renaming_a_node_requires_access_to_its_former_name(node: Fixture) -> None:
+    assert node.cluster.put("/v1/catalog/register", NODE | {"Node": "victim", "ID": ID}, headers=ROOT).status == 200
+    headers = {"x-consul-token": create_token(node.cluster, {"node": {"own": {"policy": "write"}}})["SecretID"]}
+    assert node.cluster.put("/v1/catalog/register", NODE | {"Node": "own", "ID": ID}, headers=headers).status == 403
+    assert node.cluster.put("/v1/catalog/register", NODE | {"Node": "own"}, headers=headers).status == 200

@@ -150,3 +150,34 @@ def test_service_that_loses_a_check_to_another_gets_a_new_index() -> None:
     cluster.put(REGISTER, {"Name": "new", "Check": {"CheckID": "up", "TTL": "1m"}})
     reply = cluster.get("/v1/health/checks/old")
     assert reply.json == [] and reply.index > index
+
+
+def test_case_folding_does_not_depend_on_the_unicode_version() -> None:
+    assert rows.node_key("ÉΣ-Ж") == rows.node_key("éσ-ж")
+    # Unicode 14 (Python 3.11) added the first of these capital letters, and Unicode 16 (Python 3.14) the second.
+    assert rows.fold_case("\u2c2f\ua7cb") == "\u2c2f\ua7cb"
+
+
+def test_known_id_renames_a_node_unless_a_healthy_node_has_the_name() -> None:
+    """The expected results are those of Consul 1.7.3, except that an agent cannot be renamed."""
+    cluster = start(1)
+    (agent,) = cluster.get("/v1/catalog/nodes").json
+    first, second = (f"{digit * 8}-1111-1111-1111-111111111111" for digit in "ab")
+
+    def register(name: str, node_id: str, **fields: Any) -> int:
+        return cluster.put("/v1/catalog/register", {"Node": name, "ID": node_id, "Address": "host", **fields}).status
+
+    def nodes() -> dict[str, int]:
+        return {node["Node"]: node["CreateIndex"] for node in cluster.get("/v1/catalog/nodes").json if node != agent}
+
+    register("a", first, Service={"Service": "web"})
+    create_index = nodes()["a"]
+    assert register("b", first.upper()) == 200
+    assert nodes() == {"b": create_index} and instance_ids(cluster, "web") == []
+    assert register("b", second, Check={"CheckID": "serfHealth", "Status": "passing"}) == 200
+    assert [register("b", first), register("c", first), register("b", first)] == [500, 200, 500]
+    assert register("d", agent["ID"]) == 400
+    assert list(nodes()) == ["b", "c"]
+    for name in "bc":
+        cluster.put("/v1/catalog/deregister", {"Node": name})
+    assert cluster.store(0).count(rows.NODES_BY_ID) == 1

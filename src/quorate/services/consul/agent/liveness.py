@@ -81,7 +81,7 @@ class Liveness(Component):
 
     def on_rows_changed(self, keys: Sequence[bytes]) -> None:
         agents = {
-            node.name.lower(): (node, any(c.id == rows.SERF_CHECK_ID and c.status == rows.PASSING for c in checks))
+            rows.fold_case(node.name): (node, _is_alive(checks))
             for node, _, checks in rows.instances(self.backend.store.table, rows.CONSUL_SERVICE)
             if node.is_agent
         }
@@ -106,7 +106,7 @@ class Liveness(Component):
         return False
 
     def _is_name_taken(self) -> bool:
-        node, is_alive = self._agents.get(self.backend.node_name.lower(), (None, False))
+        node, is_alive = self._agents.get(rows.fold_case(self.backend.node_name), (None, False))
         return node is not None and is_alive and _owner_of(node) != self._owner
 
     def _start_repair(self) -> None:
@@ -133,7 +133,7 @@ class Liveness(Component):
             return None
         name, (host, port) = backend.node_name, address
         id_ = agent_id(backend.config.cluster_id, self._owner)
-        node, is_alive = self._agents.get(name.lower(), (None, False))
+        node, is_alive = self._agents.get(rows.fold_case(name), (None, False))
         can_update = self._owner != SHARED_OWNER or self._is_leader()
         if node is not None and is_alive and (not can_update or (node.id, node.address) == (id_, host)):
             return None
@@ -160,7 +160,7 @@ class Liveness(Component):
         group, cluster = self.backend.group, self.backend.config.cluster
         obsolete = []
         for name, (node, is_alive) in self._agents.items():
-            if is_alive or name == self.backend.node_name.lower():
+            if is_alive or name == rows.fold_case(self.backend.node_name):
                 continue
             owner = _owner_of(node)
             if owner in (group.node_id, self._owner) or (
@@ -176,6 +176,10 @@ class Liveness(Component):
 def agent_id(cluster_id: str, member: NodeId) -> str:
     """Return the catalog's node ID for a member. Its second half is the member's ID."""
     return str(uuid.UUID(bytes=hashlib.sha256(cluster_id.encode()).digest()[:8] + member.to_bytes(8)))
+
+
+def _is_alive(checks: list[rows.Check]) -> bool:
+    return any(check.id == rows.SERF_CHECK_ID and check.status == rows.PASSING for check in checks)
 
 
 def _owner_of(agent: rows.Node) -> NodeId | None:

@@ -60,7 +60,7 @@ def _find_agents(state: State, event: Event) -> Steps[tuple[str, ...]]:
         has_tag = not event.tag_filter or any(map(matches_tag, service.tags))
         has_service = not event.service_filter or (service.is_managed and matches_service(service.id) and has_tag)
         if has_service and node is not None and node.is_agent and matches_node(node.name):
-            agents[node.name.lower()] = None
+            agents[catalog_rows.fold_case(node.name)] = None
         yield 20 + 5 * len(service.tags)
     return tuple(agents)
 
@@ -74,7 +74,7 @@ def _compile(kind: str, pattern: str) -> Callable[[str], object]:
 
 
 def list_events(request: Request) -> HandlerResult:
-    name, agent = request.query.get("name"), request.backend.node_name.lower()
+    name, agent = request.query.get("name"), catalog_rows.fold_case(request.backend.node_name)
 
     def read(state: State) -> Found:
         authorizer, items = request.authorizer, []

@@ -15,7 +15,7 @@ from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_d
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.session_timers import SessionTimers
 from quorate.services.consul.store import sessions
-from quorate.services.consul.store.catalog_rows import SERF_CHECK_ID
+from quorate.services.consul.store.catalog_rows import SERF_CHECK_ID, fold_case
 from quorate.services.consul.store.sessions import Session
 from quorate.services.consul.store.state import State
 
@@ -141,7 +141,7 @@ def list_all(request: Request) -> HandlerResult:
 def list_node(request: Request) -> HandlerResult:
     if not request.tail:
         raise ConsulError(400, "Missing node name")
-    return request.read(lambda state: _scan(request, state, request.tail.lower()))
+    return request.read(lambda state: _scan(request, state, fold_case(request.tail)))
 
 
 def _scan(request: Request, state: State, node: str | None) -> Scan:
@@ -151,7 +151,7 @@ def _scan(request: Request, state: State, node: str | None) -> Scan:
         items = []
         for _, _, data in view.scan(sessions.SESSIONS):
             session = sessions.decode_session(data)
-            if node in (None, session.node.lower()) and authorizer.allows("session", session.node, "read"):
+            if node in (None, fold_case(session.node)) and authorizer.allows("session", session.node, "read"):
                 items.append(msgspec.json.encode(_describe(session)))
             yield 5 + (len(data) >> 9)
         return Found(Response(HTTPStatus.OK, JSON, b"[%b]" % b",".join(items)), index)

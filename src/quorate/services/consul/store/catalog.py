@@ -39,7 +39,10 @@ MAX_COPIED_BYTES: Final = 4 << 20
 
 
 class Register(Command, frozen=True, tag=30):
-    """Creates or updates a node, and optionally a service and checks on it, for /v1/catalog/register."""
+    """Creates or updates a node, and optionally a service and checks on it, for /v1/catalog/register.
+
+    A known ID under another name renames the node. As in Consul, it loses its services, checks and sessions.
+    """
 
     adds_data: ClassVar[bool] = True
     node: Node
@@ -137,7 +140,7 @@ def register(state: State, command: Register) -> Steps[bool | Failure]:
     for check in command.checks:
         if _is_protected_check(table, name, check.id):
             return _owned_by_agent(f'check "{check.id}"', name)
-        if check.service_id and (service is None or service.id.lower() != check.service_id.lower()):
+        if check.service_id and (service is None or rows.fold_case(service.id) != rows.fold_case(check.service_id)):
             if rows.get_service(table, name, check.service_id) is None:
                 return Failure(500, f'failed inserting check: Missing service registration on node "{name}"')
             if _is_protected_service(table, name, check.service_id):
@@ -145,8 +148,16 @@ def register(state: State, command: Register) -> Steps[bool | Failure]:
     if failure := _check_copied_bytes(state, name, service, [check.service_id for check in command.checks]):
         return failure
     node = rows.get_node(table, name)
-    if node is None or not (node.is_agent or command.skip_node_update):
-        node = yield from _put_node(state, replace(command.node, is_agent=False))
+    if node is None or not command.skip_node_update:
+        former = next(iter(rows.nodes_with_id(table, command.node.id)), None)
+        if failure := _check_node_id(table, command.node, node, former):
+            return failure
+        if node is None or not node.is_agent:
+            create_index = 0
+            if former is not None and former != node:
+                create_index = former.create_index
+                yield from _delete_node(state, former.name)
+            node = yield from _put_node(state, replace(command.node, is_agent=False), create_index)
     if service is not None:
         yield from _put_service(state, replace(service, node=node.name, is_managed=False))
     for check in command.checks:
@@ -167,6 +178,25 @@ def deregister(state: State, command: Deregister) -> Steps[bool | Failure]:
     if _is_agent(table, name):
         return Failure(400, f'Node "{name}" is a member of the cluster; it leaves the catalog when it is removed')
     return (yield from _delete_node(state, name))
+
+
+def _check_node_id(table: Table, new: Node, namesake: Node | None, former: Node | None) -> Failure | None:
+    """Refuse to rename an agent, or to take the name of a healthy node. `former` is the node that has the new ID."""
+    if not new.id or (namesake is not None and rows.fold_case(namesake.id) == rows.fold_case(new.id)):
+        return None
+    if former is not None and former.is_agent:
+        return _owned_by_agent(f'node ID "{new.id}"', former.name)
+    if namesake is None or (former is None and not namesake.id):
+        return None
+    health = rows.get_check(table, namesake.name, SERF_CHECK_ID)
+    if health is None or health.status == CRITICAL:
+        return None
+    address = "" if former is None else f" ({new.address})"
+    return Failure(
+        500,
+        f'failed inserting node: Error while renaming Node ID: "{new.id}"{address}: Node name {new.name} is reserved '
+        f"by node {namesake.id} with name {namesake.name} ({namesake.address})",
+    )
 
 
 def _check_copied_bytes(state: State, node: str, service: Service | None, service_ids: list[str]) -> Failure | None:
@@ -240,9 +270,9 @@ def add_service(state: State, command: AddService) -> Steps[bool | Failure]:
     for check in command.checks:
         yield from _put_managed_check(state, replace(check, node=node.name, service_id=service.id))
     if command.replace_checks:
-        kept_ids = {check.id.lower() for check in command.checks}
+        kept_ids = {rows.fold_case(check.id) for check in command.checks}
         for check in _scan_checks(state, node.name, service.id):
-            if check.id.lower() not in kept_ids and check.type != MAINTENANCE:
+            if rows.fold_case(check.id) not in kept_ids and check.type != MAINTENANCE:
                 yield from _delete_check(state, check)
     return True
 
@@ -292,9 +322,9 @@ def _unknown_agent(node: str) -> Failure:
 
 
 def _check_reserved_ids(service_id: str, checks: tuple[Check, ...]) -> Failure | None:
-    if service_id.lower() == CONSUL_SERVICE:
+    if rows.fold_case(service_id) == CONSUL_SERVICE:
         return Failure(400, f'The service ID "{CONSUL_SERVICE}" is reserved for the servers; choose another ID')
-    if any(check.id.lower() == SERF_CHECK_ID.lower() for check in checks):
+    if any(rows.fold_case(check.id) == rows.fold_case(SERF_CHECK_ID) for check in checks):
         return Failure(400, f'The check ID "{SERF_CHECK_ID}" is reserved for the servers; choose another ID')
     return None
 
@@ -309,17 +339,21 @@ def _put_managed_check(state: State, check: Check) -> Steps[None]:
 # --- rows ----------------------------------------------------------------------------------------
 
 
-def _put_node(state: State, node: Node) -> Steps[Node]:
-    """Store a node unless it is unchanged, and return the stored row."""
+def _put_node(state: State, node: Node, create_index: int = 0) -> Steps[Node]:
+    """Store a node unless it is unchanged, and return the stored row. A renamed node brings its `create_index`."""
     old = rows.get_node(state.table, node.name)
     if old is not None:
         # The first spelling of the name stays, because the node's services and checks repeat it.
         node = replace(node, name=old.name, create_index=old.create_index, modify_index=old.modify_index)
         if node == old:
             return old
+        _unlink(state, rows.node_links(old))
     index = state.next_index
-    node = replace(node, create_index=index if old is None else old.create_index, modify_index=index)
-    state.put(rows.node_key(node.name), encode(node))
+    node = replace(node, create_index=create_index or (index if old is None else old.create_index), modify_index=index)
+    key = rows.node_key(node.name)
+    state.put(key, encode(node))
+    for link in rows.node_links(node):
+        state.put(link, key)
     _touch(state, rows.NODES_INDEX_KEY, rows.node_index_key(node.name))
     if old is None:
         _touch(state, rows.node_checks_index_key(node.name))
@@ -330,7 +364,8 @@ def _put_node(state: State, node: Node) -> Steps[Node]:
 
 
 def _delete_node(state: State, name: str) -> Steps[bool]:
-    if rows.get_node(state.table, name) is None:
+    node = rows.get_node(state.table, name)
+    if node is None:
         return False
     for _, _, data in state.scan(rows.make_key(rows.SERVICE_PREFIX, name)):
         yield from _delete_service(state, rows.decode_service(data))
@@ -338,6 +373,7 @@ def _delete_node(state: State, name: str) -> Steps[bool]:
         yield from _delete_check(state, check)
     yield from sessions.invalidate_node(state, name)
     state.delete(rows.node_key(name))
+    _unlink(state, rows.node_links(node))
     _touch(state, rows.NODES_INDEX_KEY)
     _delete_index_rows(state, rows.node_index_key(name), rows.node_checks_index_key(name))
     return True
@@ -348,7 +384,7 @@ def _put_service(state: State, service: Service) -> Steps[None]:
     if old is not None:
         if replace(service, create_index=old.create_index, modify_index=old.modify_index) == old:
             return
-        _unlink_service(state, old)
+        _unlink(state, rows.service_links(old))
     index = state.next_index
     service = replace(service, create_index=index if old is None else old.create_index, modify_index=index)
     key = rows.service_key(service.node, service.id)
@@ -357,7 +393,7 @@ def _put_service(state: State, service: Service) -> Steps[None]:
         state.put(link, key)
     _on_service_changed(state, service)
     if old is not None:
-        if old.name.lower() != service.name.lower():
+        if rows.fold_case(old.name) != rows.fold_case(service.name):
             _on_service_changed(state, old)
         for check in _scan_checks(state, service.node, service.id):
             yield from _put_check(state, check)  # This copies the new name and tags.
@@ -369,14 +405,14 @@ def _delete_service(state: State, service: Service | None) -> Steps[bool]:
     for check in _scan_checks(state, service.node, service.id):
         yield from _delete_check(state, check)
     state.delete(rows.service_key(service.node, service.id))
-    _unlink_service(state, service)
+    _unlink(state, rows.service_links(service))
     _on_service_changed(state, service)
     yield 8 * ROW_WORK
     return True
 
 
-def _unlink_service(state: State, service: Service) -> None:
-    for link in rows.service_links(service):
+def _unlink(state: State, links: list[bytes]) -> None:
+    for link in links:
         state.delete(link)
 
 
@@ -408,8 +444,7 @@ def _put_check(state: State, check: Check) -> Steps[None]:
     state.put(key, encode(replace(check, modify_index=index)))
     links, old_links = rows.check_links(check), [] if old is None else rows.check_links(old)
     if links != old_links:
-        for link in old_links:
-            state.delete(link)
+        _unlink(state, old_links)
         for link in links:
             state.put(link, key)
         if old is not None:
@@ -423,8 +458,7 @@ def _delete_check(state: State, check: Check | None) -> Steps[bool]:
     if check is None:
         return False
     state.delete(rows.check_key(check.node, check.id))
-    for link in rows.check_links(check):
-        state.delete(link)
+    _unlink(state, rows.check_links(check))
     yield from _on_check_changed(state, check)
     yield from sessions.invalidate_check(state, check.node, check.id)
     return True

@@ -1,6 +1,6 @@
 """The rows of the Consul catalog (nodes, service instances and checks), their keys, and functions that read them.
 
-Names and IDs are case-insensitive, as in Consul: keys hold them in lower case, separated by NUL bytes, which the API
+Names and IDs are case-insensitive, as in Consul: keys hold their `fold_case`, separated by NUL bytes, which the API
 refuses in names. `catalog.py` changes these rows.
 
 A blocking query needs the index of its *result*, and a result can lose rows. Each kind of result therefore has an
@@ -11,6 +11,8 @@ index of the latest such deletion, which is never lower than the index of the de
 
 from __future__ import annotations
 
+import unicodedata
+from functools import cache
 from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -133,6 +135,7 @@ NODE_PREFIX: Final = b"cn"
 SERVICE_PREFIX: Final = b"cs"
 CHECK_PREFIX: Final = b"cc"
 # The data of a secondary index's row is the key of the row that it refers to.
+NODES_BY_ID: Final = b"cI"
 SERVICES_BY_NAME: Final = b"cN"
 MANAGED_SERVICES_BY_ID: Final = b"cS"
 CHECKS_BY_SERVICE: Final = b"cV"
@@ -145,9 +148,26 @@ DELETION_INDEX_KEY: Final = b"cid"
 """Holds the index at which an index row was last deleted."""
 
 
+def fold_case(name: str) -> str:
+    """Return a name in lower case, with the same result in every version of Python.
+
+    `str.lower` follows the interpreter's Unicode version, so replicas could disagree on whether two names are equal.
+    """
+    return name.lower() if name.isascii() else name.translate(_lowercase_table())
+
+
+@cache
+def _lowercase_table() -> dict[int, str]:
+    """Return the case pairs of Unicode 3.2, a version that Python keeps frozen. Later versions only add pairs."""
+    category = unicodedata.ucd_3_2_0.category
+    # These ranges hold all its capital letters. Go also maps each character to exactly one.
+    pairs = {code: chr(code).lower()[0] for code in [*range(0x2500), *range(0xFF21, 0xFF3B), *range(0x10400, 0x10426)]}
+    return {code: lower for code, lower in pairs.items() if "Cn" not in (category(chr(code)), category(lower))}
+
+
 def make_key(prefix: bytes, *names: str) -> bytes:
     """Return a key, which is also the prefix of all keys that continue with further names."""
-    return prefix + ("\0".join(names).lower() + "\0").encode()
+    return prefix + (fold_case("\0".join(names)) + "\0").encode()
 
 
 def node_key(node: str) -> bytes:
@@ -160,6 +180,11 @@ def service_key(node: str, service_id: str) -> bytes:
 
 def check_key(node: str, check_id: str) -> bytes:
     return make_key(CHECK_PREFIX, node, check_id)
+
+
+def node_links(node: Node) -> list[bytes]:
+    """Return the keys under which the secondary indexes refer to a node."""
+    return [make_key(NODES_BY_ID, node.id, node.name)] if node.id else []
 
 
 def service_links(service: Service) -> list[bytes]:
@@ -226,6 +251,11 @@ def all_nodes(table: Table) -> list[Node]:
     return [decode_node(data) for data in _scan(table, NODE_PREFIX)]
 
 
+def nodes_with_id(table: Table, node_id: str) -> list[Node]:
+    """Return the nodes with this ID. Only a renamed agent has several, until its former name is removed."""
+    return [decode_node(data) for data in _follow(table, make_key(NODES_BY_ID, node_id))]
+
+
 def checks_of_service(table: Table, node: str, service_id: str) -> list[Check]:
     """Return an instance's own checks or, if `service_id` is empty, the node's own checks."""
     return [decode_check(data) for data in _follow(table, make_key(CHECKS_BY_SERVICE, node, service_id))]
@@ -280,7 +310,7 @@ def worst_status(checks: list[Check]) -> str:
 
 def has_tag(service: Service, tag: str) -> bool:
     """Return whether an instance has a tag, ignoring case."""
-    return tag.lower() in [own.lower() for own in service.tags]
+    return fold_case(tag) in [fold_case(own) for own in service.tags]
 
 
 def keys_under(table: Table, prefix: bytes) -> list[bytes]:

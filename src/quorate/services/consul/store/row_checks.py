@@ -79,6 +79,10 @@ def _is_check(_state: State, key: bytes, data: bytes) -> bool:
     return key == catalog_rows.check_key(check.node, check.id)
 
 
+def _is_node_link(state: State, key: bytes, data: bytes) -> bool:
+    return key in catalog_rows.node_links(catalog_rows.decode_node(_target(state, catalog_rows.NODE_PREFIX, data)))
+
+
 def _is_service_link(state: State, key: bytes, data: bytes) -> bool:
     return key in catalog_rows.service_links(
         catalog_rows.decode_service(_target(state, catalog_rows.SERVICE_PREFIX, data))
@@ -109,6 +113,7 @@ _CHECKS: Final[Mapping[bytes, Callable[[State, bytes, bytes], bool]]] = MappingP
         catalog_rows.NODE_PREFIX: _is_node,
         catalog_rows.SERVICE_PREFIX: _is_service,
         catalog_rows.CHECK_PREFIX: _is_check,
+        catalog_rows.NODES_BY_ID: _is_node_link,
         catalog_rows.SERVICES_BY_NAME: _is_service_link,
         catalog_rows.MANAGED_SERVICES_BY_ID: _is_service_link,
         catalog_rows.CHECKS_BY_SERVICE: _is_check_link,

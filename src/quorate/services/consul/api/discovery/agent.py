@@ -109,7 +109,7 @@ def _choose(request: Request, kind: str, candidates: list[R]) -> R | None:
 
 
 def _is_local(request: Request, row: Service | Check) -> bool:
-    return row.node.lower() == request.backend.node_name.lower()
+    return rows.fold_case(row.node) == rows.fold_case(request.backend.node_name)
 
 
 # --- Registration --------------------------------------------------------------------------------

@@ -10,7 +10,15 @@ import msgspec
 
 from quorate.services.consul.durations import parse_duration_ns
 from quorate.services.consul.errors import ConsulError
-from quorate.services.consul.store.catalog_rows import CRITICAL, PASSING, WARNING, Check, CheckDefinition, Service
+from quorate.services.consul.store.catalog_rows import (
+    CRITICAL,
+    PASSING,
+    WARNING,
+    Check,
+    CheckDefinition,
+    Service,
+    fold_case,
+)
 
 STATUSES: Final = (PASSING, WARNING, CRITICAL)
 MAX_META_PAIRS: Final = 64
@@ -141,7 +149,7 @@ class CatalogCheckBody(msgspec.Struct):
     definition: ProbeBody = msgspec.field(default_factory=ProbeBody)
 
     def to_check(self, node: str) -> Check:
-        if self.node and self.node.lower() != node.lower():
+        if self.node and fold_case(self.node) != fold_case(node):
             raise ConsulError(500, f'check node "{self.node}" does not match node "{node}"')
         if not (self.check_id or self.name):
             message = f'failed inserting check: failed inserting check: object missing primary index on node "{node}"'

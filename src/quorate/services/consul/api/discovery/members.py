@@ -27,7 +27,7 @@ def describe_self(request: Request) -> Response:
     name, datacenter = backend.node_name, backend.settings.datacenter
     request.authorizer.require("agent", name, "read")
     agents = _agents(request)
-    agent = next((each for each in agents if each.node.name.lower() == name.lower()), None)
+    agent = next((each for each in agents if rows.fold_case(each.node.name) == rows.fold_case(name)), None)
     if agent is None:  # This node has not had a leader since it first started.
         raise ConsulError(500, NO_LEADER)
     config = {"Datacenter": datacenter, "NodeName": name, "NodeID": agent.node.id, "Version": CONSUL_VERSION}

@@ -42,11 +42,12 @@ def authorize_registration(request: Request, service: Service | None, checks: It
     for check in checks:
         node = rows.get_node(table, check.node)
         node_name = check.node if node is None else node.name
-        if check.id.lower() == NODE_MAINTENANCE_ID or check.id.lower().startswith(SERVICE_MAINTENANCE_PREFIX):
+        check_id = rows.fold_case(check.id)
+        if check_id == NODE_MAINTENANCE_ID or check_id.startswith(SERVICE_MAINTENANCE_PREFIX):
             require("node", node_name, "write")  # While such a check exists, enabling maintenance does nothing.
         if old_check := rows.get_check(table, check.node, check.id):
             authorize_check(request, old_check)
-        if service is not None and check.service_id.lower() == service.id.lower():
+        if service is not None and rows.fold_case(check.service_id) == rows.fold_case(service.id):
             continue
         if owner := rows.get_service(table, check.node, check.service_id):
             require("service", owner.name, "write")
