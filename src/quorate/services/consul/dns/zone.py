@@ -67,7 +67,7 @@ class Lookup:
         if name == DOMAIN:
             answers = yield from self._apex(type_)
         elif name.is_subdomain(DOMAIN):
-            labels = [label.decode(errors="replace").lower() for label in name.labels[: -len(DOMAIN)]]
+            labels = [rows.fold_case(label.decode(errors="replace")) for label in name.labels[: -len(DOMAIN)]]
             kind, subject, datacenter = _split(labels)
             if datacenter not in ("", self._datacenter):
                 return Resolution(Rcode.SERVFAIL)
