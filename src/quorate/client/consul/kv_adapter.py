@@ -29,6 +29,7 @@ RETRY_DELAY_S: Final = 0.2
 WATCH_WAIT_S: Final = 30
 """The duration of one blocking query. It bounds the time for which a watch stays with a server that is stuck."""
 NO_LEADER: Final = "No cluster leader"
+NOT_CONSUL: Final = "the server does not provide the Consul API"
 
 
 def parse_address(address: str) -> list[tuple[str, int]]:
@@ -155,8 +156,6 @@ class ConsulKVClient:
         result = _decode(response)
         if response.status == HTTPStatus.OK:
             return list(result["Results"])
-        if response.status != HTTPStatus.CONFLICT:
-            raise Refused("the server does not provide the Consul API")
         problem = result["Errors"][0]["What"]
         if expected_error not in problem:
             raise Refused(problem)
@@ -189,6 +188,8 @@ class ConsulKVClient:
             raise Unavailable(f"{client.host}: {error}") from error
         except OSError as error:
             raise failure(f"{client.host}: {str(error) or 'timed out'}") from error
+        if response.status == HTTPStatus.NOT_FOUND and "x-consul-index" not in response.headers:
+            raise Refused(NOT_CONSUL)  # Otherwise a wrong port would look like a missing key.
         if response.status in (HTTPStatus.OK, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT):
             return response
         problem = response.body[:500].decode(errors="replace").strip() or f"status {response.status}"
@@ -210,7 +211,7 @@ def _decode(response: ClientResponse) -> Any:
     try:
         return [] if response.status == HTTPStatus.NOT_FOUND else json.loads(response.body)
     except ValueError:
-        raise Refused("the server does not provide the Consul API") from None
+        raise Refused(NOT_CONSUL) from None
 
 
 def _entries(response: ClientResponse) -> list[Entry]:

@@ -35,6 +35,11 @@ def test_keys_are_written_read_listed_and_deleted(server: Server) -> None:
     assert run("ls", "app/") == ""
 
 
+def test_port_of_another_service_does_not_look_empty(server: Server) -> None:
+    result = invoke_cli(f"consul://{server.address}", "ls")
+    assert result.exit_code == 1 and "does not provide the Consul API" in result.output
+
+
 def test_watch_reports_writes_and_deletions(server: Server) -> None:
     async def main() -> None:
         async with ConsulKVClient(f"consul://{server.consul}") as client, asyncio.timeout(30):
@@ -74,6 +79,7 @@ def test_token_is_sent_and_failed_write_is_not_repeated(
     ("url", "arguments", "exit_code", "message"),
     [
         ("consul://127.0.0.1:1", ("get", "key"), 69, "cannot connect"),
+        ("consul://127.0.0.1:1", ("lock", "name", "true"), 2, "use `consul lock`"),
         ("consul://127.0.0.1:1", ("unlock", "name"), 2, "need the etcd or ZooKeeper API"),
         ("consul://127.0.0.1:1", ("get", "key", "--user", "a:b"), 2, "set CONSUL_HTTP_TOKEN"),
         ("consul://127.0.0.1:1/app", ("get", "key"), 2, "without a path"),
