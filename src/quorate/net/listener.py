@@ -101,6 +101,12 @@ class Listener:
         port: int = self._server.sockets[0].getsockname()[1]
         return port
 
+    @property
+    def bound_address(self) -> tuple[int, Any]:
+        """The address family and the socket address. If the host name has several addresses, this is the first."""
+        assert self._server is not None
+        return self._server.sockets[0].family, self._server.sockets[0].getsockname()
+
     def close(self) -> None:
         """Stop listening, and abort the TLS handshakes in progress."""
         self._acceptor.cancel()

@@ -1,9 +1,10 @@
-"""Tests DNS responses against a small catalog. The expected answers are those of Consul 1.7.3."""
+"""Tests DNS responses against a small catalog. Most expected answers are those of Consul 1.7.3."""
 
 from __future__ import annotations
 
 import asyncio
 import random
+import sys
 from typing import Any
 
 import dns.asyncquery
@@ -19,6 +20,7 @@ from quorate.runtime.steps import run_to_completion
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.dns.server import MAX_CONNECTIONS, MAX_PENDING_DATAGRAMS, DnsServer
 from quorate.services.consul.dns.service import DnsService
+from quorate.services.consul.dns.udp_socket import Route
 from quorate.services.consul.store.catalog import Register
 from quorate.services.consul.store.catalog_rows import Check, Node, Service
 from tests.support.consul_cluster import Cluster
@@ -46,6 +48,8 @@ def service() -> DnsService:
     add("six", "six", address="2001:db8::1")
     for number in range(40):
         add(f"many{number}", "many", address=f"10.1.0.{number}")
+    cluster.run(0, backend.submit(Register(Node("n" * 64, "10.9.0.2"), Service("", "far", "far", port=80))))
+    cluster.run(0, backend.submit(Register(Node("verbose", "10.9.0.3", meta={"text": "x" * 70_000}))))
     cluster.nodes.kill(1)
     cluster.nodes.kill(2)
     cluster.sleep(1)
@@ -72,7 +76,11 @@ def ask(service: DnsService, name: str, type_: str, is_tcp: bool = False, **opti
         ("_web._tcp.service.dc1.consul", "A", ["10.8.0.1", "10.9.0.1"]),
         ("_web._udp.consul", "SRV", "NXDOMAIN"),
         ("down.service.consul", "A", "NXDOMAIN"),
-        ("service.consul", "A", "NXDOMAIN"),
+        ("service.consul", "A", []),
+        ("dc1.consul", "NS", []),
+        ("_tcp.dc1.consul", "A", []),
+        ("other.consul", "A", "NXDOMAIN"),
+        ("far.service.consul", "SRV", ["1 1 80 0a090002.addr.dc1.consul."]),
         ("web.service.dc2.consul", "A", "SERVFAIL"),
         ("example.com", "A", "SERVFAIL"),
         ("ext.service.consul", "AAAA", ["example.com."]),
@@ -82,6 +90,7 @@ def ask(service: DnsService, name: str, type_: str, is_tcp: bool = False, **opti
         ("six.service.consul", "AAAA", ["2001:db8::1"]),
         ("n1.node.consul", "ANY", ['"rack=7"', "10.9.0.1"]),
         ("n1.node.consul", "SRV", []),
+        ("verbose.node.consul", "ANY", ["10.9.0.3"]),
         ("0a080001.addr.dc1.consul", "A", ["10.8.0.1"]),
         ("1.0.9.10.in-addr.arpa", "PTR", ["n1.node.dc1.consul."]),
         ("1.0.8.10.in-addr.arpa", "PTR", ["web.service.dc1.consul."]),
@@ -131,7 +140,7 @@ def test_udp_and_tcp_are_served_after_floods(service: DnsService) -> None:
         await server.bind("127.0.0.1", 0)
         await server.open()
         for _ in range(MAX_PENDING_DATAGRAMS + 10):
-            server.datagram_received(b"junk", ("127.0.0.1", 9))
+            server.on_datagram(b"junk", Route(("127.0.0.1", 9), []))
         assert server.dropped_count == 10
         idle = [await asyncio.open_connection("127.0.0.1", server.port) for _ in range(MAX_CONNECTIONS)]
         query = dns.message.make_query("web.service.consul", "A")
@@ -141,5 +150,19 @@ def test_udp_and_tcp_are_served_after_floods(service: DnsService) -> None:
         for _, writer in idle:
             writer.close()
         server.close()
+
+    asyncio.run(run())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+def test_udp_response_comes_from_the_address_that_was_asked(service: DnsService) -> None:
+    async def run() -> None:
+        server = DnsServer(service.respond, InputScheduler(Scheduler(), MemoryBudget()))
+        await server.bind("0.0.0.0", 0)
+        await server.open()
+        try:
+            await dns.asyncquery.udp(dns.message.make_query("consul", "SOA"), "127.0.0.2", 10, server.port)
+        finally:
+            server.close()
 
     asyncio.run(run())

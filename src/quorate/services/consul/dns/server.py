@@ -10,24 +10,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
-from typing import Any, Final, cast
+from typing import Final
 
 from quorate.net.listener import Listener
 from quorate.net.server.input_scheduler import InputScheduler
 from quorate.runtime.scheduler import Priority
 from quorate.runtime.steps import Steps
+from quorate.services.consul.dns.udp_socket import Route, UdpSocket
 
 MAX_QUERY_BYTES: Final = 1024
 """A question has at most 259 bytes. The limit bounds the time that parsing a hostile message takes."""
 MAX_PENDING_DATAGRAMS: Final = 256
-MAX_UNSENT_BYTES: Final = 1 << 20
 MAX_CONNECTIONS: Final = 64
 FREE_PORT_RETRIES: Final = 5
 TCP_TIMEOUT_S: Final = 10.0
 """The time in which a TCP client must send a complete query and read the response."""
 
 
-class DnsServer(asyncio.DatagramProtocol):
+class DnsServer:
     """Passes each query to `respond`, with whether it came over TCP, and sends the response if there is one."""
 
     def __init__(self, respond: Callable[[bytes, bool], Steps[bytes | None]], input_scheduler: InputScheduler) -> None:
@@ -36,7 +36,7 @@ class DnsServer(asyncio.DatagramProtocol):
         self._respond = respond
         self._scheduler = input_scheduler.scheduler
         self._listener = Listener(self._create_protocol, input_scheduler, TCP_TIMEOUT_S)
-        self._udp: asyncio.DatagramTransport | None = None
+        self._udp: UdpSocket | None = None
         self._is_open = False
         self._pending_datagrams = 0
         self._connections: dict[asyncio.StreamWriter, None] = {}
@@ -57,8 +57,7 @@ class DnsServer(asyncio.DatagramProtocol):
     async def _bind(self, host: str, port: int) -> None:
         await self._listener.bind(host, port, start_serving=False)
         try:
-            loop = asyncio.get_running_loop()
-            self._udp, _ = await loop.create_datagram_endpoint(lambda: self, local_addr=(host, self.port))
+            self._udp = UdpSocket(*self._listener.bound_address, MAX_QUERY_BYTES + 1, self.on_datagram)
         except BaseException:
             self._listener.close()
             raise
@@ -71,29 +70,25 @@ class DnsServer(asyncio.DatagramProtocol):
         self._is_open = False
         self._listener.close()
         if self._udp is not None:
-            self._udp.abort()
+            self._udp.close()
         for writer in self._connections:
             writer.transport.abort()
 
-    def datagram_received(self, data: bytes, addr: Any) -> None:
+    def on_datagram(self, data: bytes, route: Route) -> None:
         if not self._is_open or len(data) > MAX_QUERY_BYTES or self._pending_datagrams >= MAX_PENDING_DATAGRAMS:
             self.dropped_count += 1
             return
         self.query_count += 1
         self._pending_datagrams += 1
-        self._scheduler.spawn(self._serve_datagram(data, addr), Priority.FOREGROUND, self)
+        self._scheduler.spawn(self._serve_datagram(data, route), Priority.FOREGROUND, self)
 
-    def _serve_datagram(self, query: bytes, address: Any) -> Steps[None]:
+    def _serve_datagram(self, query: bytes, route: Route) -> Steps[None]:
         try:
             response = yield from self._respond(query, False)
         finally:
             self._pending_datagrams -= 1
-        # A forged datagram can have the source port 0, to which nothing can be sent.
-        if response is not None and self._is_open and self._udp is not None and address[1]:
-            if cast(asyncio.Transport, self._udp).get_write_buffer_size() < MAX_UNSENT_BYTES:
-                self._udp.sendto(response, address)
-            else:
-                self.dropped_count += 1
+        if response is not None and self._udp is not None and not self._udp.send(response, route):
+            self.dropped_count += 1
 
     def _create_protocol(self) -> asyncio.Protocol:
         return asyncio.StreamReaderProtocol(asyncio.StreamReader(MAX_QUERY_BYTES), self._serve_connection)

@@ -6,6 +6,9 @@
     HEX.addr[.DC].consul               A, AAAA; the target of an SRV record whose instance has its own address
     consul                             SOA, NS
 
+The parents of these forms, such as `service.consul`, exist without records. Consul answers NXDOMAIN for them, which
+tells a resolver that asks for one label at a time (RFC 9156) that no name below them exists either.
+
 Reads are stale, so DNS works without a leader. A lookup visits a service's instances in random order, in steps, and
 stops when it has enough. Its cost therefore depends on the size of the response more than on that of the service.
 """
@@ -48,6 +51,8 @@ IpAddress: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
 DOMAIN: Final = dns.name.from_text("consul")
 MAX_CNAME_DEPTH: Final = 3
 MAX_NAME_SERVERS: Final = 3
+MAX_TXT_BYTES: Final = 60_000
+"""A longer text might not fit into any DNS message."""
 _KINDS: Final = ("service", "node", "addr")
 
 
@@ -68,7 +73,7 @@ class Lookup:
             answers = yield from self._apex(type_)
         elif name.is_subdomain(DOMAIN):
             labels = [rows.fold_case(label.decode(errors="replace")) for label in name.labels[: -len(DOMAIN)]]
-            kind, subject, datacenter = _split(labels)
+            kind, subject, datacenter = _split(labels, self._datacenter)
             if datacenter not in ("", self._datacenter):
                 return Resolution(Rcode.SERVFAIL)
             answers = yield from self._subdomain(name, type_, kind, subject, limit)
@@ -85,8 +90,10 @@ class Lookup:
         self, name: Name, type_: RdataType, kind: str, subject: list[str], limit: int
     ) -> Steps[list[Answer] | None]:
         """Return the answers, or None if the name does not exist."""
-        if not subject or any("\0" in label for label in subject):
+        if not kind or any("\0" in label for label in subject):
             return None
+        if not subject:
+            return []
         if kind == "node":
             return (yield from self._node(name, type_, ".".join(subject)))
         if kind == "addr":
@@ -99,7 +106,8 @@ class Lookup:
             service, tag = subject[0][1:], "" if subject[1] == "_tcp" else subject[1][1:]
         else:
             service, tag = subject[-1], ".".join(subject[:-1])
-        return (yield from self._service(name, type_, service, tag, limit))
+        answers = yield from self._service(name, type_, service, tag, limit)
+        return [] if answers is None and len(subject) == 1 and service.startswith("_") else answers
 
     def _node(self, name: Name, type_: RdataType, node_name: str) -> Steps[list[Answer] | None]:
         node = rows.get_node(self._table, node_name)
@@ -109,6 +117,8 @@ class Lookup:
         if type_ in (RdataType.TXT, RdataType.ANY):
             for key, value in (node.meta or {}).items():
                 text = (value if key.startswith("rfc1035-") else f"{key}={value}").encode()
+                if len(text) > MAX_TXT_BYTES:
+                    continue
                 strings = [text[start : start + 255] for start in range(0, len(text) or 1, 255)]
                 answers.append(Answer([_record(name, TXT(IN, RdataType.TXT, strings))]))
         return answers
@@ -153,9 +163,7 @@ class Lookup:
         host = service.address or node.address
         if (address := _parse_ip(host)) is None:
             target = _parse_name(host)
-        elif host == node.address:
-            target = self._name_of(node.name, "node")
-        else:
+        elif host != node.address or (target := self._name_of(node.name, "node")) is None:
             target = self._name_of(address.packed.hex(), "addr")
         if target is None or not 0 <= service.port <= 0xFFFF:
             return None
@@ -231,14 +239,16 @@ class Lookup:
         return _record(DOMAIN, SOA(IN, RdataType.SOA, server, mailbox, serial, 3600, 600, 86400, 0))
 
 
-def _split(labels: list[str]) -> tuple[str, list[str], str]:
-    """Return the kind of lookup, the labels before it, and the datacenter. An unknown form has no labels."""
+def _split(labels: list[str], own_datacenter: str) -> tuple[str, list[str], str]:
+    """Return the kind of lookup, the labels before it, and the datacenter. An unknown form has no kind."""
     if labels[-1] in _KINDS:
         return labels[-1], labels[:-1], ""
     if len(labels) > 1 and labels[-2] in _KINDS:
         return labels[-2], labels[:-2], labels[-1]
     if len(labels) <= 3 and _is_rfc2782(labels[:2]):
         return "service", labels[:2], "".join(labels[2:])
+    if labels == [own_datacenter] or (labels[0].startswith("_") and labels[1:] in ([], [own_datacenter])):
+        return "service", [], ""
     return "", [], ""
 
 
