@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import threading
 from typing import Any
 
 import pytest
 
 from quorate.services.consul.agent import prober
 from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES, HttpProbe, Outcome, TcpProbe, run_probe
+from quorate.services.consul.agent.resolver import Resolver
 from quorate.services.consul.allow_list import AllowList
 from tests.support.consul_cluster import Cluster
 
@@ -42,7 +45,7 @@ def probe(path: str | None, allowed: str = "127.0.0.0/8", timeout_s: float = 10,
         async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
             address = f"localhost:{server.sockets[0].getsockname()[1]}"
             target = TcpProbe(address) if path is None else HttpProbe(f"http://me:secret@{address}{path}", **options)
-            return await run_probe(target, timeout_s, AllowList([allowed]))
+            return await run_probe(target, timeout_s, Resolver(AllowList([allowed])))
 
     outcome = asyncio.run(run())
     assert outcome is not None and "secret" not in outcome.output
@@ -84,7 +87,7 @@ def test_allowed_domain_cannot_be_appended_to_another_host() -> None:
 
 
 def test_silent_targets_of_one_service_do_not_stop_other_checks(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def run_fake_probe(target: TcpProbe, timeout_s: float, allow_list: AllowList) -> Outcome:
+    async def run_fake_probe(target: TcpProbe, timeout_s: float, resolver: Resolver) -> Outcome:
         await asyncio.sleep(timeout_s if target.address == "silent:1" else 0)
         return Outcome("critical", "")
 
@@ -98,3 +101,28 @@ def test_silent_targets_of_one_service_do_not_stop_other_checks(monkeypatch: pyt
         assert cluster.put("/v1/agent/service/register", {"Name": name, "Checks": [check] * count}).status == 200
         cluster.sleep(3)
     assert cluster.get("/v1/health/checks/dead").json[0]["Status"] == "critical"
+
+
+def test_slow_names_delay_neither_other_probes_nor_the_default_executor(monkeypatch: pytest.MonkeyPatch) -> None:
+    release, real_getaddrinfo = threading.Event(), socket.getaddrinfo
+
+    def getaddrinfo(host: str, *arguments: Any, **options: Any) -> Any:
+        if host.endswith(".slow"):
+            release.wait()
+            raise socket.gaierror(socket.EAI_AGAIN, "no response")
+        return real_getaddrinfo(host, *arguments, **options)
+
+    async def run() -> None:
+        resolver = Resolver(AllowList())
+        async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+            healthy = TcpProbe(f"localhost:{server.sockets[0].getsockname()[1]}")
+            try:
+                await asyncio.gather(*[run_probe(TcpProbe(f"{n % 3}.slow:1"), 0.05, resolver) for n in range(200)])
+                outcome = await run_probe(healthy, 5, resolver)
+                assert outcome is not None and outcome.status == "passing"
+                await asyncio.wait_for(asyncio.to_thread(int), 5)  # The disk uses this executor.
+            finally:
+                release.set()
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    asyncio.run(run())

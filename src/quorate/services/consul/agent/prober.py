@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 from quorate.runtime.random_source import RandomSource
 from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.services.consul.agent.probes import HttpProbe, Outcome, TcpProbe, run_probe
+from quorate.services.consul.agent.resolver import Resolver
 from quorate.services.consul.allow_list import AllowList
 from quorate.services.consul.store.catalog_rows import CRITICAL, WARNING, CheckDefinition
 
@@ -41,7 +42,7 @@ class Prober:
     ) -> None:
         self.probe_count = 0
         self._report = report
-        self._allow_list = allow_list
+        self._resolver = Resolver(allow_list)
         self._scheduler = scheduler
         self._random = random
         self._tasks: dict[bytes, tuple[CheckDefinition, asyncio.Task[None]]] = {}
@@ -77,7 +78,7 @@ class Prober:
             async with service_slots, self._slots:
                 if not self._scheduler.has_time(PROBE_WORK):  # After a stall, many probes are due together.
                     await self._scheduler.turn(Priority.BULK, self, PROBE_WORK)
-                outcome = await run_probe(probe, timeout_s, self._allow_list)
+                outcome = await run_probe(probe, timeout_s, self._resolver)
             self.probe_count += 1
             if outcome is not None:
                 successes, failures = (0, failures + 1) if outcome.status == CRITICAL else (successes + 1, 0)

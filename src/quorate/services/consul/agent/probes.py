@@ -12,10 +12,8 @@ from __future__ import annotations
 import asyncio
 import base64
 import errno
-import ipaddress
 import os
 import re
-import socket
 import ssl
 from collections.abc import Mapping, Sequence
 from functools import cache
@@ -28,7 +26,7 @@ import h11
 
 from quorate.net.http1.client import READ_BYTES, ClientResponse, HttpConnection
 from quorate.net.http1.messages import HEALTH_CHECK_HEADER
-from quorate.services.consul.allow_list import AllowList
+from quorate.services.consul.agent.resolver import Resolver
 
 MAX_OUTPUT_BYTES: Final = 4096
 MAX_REDIRECTS: Final = 10
@@ -68,13 +66,13 @@ class TcpProbe(NamedTuple):
     address: str
 
 
-async def run_probe(probe: HttpProbe | TcpProbe, timeout_s: float, allow_list: AllowList) -> Outcome | None:
+async def run_probe(probe: HttpProbe | TcpProbe, timeout_s: float, resolver: Resolver) -> Outcome | None:
     """Return the outcome of one probe, or None if this node lacks the resources to perform it."""
     try:
         async with asyncio.timeout(timeout_s):
             if isinstance(probe, HttpProbe):
-                return await _probe_http(probe, allow_list)
-            return await _probe_tcp(probe, allow_list)
+                return await _probe_http(probe, resolver)
+            return await _probe_tcp(probe, resolver)
     except TimeoutError:
         problem = f"timeout after {timeout_s:g}s"
     except OSError as error:
@@ -87,16 +85,16 @@ async def run_probe(probe: HttpProbe | TcpProbe, timeout_s: float, allow_list: A
     return Outcome("critical", f"{action}: {problem}"[:MAX_OUTPUT_BYTES])
 
 
-async def _probe_tcp(probe: TcpProbe, allow_list: AllowList) -> Outcome:
+async def _probe_tcp(probe: TcpProbe, resolver: Resolver) -> Outcome:
     target = urlsplit(f"//{probe.address}")
     if target.port is None:
         raise ValueError("missing port in address")
-    _, writer = await _connect(target.hostname or "localhost", target.port, None, "", allow_list)
+    _, writer = await _connect(target.hostname or "localhost", target.port, None, "", resolver)
     writer.transport.abort()
     return Outcome("passing", f"TCP connect {probe.address}: Success")
 
 
-async def _probe_http(probe: HttpProbe, allow_list: AllowList) -> Outcome:
+async def _probe_http(probe: HttpProbe, resolver: Resolver) -> Outcome:
     if not all(map(_TOKEN.fullmatch, (probe.method, *probe.headers))):
         raise ValueError("invalid method or header name")
     headers = dict(_DEFAULT_HEADERS)
@@ -105,7 +103,7 @@ async def _probe_http(probe: HttpProbe, allow_list: AllowList) -> Outcome:
             headers[name.lower()] = ", ".join(values)
     url, request = urlsplit(probe.url), probe
     for _ in range(MAX_REDIRECTS + 1):
-        response = await _exchange(url, request, headers, allow_list)
+        response = await _exchange(url, request, headers, resolver)
         if response.status not in _REDIRECTS or "location" not in response.headers or not probe.follow_redirects:
             status = "passing" if 200 <= response.status < 300 else "warning" if response.status == 429 else "critical"
             body = response.body[:MAX_OUTPUT_BYTES].decode(errors="replace")
@@ -121,7 +119,7 @@ async def _probe_http(probe: HttpProbe, allow_list: AllowList) -> Outcome:
 
 
 async def _exchange(
-    url: SplitResult, probe: HttpProbe, headers: Mapping[str, str], allow_list: AllowList
+    url: SplitResult, probe: HttpProbe, headers: Mapping[str, str], resolver: Resolver
 ) -> ClientResponse:
     if url.scheme not in ("http", "https") or not url.hostname:
         raise ValueError("expected a URL that starts with http:// or https:// and names a host")
@@ -131,7 +129,7 @@ async def _exchange(
         credentials = unquote(f"{url.username}:{url.password or ''}").encode()
         fields["authorization"] = f"Basic {base64.b64encode(credentials).decode()}"
     target = quote((url.path or "/") + (f"?{url.query}" if url.query else ""), safe="!$%&'()*+,/:;=?@[]")
-    reader, writer = await _connect(url.hostname, url.port or (443 if tls else 80), tls, probe.server_name, allow_list)
+    reader, writer = await _connect(url.hostname, url.port or (443 if tls else 80), tls, probe.server_name, resolver)
     try:
         connection = HttpConnection(reader, writer, MAX_OUTPUT_BYTES, truncate=True)
         return await connection.exchange(probe.method, target, {**fields, **headers}, probe.body)
@@ -140,15 +138,12 @@ async def _exchange(
 
 
 async def _connect(
-    host: str, port: int, tls: ssl.SSLContext | None, server_name: str, allow_list: AllowList
+    host: str, port: int, tls: ssl.SSLContext | None, server_name: str, resolver: Resolver
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Connect to the first address of `host` that is allowed and accepts the connection."""
-    addresses = [host]
-    if not allow_list.allows(host):
-        addresses = [address for address in await _resolve(host, port) if allow_list.allows(address)]
     server_hostname = (server_name or host) if tls else None
     failure: OSError = PermissionError(f"{host} is not in consul.check_allow_list")
-    for address in addresses:
+    for address in await resolver.resolve(host):
         try:
             return await asyncio.open_connection(
                 address, port, limit=READ_BYTES, ssl=tls, server_hostname=server_hostname
@@ -156,14 +151,6 @@ async def _connect(
         except OSError as error:
             failure = error
     raise failure
-
-
-async def _resolve(host: str, port: int) -> list[str]:
-    try:
-        return [str(ipaddress.ip_address(host))]
-    except ValueError:
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        return [str(info[4][0]) for info in found]
 
 
 @cache

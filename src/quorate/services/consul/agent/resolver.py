@@ -1,0 +1,74 @@
+"""Resolves the host names of health checks on threads of their own.
+
+`getaddrinfo` blocks, and a probe's timeout cannot interrupt it. The event loop's resolver has only a few threads, which
+the disk or the connections to peers also need, so a few checks with an unresponsive name server would hold up the node.
+Here each name occupies at most one thread, however many probes wait for it or have given up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import ipaddress
+import socket
+import threading
+from typing import Final
+
+from quorate.services.consul.allow_list import AllowList
+
+MAX_THREADS: Final = 128
+
+
+class Resolver:
+    """Finds the addresses that a probe may connect to. It belongs to one event loop, and caches nothing."""
+
+    def __init__(self, allow_list: AllowList) -> None:
+        self._allow_list = allow_list
+        self._lookups: dict[str, asyncio.Future[list[str] | Exception]] = {}
+        self._threads = asyncio.Semaphore(MAX_THREADS)
+
+    async def resolve(self, host: str) -> list[str]:
+        """Return the allowed addresses of an IP address or a name, or raise `OSError` or `ValueError`."""
+        try:
+            addresses = [str(ipaddress.ip_address(host))]
+        except ValueError:
+            addresses = await self._look_up(host)
+        if self._allow_list.allows(host):
+            return addresses
+        return [address for address in addresses if self._allow_list.allows(address)]
+
+    async def _look_up(self, host: str) -> list[str]:
+        if host not in self._lookups:
+            await self._threads.acquire()
+            if host in self._lookups:
+                self._threads.release()
+            else:
+                self._start(host)
+        result = await asyncio.shield(self._lookups[host])
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    def _start(self, host: str) -> None:
+        loop = asyncio.get_running_loop()
+
+        def run() -> None:
+            result: list[str] | Exception
+            try:
+                result = [str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
+            except (OSError, ValueError) as error:
+                result = error
+            with contextlib.suppress(RuntimeError):  # The loop may have been closed.
+                loop.call_soon_threadsafe(self._finish, host, result)
+
+        try:
+            threading.Thread(target=run, name="consul-resolver", daemon=True).start()
+        except RuntimeError as error:
+            self._threads.release()
+            raise OSError(errno.ENOMEM, str(error)) from None
+        self._lookups[host] = loop.create_future()
+
+    def _finish(self, host: str, result: list[str] | Exception) -> None:
+        self._threads.release()
+        self._lookups.pop(host).set_result(result)
