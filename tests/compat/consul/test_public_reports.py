@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
@@ -135,13 +134,6 @@ def test_http_checks_with_a_host_header_the_head_method_and_empty_responses(agen
         finally:
             agent.put("agent/service/deregister/probed")
             target.shutdown()
-
-
-def test_registering_again_restarts_the_ttl(agent: Agent) -> None:
-    for _ in range(5):
-        agent.put("agent/service/register", {"Name": "again", "Check": {"TTL": "3s", "Status": "passing"}})
-        time.sleep(0.8)
-    assert agent.get("agent/checks")["service:again"]["Status"] == "passing"
 
 
 # --- DNS -----------------------------------------------------------------------------------------

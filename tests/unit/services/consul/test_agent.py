@@ -120,3 +120,31 @@ def test_probes_continue_after_a_crash(is_shared: bool, monkeypatch: pytest.Monk
     assert get_check(cluster, agent).status == "warning"
     assert get_check(cluster, agent, "serfHealth").status == "passing"
     assert len(rows.all_nodes(cluster.store(cluster.leader).table)) == (1 if is_shared else 3)
+
+
+def test_registering_again_restarts_the_ttl() -> None:
+    cluster = start_cluster()
+    for _ in range(3):
+        cluster.put("/v1/agent/check/register", {"Name": "c", "TTL": "1s", "Status": "passing"})
+        cluster.sleep(0.7)
+    assert get_check(cluster, "node-0").status == "passing"
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("event", ["service restarts", "agent is down"])
+def test_deregistration_timer_starts_again(event: str) -> None:
+    cluster = start_cluster()
+    node = cluster.follower
+    service = {"Name": "web", "Check": {"TTL": "1s", "DeregisterCriticalServiceAfter": "1m"}}
+    cluster.put("/v1/agent/service/register", service, node=node)
+    cluster.sleep(50)
+    if event == "service restarts":
+        cluster.put("/v1/agent/service/register", service, node=node)
+    else:
+        cluster.nodes.kill(node)
+        cluster.sleep(15)
+        cluster.nodes.start(node)
+    cluster.sleep(55)
+    assert cluster.get("/v1/catalog/service/web").json
+    cluster.sleep(10)
+    assert not cluster.get("/v1/catalog/service/web").json

@@ -6,6 +6,8 @@ Everything is derived from the catalog's rows, so checks resume after a restart,
 - TTLs and `DeregisterCriticalServiceAfter` are timers on the leader, so a heartbeat works through any node, even if
   the check's own node is down. Their commands name the version of the check that timed out, and do nothing if a
   heartbeat precedes them in the log.
+- As in Consul, a service is not deregistered while its agent is down. The service may be healthy but unable to say so,
+  and would not register again.
 
 A change of status is written at once. A change of the output alone is rate-limited, because outputs often contain the
 time, and each write wakes the blocking queries of the service.
@@ -13,6 +15,7 @@ time, and each write wakes the blocking queries of the service.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Sequence
 from typing import Final
@@ -38,6 +41,9 @@ PROBE_OUTPUT_LIMIT: Final = (1, 1 / 300)
 HEARTBEAT_OUTPUT_LIMIT: Final = (20, 1 / 30)
 """The same for TTL checks, whose clients expect to read back a note that they have just sent."""
 CHECK_WORK: Final = 30
+_DEREGISTER: Final = b"deregister "
+"""Precedes a check's key in the name of its deregistration timer. The key alone names the TTL timer."""
+_SERF_KEY_SUFFIX: Final = rows.make_key(b"\0", rows.SERF_CHECK_ID)
 
 
 class CheckRunner(Component):
@@ -76,6 +82,19 @@ class CheckRunner(Component):
         if self._needs_write(key, check, status, output) or not await self._timers.renew(key):
             await self.backend.submit(UpdateCheck(check.node, check.id, status, output))
 
+    async def restart_timers(self, checks: Sequence[Check]) -> None:
+        """Restart the timers of checks that are about to be registered, if they exist. The store is then readable.
+
+        A registration that changes nothing writes nothing, so it cannot do this itself. Renewing first ensures that a
+        deregistration which is already due precedes the registration in the log.
+        """
+        keys = [rows.check_key(check.node, check.id) for check in checks]
+        for key in keys:
+            if key in self._stale_keys:
+                self._refresh(key)
+        await asyncio.gather(*[self._timers.renew(name) for key in keys for name in (key, _DEREGISTER + key)])
+        await self.backend.readable()
+
     async def open(self) -> None:
         self._is_open = True
         self._is_probing = self._should_probe()
@@ -102,6 +121,10 @@ class CheckRunner(Component):
 
     def on_rows_changed(self, keys: Sequence[bytes]) -> None:
         self._stale_keys.update(dict.fromkeys(keys))
+        for key in keys:
+            if key.endswith(_SERF_KEY_SUFFIX):  # The deregistration timers of all checks on that node depend on it.
+                node_prefix = key.removesuffix(_SERF_KEY_SUFFIX) + b"\0"
+                self._stale_keys.update(dict.fromkeys(rows.keys_under(self.backend.store.table, node_prefix)))
         self._start_refresh()
 
     def tick(self, now_ms: int) -> None:
@@ -132,12 +155,21 @@ class CheckRunner(Component):
         if check is None:
             self._output_limits.pop(key, None)
         self._timers.set(key, None if check is None else _ttl_timer(check))
-        self._timers.set(b"deregister " + key, None if check is None else _deregistration_timer(check))
+        self._timers.set(_DEREGISTER + key, None if check is None else self._deregistration_timer(check))
         if check is not None and self._is_probing and key.startswith(self._own_prefix):
             is_probe = check.definition.http or check.definition.tcp
             self._prober.set(key, check.definition if is_probe else None, check.service_name)
         else:
             self._prober.set(key, None)
+
+    def _deregistration_timer(self, check: Check) -> Timer | None:
+        if check.status != CRITICAL or not check.service_id or check.definition.deregister_after_ns <= 0:
+            return None
+        agent_health = rows.get_check(self.backend.store.table, check.node, rows.SERF_CHECK_ID)
+        if agent_health is not None and agent_health.status == CRITICAL:
+            return None
+        timeout_ms = max(check.definition.deregister_after_ns // 1_000_000, MIN_DEREGISTER_AFTER_MS)
+        return Timer(timeout_ms, RemoveCriticalService(check.node, check.id, check.status_index))
 
     def _managed_check(self, key: bytes) -> Check | None:
         row = self.backend.store.get(key)
@@ -170,13 +202,6 @@ def _ttl_timer(check: Check) -> Timer | None:
     output = f"{TTL_EXPIRED} (last output before timeout follows): {check.output}" if check.output else TTL_EXPIRED
     command = UpdateCheck(check.node, check.id, CRITICAL, output, check.modify_index)
     return Timer(max(1, check.definition.ttl_ns // 1_000_000), command)
-
-
-def _deregistration_timer(check: Check) -> Timer | None:
-    if check.status != CRITICAL or not check.service_id or check.definition.deregister_after_ns <= 0:
-        return None
-    timeout_ms = max(check.definition.deregister_after_ns // 1_000_000, MIN_DEREGISTER_AFTER_MS)
-    return Timer(timeout_ms, RemoveCriticalService(check.node, check.id, check.status_index))
 
 
 def _truncate(check: Check, output: str) -> str:

@@ -133,10 +133,17 @@ async def register_service(request: Request) -> Response:
     request.audit_details = {"service": service.name, "service_id": service.id}
     replace_checks = request.query.get("replace-existing-checks") in ("", "true")
     await request.backend.sync()
-    authorize_registration(request, service, checks)
-    _require_allowed_targets(request, checks)
+    await _prepare_registration(request, service, checks)
     await request.submit(catalog.AddService(service, tuple(checks), replace_checks))
     return EMPTY
+
+
+async def _prepare_registration(request: Request, service: Service | None, checks: list[Check]) -> None:
+    """Refuse a registration that is not allowed, and restart the timers of the checks that it repeats."""
+    authorize_registration(request, service, checks)
+    _require_allowed_targets(request, checks)
+    await request.backend.component(CheckRunner).restart_timers(checks)
+    authorize_registration(request, service, checks)  # The rows that it replaces may have changed meanwhile.
 
 
 def _with_default_addresses(service: Service) -> Service:
@@ -177,8 +184,7 @@ async def register_check(request: Request) -> Response:
         if (service := _find_service(request, body.service_id)) is None:
             raise ConsulError(500, f'ServiceID "{body.service_id}" does not exist')
         check = msgspec.structs.replace(check, node=service.node)
-    authorize_registration(request, None, [check])
-    _require_allowed_targets(request, [check])
+    await _prepare_registration(request, None, [check])
     await request.submit(catalog.AddCheck(check))
     return EMPTY
 
