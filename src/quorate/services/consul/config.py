@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from quorate.services.config import ServiceConfig
 from quorate.services.consul.allow_list import AllowList
+from quorate.services.consul.uuids import UUID
 from quorate.services.settings import REDACTED, int_setting, secret_setting
 
 
@@ -60,9 +61,7 @@ class ConsulConfig(ServiceConfig):
         if self.acl_default_policy not in ("allow", "deny"):
             yield "consul.acl_default_policy", self.acl_default_policy, 'must be "allow" or "deny"'
         secret = self.acl_management_token
-        if secret and not (
-            self.acl_enabled and re.fullmatch(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}", secret)
-        ):
+        if secret and not (self.acl_enabled and UUID.fullmatch(secret)):
             yield "consul.acl_management_token", REDACTED, "must be a UUID, and needs consul.acl_enabled = true"
         if not re.fullmatch(r"[\w.-]{0,128}", self.node_name, re.ASCII):
             yield (

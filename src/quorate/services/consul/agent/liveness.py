@@ -103,6 +103,10 @@ class Liveness(Component):
             self._start_repair()
 
     def is_idle(self) -> bool:
+        """Keep the group awake: a sleeping leader has no quorum contact, and so could not mark an agent as failed.
+
+        In an unused cluster of three nodes, sleep would save about 0.4 % of a core on each.
+        """
         return False
 
     def _is_name_taken(self) -> bool:

@@ -28,6 +28,7 @@ from quorate.services.consul.store import acl
 from quorate.services.consul.store import acl_rows as rows
 from quorate.services.consul.store.acl_rows import POLICIES, ROLES, TOKENS, VERSIONS, Policy, Role, Token
 from quorate.services.consul.store.state import State
+from quorate.services.consul.uuids import UUID
 
 _ITEM_WORK: Final = 40
 """The work of describing one item of a list, in the units of `Steps`."""
@@ -37,7 +38,7 @@ def _id_in_path(request: Request, kind: str) -> str:
     if not request.tail:
         raise ConsulError(400, f"Bad request: Missing {kind} ID")
     target = request.tail.removesuffix("/clone") if request.http.method == "PUT" else request.tail
-    if not acl_json.UUID.fullmatch(target):
+    if not UUID.fullmatch(target):
         raise ConsulError(500, f"failed acl {kind} lookup: index error: UUID must be 36 characters")
     return target.lower()
 
@@ -212,7 +213,7 @@ def _id_to_write(request: Request, body: Body, kind: str) -> str:
         if kind == "Policy" and not request.tail:
             raise ConsulError(400, "Bad request: Cannot specify the ID when creating a new policy")
         raise ConsulError(400, f"Bad request: {kind} ID in URL and payload do not match")
-    if request.tail and not acl_json.UUID.fullmatch(request.tail):
+    if request.tail and not UUID.fullmatch(request.tail):
         raise ConsulError(500, f"{kind} ID invalid UUID")
     return request.tail.lower() or request.backend.new_uuid()
 

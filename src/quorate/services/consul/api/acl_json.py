@@ -16,12 +16,12 @@ from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import acl_rows
 from quorate.services.consul.store.acl_rows import Identity, Policy, Role, RowReader, Token
 from quorate.services.consul.store.state import encode
+from quorate.services.consul.uuids import UUID
 
 MAX_LINKS: Final = 256
 """The number of policies, roles and identities that one token or role may have."""
 MIN_TTL_NS: Final = 60 * SECOND_NS
 MAX_TTL_NS: Final = 24 * 3600 * SECOND_NS
-UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,256}")
 _IDENTITY_NAME: Final = re.compile(r"[a-z0-9]([a-z0-9_-]{0,254}[a-z0-9])?")
 _NAME_RULE: Final = "Only alphanumeric characters, '-' and '_' are allowed"

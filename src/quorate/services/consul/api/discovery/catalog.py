@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -37,8 +36,8 @@ from quorate.services.consul.store import catalog
 from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.catalog_rows import Node, Service
 from quorate.services.consul.store.state import State
+from quorate.services.consul.uuids import UUID
 
-_UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 _UUID_CHARS: Final = 36
 
 
@@ -77,7 +76,7 @@ async def register(request: Request) -> Response:
     _validate_target(request, body)
     if not body.address and not body.skip_node_update:
         raise ConsulError(500, "Must provide address if SkipNodeUpdate is not set")
-    if body.id and not _UUID.fullmatch(body.id):
+    if body.id and not UUID.fullmatch(body.id):
         reason = "uuid string is wrong length" if len(body.id) != _UUID_CHARS else "uuid is improperly formatted"
         raise ConsulError(500, f"Bad node ID: {reason}")
     limit_checks(body.checks)
