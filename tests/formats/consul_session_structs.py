@@ -37,4 +37,5 @@ SESSION_SAMPLES: tuple[msgspec.Struct, ...] = (
     restore.FinishRestore(id="s1", index=2),
     restore.AbortRestore(id="s1"),
     restore.CreateSigningKey(key=b"b1"),
+    restore.ResumeProbes(),
 )

@@ -1,4 +1,4 @@
-"""`quorate outbound`: resumes the outbound HTTP requests of replicated objects after a restore."""
+"""`quorate outbound`: resumes the outbound HTTP requests of objects, and Consul's probes, after a restore."""
 
 from __future__ import annotations
 
@@ -16,13 +16,14 @@ Examples:
   quorate outbound enable --endpoint 10.0.0.1:4181
 
 After `quorate snapshot restore` or `quorate recover`, the requests that objects schedule with later().post() are kept
-but not sent. `quorate status` shows how many are pending. Do not enable them in a rehearsal.
+but not sent, and Consul's HTTP and TCP checks do not run. `quorate status` shows how many are pending. Do not enable
+them in a rehearsal.
 """
 
 
 @click.group(epilog=EPILOG)
 def outbound() -> None:
-    """Resume objects' outbound requests after a restore."""
+    """Resume outbound requests after a restore."""
 
 
 @outbound.command(epilog=EPILOG)

@@ -468,11 +468,11 @@ def format_next_steps(recovery: RecoveryResult, data_dir: Path, template: NodeCo
         )
         note = (
             f"{security_note}\nThe data does not record how the old nodes were configured. Copy their [listen], [tls] "
-            "(with client_ca), [admin],\n[audit], [limits] and secret_file, or pass --config FILE to copy them."
+            "(with client_ca), [admin],\n[audit], [limits], [consul] and secret_file, or pass --config FILE."
         )
-    if "objects" in recovery.services:
+    if "objects" in recovery.services or "consul" in recovery.services:
         note += (
-            "\n\nOutbound HTTP requests of objects are PAUSED, so that a rehearsal cannot repeat them. "
+            "\n\nOutbound HTTP requests of objects and Consul checks are PAUSED, in case this is a rehearsal. "
             "If this cluster replaces\nthe original one, start it and run:\n\n  quorate outbound enable"
         )
     return f"""\

@@ -5,7 +5,7 @@
     POST /transfer   {"service": "zookeeper" | "etcd" | "cluster" | null, "node": 2 | null, "dry_run": false}
     GET  /backup     stream a backup of all groups (see `storage.backup` and `node.backup`)
     POST /snapshot   start a snapshot of every group
-    POST /outbound/enable   let a restored cluster send the outbound requests of its objects
+    POST /outbound/enable   let a restored cluster send the requests of its objects and Consul checks
     POST /reset-max-stall   reset the longest recorded event loop stall
 
 A membership change first goes through `services.membership.safety_check`. The response describes its effect on the
@@ -299,7 +299,7 @@ class AdminOperations:
         servers += [hosted.router for hosted in self._node.routers()]
         senders = [server for server in servers if isinstance(server, OutboundResumer)]
         if not senders:
-            return _rejection_response("this node serves no objects, so it has no outbound requests")
+            return _rejection_response("this node serves neither objects nor Consul, so it has no outbound requests")
         for sender in senders:
             if not await sender.enable_outbound():
                 return _rejection_response("no leader confirmed the change", HTTPStatus.SERVICE_UNAVAILABLE)

@@ -34,6 +34,7 @@ from quorate.services.api import (
 )
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.errors import NO_LEADER, ConsulError, OutcomeUnknownError
+from quorate.services.consul.store.kv_rows import get_entry
 from quorate.services.consul.store.state import Command, Failure, encode
 from quorate.services.consul.store.store import Store
 
@@ -206,6 +207,12 @@ class Backend:
         quota_bytes = self.config.limits.quota_bytes
         if self.store.size_bytes >= quota_bytes:
             raise ConsulError(507, f"the storage quota of {quota_bytes} bytes is used up (limits.quota_bytes)")
+
+    def check_quota_if_larger(self, key: str, value: bytes) -> None:
+        """Check the quota only if `value` is larger than the key's current one, so that a lock can be released."""
+        entry = get_entry(self.store, key)
+        if len(value) > (0 if entry is None else len(entry.value)):
+            self.check_quota()
 
     def _encode(self, command: Command) -> bytes:
         limits = self.config.limits

@@ -22,7 +22,9 @@ from quorate.services.consul.backend import Backend, Component, PendingWrite
 from quorate.services.consul.browse import ConsulBrowser
 from quorate.services.consul.config import ConsulConfig
 from quorate.services.consul.dns.service import DnsService
+from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.session_timers import SessionTimers
+from quorate.services.consul.store.restore import ResumeProbes
 from quorate.services.consul.store.store import Store
 
 KEEP_ALIVE_S: Final = 120.0
@@ -32,7 +34,7 @@ DRAIN_TIMEOUT_S: Final = 1.0
 
 
 class ConsulFrontend:
-    """Serves the Consul API on one node. Implements `Frontend`."""
+    """Serves the Consul API on one node. Implements `Frontend` and `OutboundResumer`."""
 
     def __init__(self, store: Store, group: Group, config: FrontendConfig, settings: ConsulConfig) -> None:
         self.backend: Final = Backend(store, group, config, settings)
@@ -44,7 +46,7 @@ class ConsulFrontend:
         timers = Timers(backend)  # It must handle a restore before the components that set timers.
         self._components += [timers, Liveness(backend, timers), CheckRunner(backend, timers)]
         self._components.append(DnsService(backend, access_control.dns_authorizer))
-        self._components += [SessionTimers(backend), LeaderTransfer(backend)]
+        self._components += [SessionTimers(backend), LeaderTransfer(backend), snapshot.RestoreTimer(backend, timers)]
         self.router: Final = Router(backend)
         options = HttpOptions(
             config.limits.max_connections,
@@ -89,6 +91,13 @@ class ConsulFrontend:
     @property
     def dns_port(self) -> int:
         return self.backend.component(DnsService).server.port
+
+    async def enable_outbound(self) -> bool:
+        try:
+            await self.backend.submit(ResumeProbes())
+        except ConsulError:
+            return False
+        return True
 
     def _on_row_change(self, key: bytes, old_row: Row | None) -> None:
         self._queries.on_row_change(key, old_row)

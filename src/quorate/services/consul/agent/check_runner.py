@@ -3,6 +3,7 @@
 Everything is derived from the catalog's rows, so checks resume after a restart, and no second copy needs repair.
 
 - The node on which a check was registered sends its HTTP or TCP probes. For the shared agent, the leader does.
+  A cluster that was restored from a backup sends none until `quorate outbound enable`.
 - TTLs and `DeregisterCriticalServiceAfter` are timers on the leader, so a heartbeat works through any node, even if
   the check's own node is down. Their commands name the version of the check that timed out, and do nothing if a
   heartbeat precedes them in the log.
@@ -33,6 +34,7 @@ from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import catalog_rows as rows
 from quorate.services.consul.store.catalog import RemoveCriticalService, UpdateCheck
 from quorate.services.consul.store.catalog_rows import CRITICAL, Check
+from quorate.services.consul.store.restore import PROBES_PAUSED
 
 TTL_EXPIRED: Final = "TTL expired"
 MIN_DEREGISTER_AFTER_MS: Final = 60_000
@@ -49,7 +51,7 @@ _SERF_KEY_SUFFIX: Final = rows.make_key(b"\0", rows.SERF_CHECK_ID)
 class CheckRunner(Component):
     """Keeps this node's timers and probes in step with the managed checks in the catalog."""
 
-    watched_prefixes = (rows.CHECK_PREFIX,)
+    watched_prefixes = (rows.CHECK_PREFIX, PROBES_PAUSED)
 
     def __init__(self, backend: Backend, timers: Timers) -> None:
         super().__init__(backend)
@@ -120,6 +122,8 @@ class CheckRunner(Component):
         self.on_rows_changed(rows.keys_under(self.backend.store.table, rows.CHECK_PREFIX))
 
     def on_rows_changed(self, keys: Sequence[bytes]) -> None:
+        if PROBES_PAUSED in keys:
+            keys = rows.keys_under(self.backend.store.table, rows.CHECK_PREFIX)
         self._stale_keys.update(dict.fromkeys(keys))
         for key in keys:
             if key.endswith(_SERF_KEY_SUFFIX):  # The deregistration timers of all checks on that node depend on it.
@@ -155,8 +159,10 @@ class CheckRunner(Component):
         if check is None:
             self._output_limits.pop(key, None)
         self._timers.set(key, None if check is None else _ttl_timer(check))
-        self._timers.set(_DEREGISTER + key, None if check is None else self._deregistration_timer(check))
-        if check is not None and self._is_probing and key.startswith(self._own_prefix):
+        # Without probes a critical check cannot recover, so its service must not be removed.
+        is_paused = self.backend.store.get(PROBES_PAUSED) is not None
+        self._timers.set(_DEREGISTER + key, None if check is None or is_paused else self._deregistration_timer(check))
+        if check is not None and self._is_probing and not is_paused and key.startswith(self._own_prefix):
             is_probe = check.definition.http or check.definition.tcp
             self._prober.set(key, check.definition if is_probe else None, check.service_name)
         else:

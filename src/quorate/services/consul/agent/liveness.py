@@ -5,6 +5,7 @@ Consul learns of failures by gossip. Here each node renews a timer that the lead
 - A node registers itself whenever its rows are missing, outdated or critical. That is also how it recovers.
 - If the timer fires, the leader marks the agent critical, which ends the sessions that are bound to it.
 - The leader removes a critical agent whose node is no longer a member. A renamed node removes its former agent.
+- An agent from before a restore stays, because the restored cluster has one member until the others are added again.
 
 With `consul.shared_agent`, all nodes renew the timer of one agent. The leader is one of them, so that agent never
 becomes critical. It has the leader's address.
@@ -167,6 +168,8 @@ class Liveness(Component):
             if is_alive or name == rows.fold_case(self.backend.node_name):
                 continue
             owner = _owner_of(node)
+            if owner is not None and node.id != agent_id(self.backend.config.cluster_id, owner):
+                continue  # A restore has changed the cluster's ID.
             if owner in (group.node_id, self._owner) or (
                 self._is_leader() and cluster is not None and all(m.node != owner for m in cluster.members())
             ):

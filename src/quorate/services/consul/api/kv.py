@@ -159,6 +159,7 @@ def put(request: Request) -> HandlerResult:
     if "acquire" in request.query:
         return request.write(sessions.AcquireLock(key, value, flags, request.query["acquire"]))
     if "release" in request.query:
+        request.backend.check_quota_if_larger(key, value)
         return request.write(sessions.ReleaseLock(key, value, flags, request.query["release"]))
     return request.write(kv.SetKey(key, value, flags, cas))
 

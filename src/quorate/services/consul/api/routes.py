@@ -97,7 +97,7 @@ class Router:
         request = Request(http, tail, self._backend, self._queries, self._access_control)
         try:
             self._check(request, prefix)
-            if self._access_control.mode or self._is_audited(http):
+            if self._access_control.mode or self._is_audited(http) or prefix == snapshot.PATH:
                 return self._handle_guarded(request, handler)
             result = handler(request)
         except Exception as error:
@@ -156,7 +156,11 @@ class Router:
         return not (request.is_stale or (is_leaderless and request.http.path in _LOCAL_PATHS))
 
     def _audit(self, request: Request, principal: Principal, operation: str, outcome: str) -> None:
-        if (audit := self._backend.config.audit) is not None and self._is_audited(request.http):
+        http, audit = request.http, self._backend.config.audit
+        # Snapshots and ACL changes are always recorded, except failures without a token, which could flood the log.
+        is_sensitive = http.path == snapshot.PATH or (http.method != "GET" and http.path.startswith("/v1/acl/"))
+        is_notable = outcome == "ok" or principal is not http.principal
+        if audit is not None and (self._is_audited(http) or (is_sensitive and is_notable)):
             audit.record("consul", principal, request.origin, operation, request.audit_details, outcome)
 
     def _check_scope(self, query: Mapping[str, str]) -> None:

@@ -15,7 +15,7 @@ from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_d
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.session_timers import SessionTimers
 from quorate.services.consul.store import sessions
-from quorate.services.consul.store.catalog_rows import SERF_CHECK_ID, fold_case
+from quorate.services.consul.store.catalog_rows import SERF_CHECK_ID, fold_case, get_node
 from quorate.services.consul.store.sessions import Session
 from quorate.services.consul.store.state import State
 
@@ -45,6 +45,8 @@ def create(request: Request) -> HandlerResult:
     node = request.backend.node_name if body.node is None else body.node
     if not node:
         raise ConsulError(500, "Must provide Node")
+    if (registered := get_node(request.backend.store.table, node)) is not None:
+        node = registered.name  # The catalog ignores letter case, but ACL rules do not.
     request.authorizer.require("session", node, "write")
     if body.behavior not in ("", "release", "delete"):
         raise ConsulError(500, f"Invalid Behavior setting '{body.behavior}'")

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import hmac
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from http import HTTPStatus
 from itertools import chain
 from typing import Final
@@ -20,10 +20,12 @@ from quorate.net.http1.messages import AnyResponse, Response
 from quorate.runtime.scheduler import Priority
 from quorate.runtime.steps import TURN_WORK, Steps
 from quorate.services.common.table import CHUNK_BYTES, CHUNK_ROWS, Rows
+from quorate.services.consul.agent.timers import Timer, Timers
 from quorate.services.consul.api.blocking import Found, Scan, View
 from quorate.services.consul.api.operator import as_cluster_operator
 from quorate.services.consul.api.request import EMPTY, Request, Route
 from quorate.services.consul.archive import ArchiveError, ArchiveReader, write_archive
+from quorate.services.consul.backend import Backend, Component
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import restore
 from quorate.services.consul.store.state import State, encode
@@ -33,6 +35,7 @@ PATH: Final = "/v1/snapshot"
 MAX_ARCHIVE_BYTES: Final = 64 << 20
 MAX_STATE_BYTES: Final = 512 << 20
 MAX_PART_BYTES: Final = 256 << 10
+ABANDONED_AFTER_MS: Final = 60_000
 FORMAT_LINE: Final = b"Quorate's Consul store, format %d\n" % FORMAT_VERSION
 _TOO_LARGE: Final = "the data is too large for this endpoint; use `quorate snapshot save`"
 
@@ -136,6 +139,28 @@ async def _stage(request: Request, restore_id: str) -> tuple[int, bool]:
     except ArchiveError as error:
         raise ConsulError(500, str(error)) from None
     return index, signer is not None and hmac.compare_digest(signer.digest(), first[len(FORMAT_LINE) :])
+
+
+class RestoreTimer(Component):
+    """Discards the staged parts of a restore that makes no progress, as after a crash of the node that sent them."""
+
+    watched_prefixes = (restore.STAGING,)
+
+    def __init__(self, backend: Backend, timers: Timers) -> None:
+        super().__init__(backend)
+        self._timers = timers
+
+    async def open(self) -> None:
+        self.on_rows_changed(())
+
+    def on_restored(self) -> None:
+        self.on_rows_changed(())
+
+    def on_rows_changed(self, keys: Sequence[bytes]) -> None:
+        self._timers.set(restore.STAGING, None)  # Each part restarts the timer.
+        if (restore_id := restore.staged_restore_id(self.backend.store)) is not None:
+            timeout_ms = ABANDONED_AFTER_MS + self.backend.settings.request_timeout_ms
+            self._timers.set(restore.STAGING, Timer(timeout_ms, restore.AbortRestore(restore_id)))
 
 
 ROUTES: Final = (Route("GET", PATH, save), Route("PUT", PATH, restore_snapshot))

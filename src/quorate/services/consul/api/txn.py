@@ -72,8 +72,11 @@ def transact(request: Request) -> HandlerResult:
         return request.read(partial(_read, request, operations), can_block=False)
     if (refusal := _refuse(request, operations)).errors:
         return _render(request, refusal)
-    if any(operation.verb in ("set", "cas", "lock") for operation in operations):
-        request.backend.check_quota()
+    for operation in operations:
+        if operation.verb in ("set", "cas", "lock"):
+            request.backend.check_quota()
+        elif operation.verb == "unlock":
+            request.backend.check_quota_if_larger(operation.key, operation.value or b"")
     store = request.backend.store
     trees = (operation.key for operation in operations if operation.verb in ("get-tree", "delete-tree"))
     cost = Cost(len(operations), sum(store.count(row_key(prefix)) for prefix in trees))

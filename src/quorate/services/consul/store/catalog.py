@@ -175,7 +175,8 @@ def deregister(state: State, command: Deregister) -> Steps[bool | Failure]:
         if _is_protected_check(table, name, command.check_id):
             return _owned_by_agent(f'check "{command.check_id}"', name)
         return (yield from _delete_check(state, rows.get_check(table, name, command.check_id)))
-    if _is_agent(table, name):
+    health = rows.get_check(table, name, SERF_CHECK_ID)
+    if _is_agent(table, name) and health is not None and health.status == PASSING:
         return Failure(400, f'Node "{name}" is a member of the cluster; it leaves the catalog when it is removed')
     return (yield from _delete_node(state, name))
 

@@ -2,7 +2,8 @@
 
 A snapshot does not fit into one command, so it is *staged* in parts, as ordinary rows that no query reads. The last
 command builds a new table from them and replaces the old one, so a restore takes effect completely or not at all. A new
-restore discards the parts of an unfinished one, whose remaining commands then fail.
+restore discards the parts of an unfinished one, whose remaining commands then fail. The leader discards them too
+if no further part arrives (`RestoreTimer`).
 
 The restore gets an index above those of both the store and the snapshot, and becomes the store's `min_index`. No index
 is therefore reused, and every blocking query returns.
@@ -10,6 +11,7 @@ is therefore reused, and every blocking query returns.
 ro          the ID of the restore that is being staged
 rp NUMBER   a part of a record, followed by a byte that tells whether it is the record's last
 x           the cluster's secret key for signing snapshots
+p           the number of HTTP and TCP checks in the cluster's backup, while their probes are paused
 """
 
 from __future__ import annotations
@@ -21,16 +23,17 @@ import msgspec
 
 from quorate.runtime.steps import TURN_WORK, Steps
 from quorate.services.common.table import Rows, Table
-from quorate.services.consul.store import acl_rows, row_checks
+from quorate.services.consul.store import acl_rows, catalog_rows, row_checks
 from quorate.services.consul.store.state import ROW_WORK, Command, Failure, Handlers, State
 
 STAGING: Final = b"r"
 SIGNING_KEY: Final = b"x"
+PROBES_PAUSED: Final = b"p"
 _OWNER_KEY: Final = b"ro"
 _PARTS: Final = b"rp"
-_KEPT: Final = (SIGNING_KEY, acl_rows.MODES)
+_KEPT: Final = (SIGNING_KEY, PROBES_PAUSED, acl_rows.MODES)
 """These rows describe the cluster and not its data, so a snapshot omits them and a restore keeps them."""
-_SUPERSEDED: Final = Failure(500, "failed to restore snapshot: another restore has started")
+_SUPERSEDED: Final = Failure(500, "failed to restore snapshot: another restore has started, or this one timed out")
 
 _decode_rows: Final = msgspec.msgpack.Decoder(Rows).decode
 
@@ -69,6 +72,27 @@ class CreateSigningKey(Command, frozen=True, tag=85):
     key: bytes
 
 
+class ResumeProbes(Command, frozen=True, tag=86):
+    """Ends the pause that `pause_probes` began."""
+
+
+def pause_probes(state: State) -> None:
+    """Stop the probes of a cluster that is restored from a backup, because a rehearsal must not reach real hosts."""
+    checks = (catalog_rows.decode_check(data) for _, _, data in state.scan(catalog_rows.CHECK_PREFIX))
+    if count := sum(bool(check.definition.http or check.definition.tcp) for check in checks if check.is_managed):
+        state.table.put(PROBES_PAUSED, state.index, b"%d" % count)
+
+
+def resume_probes(state: State, command: ResumeProbes) -> None:
+    state.delete(PROBES_PAUSED)
+
+
+def staged_restore_id(state: State) -> str | None:
+    """Return the ID of the restore that is being staged, if there is one."""
+    row = state.get(_OWNER_KEY)
+    return None if row is None else row[1].decode()
+
+
 def is_saved(key: bytes) -> bool:
     """Return whether a row belongs in a snapshot."""
     return not key.startswith(STAGING) and not key.startswith(_KEPT)
@@ -85,14 +109,14 @@ def begin_restore(state: State, command: BeginRestore) -> Steps[None]:
 
 
 def stage_restore(state: State, command: StageRestore) -> Failure | None:
-    if not _is_staging(state, command.id):
+    if staged_restore_id(state) != command.id:
         return _SUPERSEDED
     state.put(_PARTS + state.next_index.to_bytes(8), command.data + bytes([command.ends_record]))
     return None
 
 
 def finish_restore(state: State, command: FinishRestore) -> Steps[Failure | None]:
-    if not _is_staging(state, command.id):
+    if staged_restore_id(state) != command.id:
         return _SUPERSEDED
     try:
         table = yield from _build_table(state, command.index)
@@ -133,13 +157,8 @@ def _build_table(state: State, snapshot_index: int) -> Steps[Table]:
 
 
 def abort_restore(state: State, command: AbortRestore) -> Steps[None]:
-    if _is_staging(state, command.id):
+    if staged_restore_id(state) == command.id:
         yield from _discard_staged(state)
-
-
-def _is_staging(state: State, restore_id: str) -> bool:
-    row = state.get(_OWNER_KEY)
-    return row is not None and row[1] == restore_id.encode()
 
 
 def _discard_staged(state: State) -> Steps[None]:
@@ -155,5 +174,6 @@ HANDLERS: Final[Handlers] = MappingProxyType(
         StageRestore: stage_restore,
         FinishRestore: finish_restore,
         AbortRestore: abort_restore,
+        ResumeProbes: resume_probes,
     }
 )

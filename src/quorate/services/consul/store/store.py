@@ -128,7 +128,8 @@ class Store(State):
         self.commit()
 
     def prepare_restore(self, revision_bump: int) -> None:
-        """Skip the indexes that clients may have seen, and give every result a newer one."""
+        """Skip the indexes that clients may have seen, give every result a newer one, and pause the probes."""
+        restore.pause_probes(self)
         if revision_bump:
             self.index += revision_bump
             self.min_index = self.index
@@ -145,12 +146,15 @@ class Store(State):
         return self.table.size_bytes + self.table.key_bytes
 
     def stats(self) -> dict[str, int]:
+        pause = self.get(restore.PROBES_PAUSED)
         return {
             "index": self.index,
             "keys": self.count(kv_rows.ENTRIES),
             "sessions": self.count(sessions.SESSIONS),
             "rows": len(self.table),
             "size_bytes": self.size_bytes,
+            "outbound_paused": int(pause is not None),
+            "outbound_requests": 0 if pause is None else int(pause[1]),
         }
 
 
