@@ -86,9 +86,12 @@ def test_allowed_domain_cannot_be_appended_to_another_host() -> None:
     assert allow_list.allows("a.example.com") and not allow_list.allows("127.0.0.1\0.example.com")
 
 
-def test_silent_targets_of_one_service_do_not_stop_other_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("silent_services", "delay_s"), [(1, 3), (3, 62)])
+def test_silent_targets_do_not_stop_other_checks(
+    silent_services: int, delay_s: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def run_fake_probe(target: TcpProbe, timeout_s: float, resolver: Resolver) -> Outcome:
-        await asyncio.sleep(timeout_s if target.address == "silent:1" else 0)
+        await asyncio.sleep(timeout_s if target.address.startswith("silent") else 0)
         return Outcome("critical", "")
 
     monkeypatch.setattr(prober, "run_probe", run_fake_probe)
@@ -96,10 +99,11 @@ def test_silent_targets_of_one_service_do_not_stop_other_checks(monkeypatch: pyt
     monkeypatch.setattr(prober, "MAX_CONCURRENT_PROBES_PER_SERVICE", 2)
     cluster = Cluster(node_count=1)
     cluster.sleep(2)
-    for name, count in (("silent", 5), ("dead", 1)):
+    for name, count in [*((f"silent{number}", 5) for number in range(silent_services)), ("dead", 1)]:
         check = {"TCP": f"{name}:1", "Interval": "1s", "Timeout": "99h", "Status": "passing"}
         assert cluster.put("/v1/agent/service/register", {"Name": name, "Checks": [check] * count}).status == 200
         cluster.sleep(3)
+    cluster.sleep(delay_s - 3)
     assert cluster.get("/v1/health/checks/dead").json[0]["Status"] == "critical"
 
 

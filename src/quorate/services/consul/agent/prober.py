@@ -21,6 +21,8 @@ from quorate.services.consul.store.catalog_rows import CRITICAL, WARNING, CheckD
 
 MIN_INTERVAL_MS: Final = 1_000
 DEFAULT_TIMEOUT_S: Final = 10.0
+MAX_TIMEOUT_S: Final = 60.0
+"""Otherwise the unresponsive targets of a few services could occupy all slots indefinitely."""
 MAX_CONCURRENT_PROBES: Final = 512
 """Bounds the file descriptors that unresponsive targets can occupy. A probe's timeout starts when it gets its turn."""
 MAX_CONCURRENT_PROBES_PER_SERVICE: Final = 192
@@ -71,7 +73,7 @@ class Prober:
     async def _repeat(self, key: bytes, definition: CheckDefinition, service_slots: asyncio.Semaphore) -> None:
         probe = _probe_of(definition)
         interval_ms = max(definition.interval_ns // 1_000_000, MIN_INTERVAL_MS)
-        timeout_s = definition.timeout_ns / 1e9 if definition.timeout_ns > 0 else DEFAULT_TIMEOUT_S
+        timeout_s = min(definition.timeout_ns / 1e9, MAX_TIMEOUT_S) if definition.timeout_ns > 0 else DEFAULT_TIMEOUT_S
         successes = failures = 0
         await _sleep(self._random.randrange(0, interval_ms))
         while True:
