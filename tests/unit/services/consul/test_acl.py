@@ -50,6 +50,19 @@ def test_most_specific_rule_decides_and_deny_wins_a_tie() -> None:
     assert not authorizer.allows("acl", "", "read")
 
 
+def test_letter_case_neither_evades_nor_extends_a_service_rule() -> None:
+    rules = [
+        Rule("service", "web", False, "deny"),
+        Rule("service", "Db", True, "read"),
+        Rule("key", "a", False, "deny"),
+    ]
+    broad = RuleAuthorizer(rules, allows_by_default=True)
+    assert [name for name in ["web", "WEB", "db-1", "Api"] if broad.allows("service", name, "write")] == ["Api"]
+    assert broad.allows("key", "A", "write")
+    narrow = RuleAuthorizer([Rule("service", "Web", False, "write")], allows_by_default=False)
+    assert [name for name in ["web", "Web"] if narrow.allows("service", name, "write")] == ["Web"]
+
+
 @pytest.mark.parametrize(
     "document", [{"key": {"a": {"policy": "x"}}}, {"node": {"a": {"policy": "list"}}}, {"key": "read"}, {"acl": {}}, 1]
 )

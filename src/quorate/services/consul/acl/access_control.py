@@ -71,7 +71,7 @@ class AccessControl(Component):
                 self._clear_cache()
             rules = list(rules_of(self.backend.store, token, self.backend.settings.datacenter))
             authorizer = self._authorizers[links] = RuleAuthorizer(rules, allows_by_default=self.mode is Mode.ALLOW)
-            self._cached_rules += len(rules) + 10
+            self._cached_rules += 2 * len(rules) + 30
         return authorizer
 
     def dns_authorizer(self) -> Authorizer:

@@ -3,58 +3,88 @@
 The most specific rule decides: a rule for the exact name, else the rule with the longest matching prefix, else the
 default policy. If several policies have a rule for the same name or prefix, `deny` wins over `write`, `write` over
 `list`, and `list` over `read`. The default policy never grants access to the ACL system itself.
+
+The catalog and DNS ignore letter case, so an instance of "WEB" answers queries for "web". Unlike in Consul, a service
+or node must therefore also pass the rules with letter case ignored. Otherwise a rule that denies "web" could be evaded.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from types import MappingProxyType
-from typing import Final
+from typing import Final, get_args
+
+from msgspec.structs import replace
 
 from quorate.services.consul.authorizer import Access, Authorizer, Resource
 from quorate.services.consul.store.acl_rows import Identity, Role, RowReader, Rule, Token, get_policy, get_role
+from quorate.services.consul.store.catalog_rows import fold_case
 
 _RANKS: Final = MappingProxyType({"read": 1, "list": 2, "write": 3, "deny": 4})
 """A rule grants its own access and those of lower rank, unless it is `deny`."""
 _DENY: Final = _RANKS["deny"]
 _WRITE: Final = _RANKS["write"]
+_CASE_INSENSITIVE: Final = ("service", "node")
+
+
+class _RuleIndex:
+    """The rules of one resource."""
+
+    def __init__(self, rules: Iterable[Rule], default_rank: int) -> None:
+        self._default_rank = default_rank
+        self._exact: dict[str, int] = {}
+        self._prefixes: dict[str, int] = {}
+        """These two map a name or prefix to the rank of its rule."""
+        for rule in rules:
+            ranks = self._prefixes if rule.is_prefix else self._exact
+            ranks[rule.name] = max(ranks.get(rule.name, 0), _RANKS[rule.access])
+        self._prefix_lengths = sorted({len(prefix) for prefix in self._prefixes}, reverse=True)
+
+    def allows(self, name: str, access: Access) -> bool:
+        return _RANKS[access] <= (self._exact.get(name) or self._prefix_rank(name)) < _DENY
+
+    def allows_prefix(self, prefix: str, access: Access) -> bool:
+        needed = _RANKS[access]
+        return needed <= self._prefix_rank(prefix) < _DENY and all(
+            needed <= rank < _DENY
+            for ranks in (self._exact, self._prefixes)
+            for name, rank in ranks.items()
+            if name.startswith(prefix)
+        )
+
+    def _prefix_rank(self, name: str) -> int:
+        for length in self._prefix_lengths:
+            if rank := self._prefixes.get(name[:length]):
+                return rank
+        return self._default_rank
 
 
 class RuleAuthorizer(Authorizer):
     """The permissions of one token."""
 
     def __init__(self, rules: Iterable[Rule], *, allows_by_default: bool) -> None:
-        self._default = _WRITE if allows_by_default else _DENY
-        self._exact: dict[str, dict[str, int]] = {}
-        self._prefixes: dict[str, dict[str, int]] = {}
-        """These two map a resource and a name or prefix to the rank of its rule."""
+        by_resource: dict[str, list[Rule]] = {resource: [] for resource in get_args(Resource)}
         for rule in rules:
-            ranks = (self._prefixes if rule.is_prefix else self._exact).setdefault(rule.resource, {})
-            ranks[rule.name] = max(ranks.get(rule.name, 0), _RANKS[rule.access])
-        self._prefix_lengths = {
-            resource: sorted({len(prefix) for prefix in ranks}, reverse=True)
-            for resource, ranks in self._prefixes.items()
+            by_resource.setdefault(rule.resource, []).append(rule)
+        default_rank = _WRITE if allows_by_default else _DENY
+        self._indexes = {
+            resource: _RuleIndex(found, _DENY if resource == "acl" else default_rank)
+            for resource, found in by_resource.items()
+        }
+        self._case_folded_indexes = {
+            resource: _RuleIndex((replace(rule, name=fold_case(rule.name)) for rule in found), default_rank)
+            for resource, found in by_resource.items()
+            if resource in _CASE_INSENSITIVE
         }
 
     def allows(self, resource: Resource, name: str, access: Access) -> bool:
-        exact = self._exact.get(resource)
-        rank = (exact.get(name) if exact else None) or self._prefix_rank(resource, name)
-        return _RANKS[access] <= rank < _DENY
-
-    def allows_prefix(self, resource: Resource, prefix: str, access: Access) -> bool:
-        needed = _RANKS[access]
-        return needed <= self._prefix_rank(resource, prefix) < _DENY and all(
-            needed <= rank < _DENY
-            for rules in (self._exact, self._prefixes)
-            for name, rank in rules.get(resource, {}).items()
-            if name.startswith(prefix)
+        folded = self._case_folded_indexes.get(resource)
+        return self._indexes[resource].allows(name, access) and (
+            folded is None or folded.allows(fold_case(name), access)
         )
 
-    def _prefix_rank(self, resource: str, name: str) -> int:
-        for length in self._prefix_lengths.get(resource, ()):
-            if rank := self._prefixes[resource].get(name[:length]):
-                return rank
-        return _DENY if resource == "acl" else self._default
+    def allows_prefix(self, resource: Resource, prefix: str, access: Access) -> bool:
+        return self._indexes[resource].allows_prefix(prefix, access)
 
 
 def rules_of(rows: RowReader, token: Token, datacenter: str) -> Iterator[Rule]:
