@@ -106,6 +106,11 @@ MUTANTS: Final = (
         Change(_CATALOG, "_touch(state, rows.health_index_key(check.service_name))", "pass"),
     ),
     _mutant(
+        "catalog_index_ignores_instances",
+        "Blocking queries: a new instance does not raise the index of its service in the catalog",
+        Change(_CATALOG, "_touch(state, *index_keys)", "_touch(state, index_keys[1])"),
+    ),
+    _mutant(
         "heartbeat_does_not_restart_ttl",
         "Check lifetime: a heartbeat with an unchanged status is acknowledged without restarting the TTL",
         Change(_CHECK_RUNNER, " or not await self._timers.renew(key):", ":"),
@@ -115,6 +120,13 @@ MUTANTS: Final = (
         "Agent health: a node that was marked as failed does not register again",
         Change(
             _LIVENESS, "if node is not None and is_alive and (not can_update", "if node is not None and (not can_update"
+        ),
+    ),
+    _mutant(
+        "shared_agent_not_renewed",
+        "Shared agent: no node renews the agent's timer, so it fails although there is a quorum",
+        Change(
+            _LIVENESS, "if not self._is_name_taken():", "if not self._is_name_taken() and self._owner != SHARED_OWNER:"
         ),
     ),
 )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from quorate.services.consul.api.request import _Read
 from quorate.simulation.runner.run import PlanOptions, run_seed
 from quorate.simulation.workloads.consul.checker import ConsulHistory, Hold, IndexedRead, SessionRecord
 from tests.support.marks import thorough
@@ -14,6 +15,12 @@ def test_consul_workload_passes_under_all_faults(protocol: str) -> None:
     result = run_seed(3, PlanOptions(service="consul", protocol=protocol, duration_s=5.0))
     assert result.violation is None
     assert all(result.coverage[name] for name in ("get", "put", "sessions destroyed"))
+
+
+def test_exception_in_a_handler_is_not_taken_for_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_Read, "evaluate", lambda _: 1 / 0)
+    violation = run_seed(3, PlanOptions(service="consul", duration_s=2.0, faults=())).violation
+    assert violation is not None and violation.check == "unexpected response"
 
 
 def failed_checks(history: ConsulHistory) -> list[str]:

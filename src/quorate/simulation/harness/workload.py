@@ -174,6 +174,13 @@ class SimulatedService:
     """Coverage counters that the clients must reach in a campaign with all faults."""
     sharded_coverage: tuple[str, ...] = ()
     """Further counters that such a campaign must reach if it has several shards."""
+    create_variant: Callable[[NodeId, StateHashChecker], AnyService] | None = None
+    """Like `create`, but with other settings. It takes the place of `create` if `is_variant_seed` says so."""
+
+
+def is_variant_seed(seed: int) -> bool:
+    """Return whether the run with this seed uses `SimulatedService.create_variant`. A third of all runs do."""
+    return seed % 3 == 2
 
 
 class Workload:

@@ -46,7 +46,7 @@ from quorate.simulation.harness.cluster import (
     service_group_ids,
 )
 from quorate.simulation.harness.operator import members_of
-from quorate.simulation.harness.workload import CheckedStore, SimulatedService, Workload
+from quorate.simulation.harness.workload import CheckedStore, SimulatedService, Workload, is_variant_seed
 from quorate.simulation.harness.world import World
 from quorate.simulation.invariants.observer import InvariantObserver
 from quorate.simulation.invariants.registry import PROTOCOL_COVERAGE_KEYS
@@ -250,7 +250,7 @@ class _ServiceReplicas:
     """Creates one service for each start of a node, and compares the stores of its replicas."""
 
     def __init__(
-        self, service: SimulatedService, simulation: Simulation, on_violation: Callable[[Violation], None]
+        self, service: SimulatedService, seed: int, simulation: Simulation, on_violation: Callable[[Violation], None]
     ) -> None:
         cpu_cost = CpuCostModel(simulation.running_machine, on_violation)
         self.checker = StateHashChecker(on_violation, cpu_cost.record_changes)
@@ -259,11 +259,11 @@ class _ServiceReplicas:
         """Maps each host to (node, time of its last start, highest state version of any store at that time)."""
         self.shard_invariants: ShardInvariants | None = None
         """Set if the service is going to be sharded. `stores` and `starts` then stay empty."""
-        self._service = service
+        self._create = (service.create_variant if is_variant_seed(seed) else None) or service.create
         self._simulation = simulation
 
     def create_service(self, node: NodeId) -> AnyService:
-        service: Any = self._service.create(node, self.checker)
+        service: Any = self._create(node, self.checker)
 
         def create_store(*shard: int) -> CheckedStore:
             store: CheckedStore = service.create_store(*shard)
@@ -309,7 +309,7 @@ class _Run:
             members, self._on_violation, message_faults, self._trace if record else None, protocols
         )
         self._replicas = {
-            group_id: _ServiceReplicas(service, simulation, self._on_violation)
+            group_id: _ServiceReplicas(service, plan.seed, simulation, self._on_violation)
             for group_id, service in by_group.items()
         }
         simulation.network.on_listening = self._on_listening

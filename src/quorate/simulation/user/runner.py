@@ -153,7 +153,9 @@ def _make_service_factory(
         return lambda: simulated_state_machine(state_machine, scenario)
     if service not in SUPPORTED_SERVICES:
         raise ValueError(f"service {service!r}: expected {' or '.join(SUPPORTED_SERVICES)}")
-    return lambda: replace(SERVICES[service], create_scenario=lambda _: scenario, clients_can_restart=True)
+    return lambda: replace(
+        SERVICES[service], create_scenario=lambda _: scenario, clients_can_restart=True, create_variant=None
+    )
 
 
 def make_runner(service_factory: Callable[[], SimulatedService]) -> PlanRunner:

@@ -7,11 +7,14 @@ import io
 import random
 import tarfile
 
+import pytest
+
 from quorate.services.consul.api.snapshot import FORMAT_LINE
 from quorate.services.consul.archive import write_archive
 from quorate.services.consul.store import events, restore
 from quorate.services.consul.store.state import encode
 from quorate.services.consul.store.store import Store
+from quorate.simulation.harness.cluster import node_host
 from tests.support.consul_cluster import Cluster
 
 
@@ -35,6 +38,45 @@ def test_restore_replaces_the_data_and_wakes_queries_with_a_new_index() -> None:
     assert all(query.result().index > seen for query in queries)
     assert cluster.get("/v1/kv/large?raw").body == large and not cluster.store(0).count(restore.STAGING)
     assert cluster.put(f"/v1/session/renew/{session}", node=cluster.follower).status == 200
+
+
+WATCHED = ("kv/key?raw", "kv/deleted?raw", "kv/?keys", "health/service/web?passing", "catalog/service/web?")
+
+
+def change_watched_results(cluster: Cluster, node: int) -> None:
+    cluster.put("/v1/kv/key", b"new", node=node)
+    cluster.delete("/v1/kv/deleted", node=node)
+    cluster.put("/v1/agent/service/register", {"Name": "web"}, node=node)
+
+
+@pytest.mark.parametrize("cause", ["lagging follower", "restore"])
+def test_parked_queries_wake_when_a_snapshot_replaces_the_store(cause: str) -> None:
+    cluster = Cluster()
+    cluster.sleep(1)
+    leader, follower, network = cluster.leader, cluster.follower, cluster.simulation.network
+    cluster.put("/v1/kv/deleted", b"x")
+    archive = cluster.get("/v1/snapshot").body
+    if cause == "restore":
+        change_watched_results(cluster, leader)
+    parked = []
+    for target in (f"/v1/{path}&{mode}" for path in WATCHED for mode in ("stale", "consistent")):
+        before = cluster.get(target.replace("stale", "consistent"), node=follower)
+        parked.append((target, before, cluster.start_get(f"{target}&index={before.index}", node=follower)))
+    table = cluster.store(follower).table
+    if cause == "restore":
+        assert cluster.put("/v1/snapshot", archive, node=leader).status == 200
+    else:
+        network.cut(node_host(leader), node_host(follower))
+        network.reset(node_host(leader), node_host(follower))
+        change_watched_results(cluster, leader)
+        for number in range(40):  # The leader compacts its log. No later entry may wake the queries instead.
+            cluster.put("/v1/catalog/register", {"Node": "filler", "Address": str(number) * 4_000}, node=leader)
+        assert not any(query.done() for _, _, query in parked)
+        network.heal(node_host(leader), node_host(follower))
+    cluster.wait_until(lambda: cluster.store(follower).table is not table, timeout_s=5)
+    cluster.sleep(0.1)
+    for target, before, query in parked:
+        assert query.done() and query.result().index > before.index and query.result().body != before.body, target
 
 
 def test_invalid_archive_changes_nothing() -> None:

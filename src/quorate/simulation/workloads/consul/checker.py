@@ -4,7 +4,7 @@ All times are true times. A request takes effect between the time when it was se
 arrived, and each check assumes the instant that favors the server.
 
 - "session lifetime": A session lasts for twice its TTL after a confirmed renewal was sent, unless it is destroyed or
-  bound to a health check.
+  bound to an agent that can fail.
 - "mutual exclusion" and "lock delay": Of two sessions that held a lock, one can have lost it before the other got it.
   If the first did not release the lock, its lock delay can have passed as well.
 - "missed change": All responses for one path with the same index have the same body, on any node. Otherwise a query

@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from quorate.net.http1.client import HttpClient
-from quorate.simulation.harness.workload import ClientWorld, Workload
+from quorate.simulation.harness.workload import ClientWorld, Workload, is_variant_seed
 from quorate.simulation.workloads.activities import ActivityClient
 from quorate.simulation.workloads.consul.checker import ConsulHistory, IndexedRead
 
@@ -23,6 +23,8 @@ NOT_SENT: Final = -1
 """Values of `Reply.status` for requests without an HTTP response."""
 NO_LEADER: Final = b"No cluster leader"
 """The error for a request that was not executed and never will be."""
+INTERNAL_ERROR: Final = b"internal error"
+"""Marks a handler's unexpected exception, which has the same status as an outage."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +63,8 @@ class WorkloadClient(ActivityClient):
         self.history = history
         self.coverage = world.coverage
         self.simulation = workload.simulation
+        self.has_shared_agent = is_variant_seed(workload.plan.seed)
+        """Whether all nodes act as one agent, which must never fail."""
         self.server = self.random.choice(world.servers)
         self._pools = {server: HttpClient(host_of(server), int(server.rpartition(":")[2])) for server in world.servers}
         self._call_count = 0
@@ -89,7 +93,7 @@ class WorkloadClient(ActivityClient):
             reply = Reply(status, b"", 0, sent_s, self.world.now_s())
         if reply.is_answer:
             self.world.progress()
-        elif reply.status in (400, 403, 405, 501):
+        elif reply.status in (400, 403, 405, 501) or INTERNAL_ERROR in reply.body:
             self.world.fail("unexpected response", f"{method} {path}: {reply.status} {reply.body!r}")
         else:
             if server == self.server:

@@ -25,8 +25,10 @@ async def send_heartbeats(client: WorkloadClient) -> None:
             break
         await asyncio.sleep(random.uniform(0.0, 0.8 * TTL_S))
         reply = await client.read(f"health/checks/{name}", client.linearizable_mode())
-        # The instance is missing if its node was removed from the cluster.
         statuses = [check["Status"] for check in reply.json() or () if check["ServiceID"] == instance]
+        # An agent's instances are lost if its node is removed from the cluster, but the shared agent's are not.
+        if reply.is_answer and not statuses and client.has_shared_agent:
+            client.world.fail("shared agent", f"{instance} is missing although it was never deregistered")
         if statuses and reply.received_s < heartbeat.sent_s + TTL_S * CLOCK_MARGIN:
             client.coverage["heartbeats verified"] += 1
             if statuses != ["passing"]:

@@ -100,7 +100,8 @@ async def create_session(client: WorkloadClient) -> ActiveSession | None:
     reply = await client.request("PUT", "session/create", body)
     if reply.status != 200:
         return None
-    record = SessionRecord(reply.json()["ID"], client.name, ttl_s, lock_delay_s, reply.sent_s, is_bound)
+    can_fail = is_bound and not client.has_shared_agent
+    record = SessionRecord(reply.json()["ID"], client.name, ttl_s, lock_delay_s, reply.sent_s, can_fail)
     client.history.sessions.append(record)
     return ActiveSession(client, record)
 

@@ -22,9 +22,10 @@ MAX_TOMBSTONES: Final = 4
 SETTINGS: Final = ConsulConfig(min_session_ttl_ms=1_000)
 
 
-def make_observed_consul(node: NodeId, checker: StateHashChecker) -> Service:
+def make_observed_consul(node: NodeId, checker: StateHashChecker, *, shared_agent: bool = False) -> Service:
     """Return the Consul service for one node, with a store that reports to the group's state hash checker."""
-    return replace(create_service(SETTINGS), create_store=lambda: ObservedStore(checker, node))
+    service = create_service(replace(SETTINGS, shared_agent=shared_agent))
+    return replace(service, create_store=lambda: ObservedStore(checker, node))
 
 
 class ObservedStore(Store):

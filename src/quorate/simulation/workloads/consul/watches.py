@@ -46,7 +46,7 @@ async def watch_keys(client: WorkloadClient) -> None:
 
 
 async def watch_service(client: WorkloadClient) -> None:
-    """Block on a service's health, and register an instance, update its TTL check or deregister it."""
+    """Block on a health or catalog result, and register an instance, update its TTL check or deregister it."""
     random = client.random
     name = f"service-{client.number}"
     instance = f"{name}-{random.randrange(2)}"
@@ -60,8 +60,18 @@ async def watch_service(client: WorkloadClient) -> None:
         action = f"service/deregister/{instance}"
     else:
         action = f"check/{random.choice(('pass', 'pass', 'warn', 'fail'))}/service:{instance}"
-    path = f"health/service/{name}{random.choice(('', '?passing'))}"
-    await _watch(client, path, "service changes", lambda: client.request("PUT", f"agent/{action}", body))
+    paths = [
+        f"health/service/{name}",
+        f"health/service/{name}?passing",
+        f"health/service/{name}?filter=Service.Port%3D%3D0",  # A filtered result is built in steps.
+        f"health/checks/{name}",
+        "health/state/warning",
+    ]
+    if action.startswith("service/"):
+        paths += [f"catalog/service/{name}", "catalog/services"]
+    path = random.choice(paths)
+    kind = f"{path.partition('/')[0]} changes"
+    await _watch(client, path, kind, lambda: client.request("PUT", f"agent/{action}", body))
 
 
 async def _watch(client: WorkloadClient, path: str, kind: str, change: Callable[[], Awaitable[object]]) -> None:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from types import MappingProxyType
-from typing import Final
+from typing import Any, Final
 
 from quorate.checking.models import KV
 from quorate.simulation.harness.cluster import node_host
@@ -99,12 +100,8 @@ class ConsulClients:
         if not all(reply.is_answer for reply in replies):
             return "", ""
         nodes, checks, sessions, locks = (reply.json() or () for reply in replies)
-        addresses = {node["Node"]: node["Address"] for node in nodes}
-        agents = {addresses.get(each["Node"]): each["Status"] for each in checks if each["CheckID"] == "serfHealth"}
-        assert self._workload.world is not None
-        members = sorted(members_of(self._workload.world.operator.latest_members()))
-        if agents != {node_host(node): "passing" for node in members}:
-            return "agent health", f"the members are {members}, but the agents are {agents}"
+        if problem := self._find_unhealthy_agents(client, nodes, checks):
+            return "agent health", problem
         if unexpired := [each["CheckID"] for each in checks if each["ServiceID"] and each["Status"] != "critical"]:
             return "check expiry", f"the TTL checks {unexpired} are not critical"
         if unexpired := [session["ID"] for session in sessions if session["TTL"]]:
@@ -112,6 +109,23 @@ class ConsulClients:
         if held := [entry["Key"] for entry in locks if entry.get("Session")]:
             return "session expiry", f"the locks {held} are held by sessions that have ended"
         return None
+
+    def _find_unhealthy_agents(self, client: WorkloadClient, nodes: Sequence[Any], checks: Sequence[Any]) -> str:
+        """Describe how the agents differ from one healthy agent per member, or from one shared agent, if they do."""
+        addresses = {node["Node"]: node["Address"] for node in nodes}
+        agent_checks = [check for check in checks if check["CheckID"] == "serfHealth"]
+        agents = sorted((addresses.get(check["Node"], ""), check["Status"]) for check in agent_checks)
+        assert self._workload.world is not None
+        members = sorted(members_of(self._workload.world.operator.latest_members()))
+        healthy = sorted((node_host(node), "passing") for node in members)
+        if client.has_shared_agent:
+            if any(check["ModifyIndex"] != check["CreateIndex"] for check in agent_checks):
+                client.world.fail("shared agent", f"the shared agent has been critical: {agent_checks}")
+            is_settled = len(agents) == 1 and agents[0] in healthy
+            client.coverage["shared agents verified"] += is_settled
+        else:
+            is_settled = agents == healthy
+        return "" if is_settled else f"the members are {members}, but the agents are {agents}"
 
 
 CONSUL: Final = SimulatedService(
@@ -126,7 +140,9 @@ CONSUL: Final = SimulatedService(
         *("sessions renewed", "sessions expired", "sessions destroyed", "sessions ended by checks"),
         *("locks acquired", "locks released", "held locks refused", "free locks refused"),
         *("fenced writes accepted", "fenced writes rejected", "heartbeats verified"),
-        *("queries woken by key writes", "queries woken by key deletions", "queries woken by service changes"),
+        *("queries woken by key writes", "queries woken by key deletions"),
         *("queries woken by prefix writes", "queries woken by prefix deletions"),
+        *("queries woken by health changes", "queries woken by catalog changes", "shared agents verified"),
     ),
+    create_variant=partial(make_observed_consul, shared_agent=True),
 )
