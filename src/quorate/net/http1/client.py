@@ -176,8 +176,9 @@ class HttpConnection:
             raise EmptyResponseError("the server closed the connection")
         parsed = parse_simple_response(data) if on_data is None else None
         if parsed is not None:
-            self.is_reusable = True
-            return ClientResponse(*parsed)
+            response = ClientResponse(*parsed)
+            self.is_reusable = response.headers.get("connection", "").lower() != "close"
+            return response
         # h11 can only parse the response if it has seen the request.
         parser = h11.Connection(h11.CLIENT)
         for event in (h11.Request(method=method, target=path, headers=fields), h11.Data(data=body), h11.EndOfMessage()):

@@ -18,8 +18,9 @@ from quorate.net.http1.messages import Response
 _FIELD_LINES: Final = re.compile(rb"(?:\r\n[!#$%&'*+.^_`|~0-9A-Za-z-]+:[ -~]*)+")
 _REQUEST_LINE: Final = re.compile(rb"(GET|POST|PUT|DELETE) ([!-~]+) HTTP/1\.1")
 _STATUS_LINE: Final = re.compile(rb"HTTP/1\.1 ([2-5][0-9][0-9]) [ -~]*")
-_SLOW_PATH_HEADERS: Final = frozenset({"connection", "expect", "te", "trailer", "transfer-encoding", "upgrade"})
-"""Header fields that affect the connection or the framing of the body."""
+_SLOW_PATH_HEADERS: Final = frozenset({"expect", "te", "trailer", "transfer-encoding", "upgrade"})
+"""Header fields that affect the protocol or the framing of the body."""
+_SIMPLE_CONNECTION_OPTIONS: Final = frozenset({"close", "keep-alive"})
 _STATUS_LINES: Final = MappingProxyType({status: f"HTTP/1.1 {status.value} {status.phrase}" for status in HTTPStatus})
 _CONTENT_LENGTH: Final = re.compile(r"[0-9]{1,9}")
 
@@ -46,7 +47,7 @@ class SimpleRequestParser:
         fields = data[start:end]
         if fields != self._raw_fields:
             headers = _parse_fields(fields)
-            if headers is None or "host" not in headers:
+            if headers is None or "host" not in headers or "connection" in headers:
                 return None
             self._raw_fields, self._headers, self._content_length = (
                 fields,
@@ -60,12 +61,17 @@ class SimpleRequestParser:
 
 
 def parse_simple_response(data: bytes) -> tuple[int, Mapping[str, str], bytes] | None:
-    """Return (status, headers by lowercase name, body), or None if the response is not simple."""
+    """Return (status, headers by lowercase name, body), or None if the response is not simple.
+
+    The caller must honor a `connection` header, which is `close` or `keep-alive` in any letter case.
+    """
     end = data.find(b"\r\n\r\n")
     start = data.find(b"\r\n", 0, end + 2)
     match = _STATUS_LINE.fullmatch(data, 0, start) if 0 <= start < end else None
     headers = _parse_fields(data[start:end]) if match is not None else None
     if match is None or headers is None or headers.get("content-length") != str(len(data) - end - 4):
+        return None
+    if headers.get("connection", "close").lower() not in _SIMPLE_CONNECTION_OPTIONS:
         return None
     return int(match[1]), headers, data[end + 4 :]
 

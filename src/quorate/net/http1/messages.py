@@ -17,6 +17,8 @@ HEALTH_CHECK_HEADER: Final = "quorate-health-check"
 address, so a listener that is protected only by its address must not let them read or change data.
 """
 HEALTH_CHECK_REJECTED_MESSAGE: Final = "health checks may not use this endpoint"
+CONNECTION_CLOSE: Final = ("connection", "close")
+"""The server closes the connection after a response with this header field."""
 
 
 class Request(msgspec.Struct, frozen=True):

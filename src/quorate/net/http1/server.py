@@ -20,6 +20,7 @@ import h11
 
 from quorate.net.http1.fast_path import SimpleRequestParser, encode_simple_response
 from quorate.net.http1.messages import (
+    CONNECTION_CLOSE,
     TOO_MANY_CONNECTIONS,
     AnyResponse,
     BadRequestError,
@@ -559,7 +560,10 @@ class HttpConnection(asyncio.Protocol):
         assert self._transport is not None
         if self._simple_request and not self._server.is_stopping:
             self._write(encode_simple_response(response))
-            self._finish_exchange()
+            if CONNECTION_CLOSE in response.headers:
+                self._close()
+            else:
+                self._finish_exchange()
             return
         self._replay_to_h11()
         if self._h11.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
@@ -582,7 +586,7 @@ class HttpConnection(asyncio.Protocol):
         if length is not None:
             headers.append(("content-length", str(length)))
         if not self._options.keep_alive_s:
-            headers.append(("connection", "close"))
+            headers.append(CONNECTION_CLOSE)
         return self._h11.send(h11.Response(status_code=status.value, headers=headers, reason=status.phrase)) or b""
 
     def _wants_body(self) -> bool:

@@ -22,3 +22,14 @@ class OutcomeUnknownError(ConsulError):
 
     def __init__(self, reason: str) -> None:
         super().__init__(500, f"{reason}; the write may still take effect")
+
+
+class TooManyQueriesError(ConsulError):
+    """The node has no room for another blocking query.
+
+    The connection is closed, as at Consul's connection limit. Otherwise the clients that retry would fill the
+    connections that are reserved for other requests.
+    """
+
+    def __init__(self, setting: str) -> None:
+        super().__init__(429, f"too many blocking queries on this node ({setting})")

@@ -8,16 +8,20 @@ makes them linearizable too. A node that is cut off sees no changes, so a query 
 index, and the parked queries fail once the node has known no leader for the request timeout.
 
 A result with many rows is built in steps by a `Scan`, which sees the store as it was when the read began.
+
+One write can wake thousands of identical queries, so these share an evaluation and its encoded response. A query shares
+only a result that is at least as new as the state in which it was evaluated, which keeps it linearizable.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from typing import Any, Final, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from quorate.consensus.api.replica import Leadership
 from quorate.runtime.deadlines import DeadlineQueue
@@ -26,16 +30,16 @@ from quorate.runtime.scheduler import Job, Priority
 from quorate.runtime.steps import Steps
 from quorate.services.common.table import Row
 from quorate.services.consul.backend import READ_WORK, Backend, Component
-from quorate.services.consul.errors import NO_LEADER, ConsulError
+from quorate.services.consul.errors import NO_LEADER, ConsulError, TooManyQueriesError
 from quorate.services.consul.store.state import State, prefix_end
 
 QUERY_BYTES: Final = 2 << 10
 """The memory of a parked query, without its request and its dependencies."""
 DEPENDENCY_BYTES: Final = 300
-MAX_CONNECTION_SHARE: Final = 0.9
+MAX_CONNECTION_SHARE: Final = 0.8
 """Blocking queries may hold this share of the connections, so that the writes they wait for can still connect."""
 MAX_CONCURRENT_SCANS: Final = 2
-"""Further scans wait, because each holds its whole response in memory."""
+"""The limit of a `_ScanQueue`. Further scans wait, because each holds its whole response in memory."""
 
 
 class Found(msgspec.Struct, frozen=True):
@@ -93,6 +97,12 @@ class Reader(Protocol):
 
     def evaluate(self) -> Found | Scan: ...
 
+    def identity(self) -> Hashable:
+        """Return a value that is equal for readers whose `evaluate` and `encode` are interchangeable."""
+
+    def encode(self, value: Any) -> Any:
+        """Return the value of a `Found` in a form that many readers can send without encoding it again."""
+
     def respond(self, found: Found) -> None: ...
 
     def fail(self, error: Exception) -> None: ...
@@ -109,6 +119,7 @@ class Query:
         "keys",
         "prefixes",
         "reader",
+        "scan",
         "seen_index",
         "size_bytes",
     )
@@ -124,6 +135,8 @@ class Query:
         """The memory that is reserved for a blocking query."""
         self.keys: Sequence[bytes] = ()
         self.prefixes: Sequence[bytes] = ()
+        self.scan: _SharedScan | None = None
+        """The scan whose result the query waits for."""
         self.is_done = False
 
     def on_current(self, is_current: bool = True) -> None:
@@ -134,6 +147,40 @@ class Query:
 
     def cancel(self) -> None:
         self._owner.finish(self)
+
+
+class _SharedScan:
+    """One run of a `Scan`, and the identical queries that receive its result."""
+
+    def __init__(self, queue: _ScanQueue, identity: Hashable) -> None:
+        self.queue = queue
+        self.identity = identity
+        self.queries: OrderedDict[Query, None] = OrderedDict()
+        self.version: int | None = None
+        """While the result is being built, the version of the store that it reflects."""
+
+    def add(self, query: Query) -> None:
+        self.queries[query] = None
+        query.scan = self
+
+    def remove(self, query: Query) -> None:
+        del self.queries[query]
+        query.scan = None
+        if not self.queries and self.queue.waiting.get(self.identity) is self:
+            del self.queue.waiting[self.identity]
+
+
+class _ScanQueue:
+    """The running scans, and those that wait for their turn in FIFO order. Each has at most one scan per identity."""
+
+    def __init__(self) -> None:
+        self.running: dict[Hashable, _SharedScan] = {}
+        self.waiting: OrderedDict[Hashable, _SharedScan] = OrderedDict()
+
+    def next_to_start(self) -> _SharedScan | None:
+        if len(self.running) >= MAX_CONCURRENT_SCANS:
+            return None
+        return next((scan for identity, scan in self.waiting.items() if identity not in self.running), None)
 
 
 class BlockingQueries(Component):
@@ -150,19 +197,24 @@ class BlockingQueries(Component):
         self._by_prefix: dict[bytes, dict[Query, None]] = {}
         self._prefix_lengths: Counter[int] = Counter()
         """The number of prefixes of each length. A changed key is looked up once per length, not once per query."""
-        self._woken: deque[Iterable[Query]] = deque()
+        self._woken: deque[Collection[Query]] = deque()
         """Groups of queries to evaluate again. Waking all queries of a row is one step, however many there are."""
         self._waker: Job | None = None
-        self._scans: dict[Query, View] = {}
-        self._waiting_scans: OrderedDict[Query, None] = OrderedDict()
+        self._version = 0
+        """Increases whenever the store changes."""
+        self._views: list[View] = []
+        self._plain_scans = _ScanQueue()
+        self._blocking_scans = _ScanQueue()
+        """Blocking queries have their own queue, because a write can wake more of them than a read can wait for."""
         self._leaderless_since_ms: int | None = None
 
     def run(self, query: Query, seen_index: int = 0, wait_s: float = 0.0, request_bytes: int = 0) -> None:
         """Start a query. If `seen_index` is not 0, it waits up to `wait_s` for a result with a higher index."""
         if seen_index:
             config = self.backend.config
-            if self._blocking_count >= MAX_CONNECTION_SHARE * config.connections.limit(config.limits.max_connections):
-                self.fail(query, ConsulError(429, "too many blocking queries on this node (limits.max_connections)"))
+            connection_limit = config.connections.limit(config.limits.max_connections)
+            if self._blocking_count >= int(MAX_CONNECTION_SHARE * connection_limit):
+                self.fail(query, TooManyQueriesError("limits.max_connections"))
                 return
             self._blocking_count += 1
             query.seen_index = seen_index
@@ -182,44 +234,70 @@ class BlockingQueries(Component):
         """Raise the query's reserved memory to `size_bytes`, or fail the query and return False."""
         if size_bytes > query.size_bytes:
             if not self._budget.reserve(query, size_bytes - query.size_bytes):
-                self.fail(query, ConsulError(429, "too many blocking queries on this node (limits.memory_bytes)"))
+                self.fail(query, TooManyQueriesError("limits.memory_bytes"))
                 return False
             query.size_bytes = size_bytes
         return True
 
-    def evaluate(self, query: Query) -> None:
-        """Answer or park a query. The store must be readable."""
+    def evaluate(self, query: Query, is_shared: bool = False) -> Found | None:
+        """Answer or park a query, or pass it to a scan. The store must be readable.
+
+        Return the result unless it needs a scan or the query failed. With `is_shared`, its value is encoded.
+        """
         if query.is_done:
-            return
+            return None
         try:
             found = query.reader.evaluate()
+            if is_shared and isinstance(found, Found):
+                found = replace(found, value=query.reader.encode(found.value))
         except Exception as error:
             self.fail(query, error)
-            return
-        if isinstance(found, Found):
-            self._respond_or_park(query, found)
-        elif len(self._scans) >= MAX_CONCURRENT_SCANS:
-            self._waiting_scans[query] = None
-        else:
-            self._scans[query] = view = View(self.backend.store, found.prefixes)
-            self.backend.config.scheduler.spawn(self._scan(query, found, view), Priority.BULK, self)
+            return None
+        if isinstance(found, Scan):
+            self._join_scan(query, found)
+            return None
+        if query.scan is not None:  # The result has become small while the query waited for its scan.
+            query.scan.remove(query)
+        self._respond_or_park(query, found)
+        return found
 
-    def _scan(self, query: Query, scan: Scan, view: View) -> Steps[None]:
-        steps = scan.build(view)
+    def _join_scan(self, query: Query, scan: Scan) -> None:
+        """Add a query to an identical scan that is up to date or has not started, or else to a new one."""
+        queue, identity = self._blocking_scans if query.deadline_s else self._plain_scans, query.reader.identity()
+        running = queue.running.get(identity)
+        if running is not None and running.version == self._version:
+            running.add(query)
+            return
+        shared = queue.waiting.get(identity) or queue.waiting.setdefault(identity, _SharedScan(queue, identity))
+        shared.add(query)
+        if queue.next_to_start() is shared:
+            queue.running[identity] = queue.waiting.pop(identity)
+            shared.version = self._version
+            view = View(self.backend.store, scan.prefixes)
+            self._views.append(view)
+            self.backend.config.scheduler.spawn(self._scan(shared, query.reader, scan, view), Priority.BULK, queue)
+
+    def _scan(self, shared: _SharedScan, reader: Reader, scan: Scan, view: View) -> Steps[None]:
+        """Build the result with `reader`, and pass it or its error to all queries of the scan."""
+        outcome: Found | Exception | None = None
         try:
-            while not query.is_done:
-                yield next(steps)
-            steps.close()
-        except StopIteration as stop:
-            found: Found = stop.value
-            index = max(found.index, view.min_index)
-            if index <= query.seen_index and view.is_outdated(self.backend.store):
+            outcome = yield from _build_while_needed(shared, reader, scan, view)
+        except Exception as error:
+            outcome = error
+        shared.version = None
+        while shared.queries:
+            assert outcome is not None
+            query = next(iter(shared.queries))
+            shared.remove(query)
+            if isinstance(outcome, Exception):
+                self.fail(query, outcome)
+            elif outcome.index <= query.seen_index and view.is_outdated(self.backend.store):
                 self._wake([query])
             else:
-                self._respond_or_park(query, Found(found.value, index, (), scan.prefixes), view.min_index)
-        except Exception as error:
-            self.fail(query, error)
-        del self._scans[query]
+                self._respond_or_park(query, outcome, view.min_index)
+            yield READ_WORK
+        self._views.remove(view)
+        del shared.queue.running[shared.identity]
         self._start_waker()
 
     def _respond_or_park(self, query: Query, found: Found, min_index: int = 0) -> None:
@@ -277,8 +355,8 @@ class BlockingQueries(Component):
             self._deadlines.remove(query, query.deadline_s)
         if query.size_bytes:
             self._budget.release(query, query.size_bytes)
-        if self._waiting_scans:
-            self._waiting_scans.pop(query, None)
+        if query.scan is not None:
+            query.scan.remove(query)
         return True
 
     def fail(self, query: Query, error: Exception) -> None:
@@ -289,7 +367,8 @@ class BlockingQueries(Component):
 
     def on_row_change(self, key: bytes, old_row: Row | None) -> None:
         """Note that the store is changing a row. This runs inside `Store.apply`."""
-        for view in self._scans.values():
+        self._version += 1
+        for view in self._views:
             view.on_row_change(self.backend.store, key, old_row)
         if key in self._by_key:
             self._woken.append(self._by_key.pop(key))
@@ -299,6 +378,7 @@ class BlockingQueries(Component):
 
     def wake_all(self) -> None:
         """Evaluate all parked queries again, for example because permissions have changed."""
+        self._version += 1
         self._woken.append(list(self._parked))
         self._start_waker()
 
@@ -310,23 +390,38 @@ class BlockingQueries(Component):
                 self._parked[query] = None
         self._woken.append(queries)
 
+    def _next_scan(self) -> _SharedScan | None:
+        return self._plain_scans.next_to_start() or self._blocking_scans.next_to_start()
+
     def _start_waker(self) -> None:
-        if (self._woken or self._waiting_scans) and (self._waker is None or self._waker.is_done):
+        has_work = self._woken or self._plain_scans.waiting or self._blocking_scans.waiting
+        if has_work and (self._waker is None or self._waker.is_done):
             self._waker = self.backend.config.scheduler.spawn(self._evaluate_woken(), Priority.FOREGROUND, self)
 
     def _evaluate_woken(self) -> Steps[None]:
-        store = self.backend.store
-        while not store.is_applying:
-            if self._waiting_scans and len(self._scans) < MAX_CONCURRENT_SCANS:
-                self.evaluate(self._waiting_scans.popitem(last=False)[0])
+        while not self.backend.store.is_applying:
+            if (shared := self._next_scan()) is not None:
+                # Evaluating one of its queries again starts the scan, with the current permissions of their token.
+                query = next(iter(shared.queries))
+                self.evaluate(query)
                 yield READ_WORK
             elif self._woken:
-                for query in self._woken.popleft():
-                    if self._unpark(query):
-                        self.backend.when_readable(query.on_current)
-                    yield READ_WORK
+                yield from self._evaluate_group(self._woken.popleft())
             else:
                 return
+
+    def _evaluate_group(self, queries: Collection[Query]) -> Steps[None]:
+        """Evaluate queries that were woken together. Consecutive identical ones share their result."""
+        found, found_for = None, None
+        for query in queries:
+            if self._unpark(query):
+                if len(queries) == 1 or self.backend.store.is_applying:
+                    self.backend.when_readable(query.on_current)
+                elif (key := (self._version, query.reader.identity())) == found_for and found is not None:
+                    self._respond_or_park(query, found)
+                else:
+                    found, found_for = self.evaluate(query, is_shared=True), key
+            yield READ_WORK
 
     def _on_timeout(self, queries: Iterable[Query]) -> None:
         self.backend.config.scheduler.start(self._stop_waiting(queries), Priority.FOREGROUND, self)
@@ -372,3 +467,16 @@ class BlockingQueries(Component):
 
     def stats(self) -> dict[str, int]:
         return {"blocking_queries": len(self._parked)}
+
+
+def _build_while_needed(shared: _SharedScan, reader: Reader, scan: Scan, view: View) -> Steps[Found | None]:
+    """Return the encoded result of a scan, or None as soon as no query waits for it."""
+    steps = scan.build(view)
+    try:
+        while shared.queries:
+            yield next(steps)
+    except StopIteration as stop:
+        found: Found = stop.value
+        return Found(reader.encode(found.value), max(found.index, view.min_index), (), scan.prefixes)
+    steps.close()
+    return None

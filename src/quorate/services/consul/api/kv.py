@@ -5,8 +5,7 @@ The index of a key is its ModifyIndex. That of a missing key or of a prefix also
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from functools import partial
 from http import HTTPStatus
 from typing import Final
@@ -14,19 +13,20 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from quorate.net.http1.messages import HandlerResult, Response, StreamingResponse
+from quorate.net.http1.messages import HandlerResult, Response
 from quorate.runtime.memory import RESPONSES
 from quorate.runtime.steps import Steps, run_to_completion
 from quorate.services.consul.api.blocking import Found, Scan, View
-from quorate.services.consul.api.request import JSON, NOT_FOUND, TEXT, Request, Route
+from quorate.services.consul.api.large_body import CHUNK_BYTES, MIN_LARGE_BODY_BYTES, LargeBody
+from quorate.services.consul.api.request import NOT_FOUND, TEXT, Request, Route
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import kv, sessions
 from quorate.services.consul.store.kv_rows import ENTRIES, TOMBSTONES, Entry, decode_entry, row_key
 from quorate.services.consul.store.state import State
 
 MAX_INLINE_ROWS: Final = 200
-CHUNK_BYTES: Final = 128 << 10
-"""A prefix with more rows or bytes than these is read in steps. A much larger response is also sent in steps."""
+MAX_INLINE_BYTES: Final = 128 << 10
+"""A prefix with more rows or bytes than these is read in steps."""
 _RAW_HEADERS: Final = (("X-Content-Type-Options", "nosniff"), ("Content-Security-Policy", "sandbox"))
 """These keep a browser from running a value as a page."""
 
@@ -78,7 +78,7 @@ def _read_key(request: Request, state: State) -> Found:
 def _read_prefix(request: Request, state: State) -> Found | Scan:
     listing = _Listing(request, TOMBSTONES.floor(state))
     is_small = sum(map(state.count, listing.prefixes)) <= MAX_INLINE_ROWS
-    if is_small and sum(len(key) + len(data) for key, _, data in state.scan(listing.prefixes[0])) <= CHUNK_BYTES:
+    if is_small and sum(len(key) + len(data) for key, _, data in state.scan(listing.prefixes[0])) <= MAX_INLINE_BYTES:
         return run_to_completion(listing.build(state))
     return Scan(listing.prefixes, listing.build)
 
@@ -98,16 +98,16 @@ class _Listing:
             self._index = max(self._index, deleted_index)
             yield 1
         budget = self._request.backend.config.memory.for_use(RESPONSES)
-        chunks: deque[bytes] = deque()
+        chunks: list[bytes] = []
         body, delimiter, charged_bytes = bytearray(), b"[", 0
         try:
             for item in self._encode_items(rows):
-                if len(body) >= 2 * CHUNK_BYTES:
+                if len(body) >= CHUNK_BYTES:
                     chunks.append(bytes(body))
                     charged_bytes += len(body)
                     budget.charge(len(body))
                     body.clear()
-                    if budget.is_exceeded:
+                    if budget.is_exceeded and charged_bytes >= MIN_LARGE_BODY_BYTES:
                         raise ConsulError(500, "the response is too large (limits.memory_bytes); use a longer prefix")
                 if item:
                     body += delimiter + item
@@ -116,11 +116,10 @@ class _Listing:
         finally:
             budget.charge(-charged_bytes)
         value: object
-        if chunks:
-            chunks.append(bytes(body + b"]"))
-            value = StreamingResponse(JSON, self._stream(chunks, charged_bytes))
-        elif body:
-            value = msgspec.Raw(body + b"]")
+        if charged_bytes >= MIN_LARGE_BODY_BYTES:
+            value = LargeBody([*chunks, bytes(body + b"]")])
+        elif chunks or body:
+            value = msgspec.Raw(b"".join([*chunks, body, b"]"]))
         else:  # Only the list of all names is never missing.
             value = [] if self._wants_names and not self._request.tail else NOT_FOUND
         return Found(value, self._index, (), self.prefixes[:1])
@@ -142,12 +141,6 @@ class _Listing:
                     key = key[: end + len(separator)]
                 yield b"" if key == last_name else msgspec.json.encode(key)
                 last_name = key
-
-    async def _stream(self, chunks: deque[bytes], held_bytes: int) -> AsyncIterator[bytes]:
-        while chunks:
-            self._request.http.set_held_bytes(max(held_bytes, 0))
-            held_bytes -= len(chunks[0])
-            yield chunks.popleft()
 
 
 def put(request: Request) -> HandlerResult:

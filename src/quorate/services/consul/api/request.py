@@ -14,8 +14,7 @@ A handler returns a response or an awaitable for one, and may be a coroutine fun
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Hashable, Iterable, Mapping
 from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, TypeVar
@@ -24,16 +23,17 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from quorate.net.http1 import messages
-from quorate.net.http1.messages import AnyResponse, DeferredResponse, HandlerResult, Response, StreamingResponse
+from quorate.net.http1.messages import CONNECTION_CLOSE, DeferredResponse, HandlerResult, Response, StreamingResponse
 from quorate.security.principal import AuthMethod, Principal
 from quorate.services.api import Cost
 from quorate.services.consul.acl.access_control import AccessControl
 from quorate.services.consul.api.blocking import BlockingQueries, Found, Query, Scan
 from quorate.services.consul.api.body import decode_body
+from quorate.services.consul.api.large_body import CHUNK_BYTES, MIN_LARGE_BODY_BYTES, LargeBody
 from quorate.services.consul.authorizer import ALLOW_ALL, Authorizer
 from quorate.services.consul.backend import Backend
 from quorate.services.consul.durations import MILLISECOND_NS, SECOND_NS, parse_duration_ns
-from quorate.services.consul.errors import ConsulError
+from quorate.services.consul.errors import ConsulError, TooManyQueriesError
 from quorate.services.consul.filters import SCHEMAS, FilterError, Predicate, compile_filter
 from quorate.services.consul.store.state import Command, State
 
@@ -208,7 +208,8 @@ class Request:
             error = ConsulError(500, "internal error; see the node's log for details")
         if error.status == 403:
             self.record_denial(error.message)
-        return Response(HTTPStatus(error.status), TEXT, error.message.encode(errors="replace"))
+        headers = (CONNECTION_CLOSE,) if isinstance(error, TooManyQueriesError) else ()
+        return Response(HTTPStatus(error.status), TEXT, error.message.encode(errors="replace"), headers)
 
     def record_denial(self, reason: str) -> None:
         if (audit := self.backend.config.audit) is not None:
@@ -267,6 +268,7 @@ class Request:
         """Respond with the result of `function`, in the requested consistency mode, and block if `index` is given.
 
         `function` may run many times, and may raise `ConsulError`. It should check the caller's permissions itself.
+        Its result may be shared, so it must depend on nothing in the request but the path, the query and the token.
         Without `has_index`, the response lacks the `X-Consul-Index` and leader headers, like those of Consul's agents.
         """
         is_stale = self.is_stale
@@ -314,27 +316,39 @@ class _Read:
         self._request.resolve_token()
         return self._function(self._request.backend.store)
 
+    def identity(self) -> Hashable:
+        http = self._request.http
+        parameters = [each for each in http.query.split("&") if not each.startswith(("index=", "wait="))]
+        return http.path, self._request.token, *parameters
+
+    def encode(self, value: Any) -> Response | LargeBody:
+        if isinstance(value, LargeBody):
+            return value
+        response = self._request.respond(value)
+        body = response.body
+        if len(body) < MIN_LARGE_BODY_BYTES or response.content_type != JSON:
+            return response
+        return LargeBody([body[start : start + CHUNK_BYTES] for start in range(0, len(body), CHUNK_BYTES)])
+
     def respond(self, found: Found) -> None:
         request = self._request
         try:
-            value = found.value
-            response: AnyResponse = value if isinstance(value, StreamingResponse) else request.respond(value)
+            encoded = self.encode(found.value)
         except Exception as error:
             self.fail(error)
             return
-        if not self._has_index:
-            self.response.resolve(response)
-            return
-        headers = (
-            ("X-Consul-Index", str(found.index)),
-            ("X-Consul-KnownLeader", "false" if request.backend.group.leadership.leader is None else "true"),
-            ("X-Consul-LastContact", str(request.backend.staleness_ms()) if self._is_stale else "0"),
-            *response.headers,
-        )
-        if isinstance(response, Response):
-            self.response.resolve(Response(response.status, response.content_type, response.body, headers))
+        headers: tuple[tuple[str, str], ...] = ()
+        if self._has_index:
+            headers = (
+                ("X-Consul-Index", str(found.index)),
+                ("X-Consul-KnownLeader", "false" if request.backend.group.leadership.leader is None else "true"),
+                ("X-Consul-LastContact", str(request.backend.staleness_ms()) if self._is_stale else "0"),
+            )
+        if isinstance(encoded, Response):
+            headers += encoded.headers
+            self.response.resolve(Response(encoded.status, encoded.content_type, encoded.body, headers))
         else:
-            self.response.resolve(replace(response, headers=headers))
+            self.response.resolve(StreamingResponse(JSON, encoded.stream(request.http.set_held_bytes), headers))
 
     def fail(self, error: Exception) -> None:
         self.response.resolve(self._request.error_response(error))
