@@ -15,6 +15,7 @@ import itertools
 import json
 import resource
 import socket
+import statistics
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -32,6 +33,8 @@ WARMUP_S = 1.0
 MIN_RATIOS = {"writes/s": 3.0, "consistent reads/s": 1.5}
 MIN_PARKED_RATIO = 0.9
 """The write rate with parked queries as a fraction of that without them. The margin allows for noise."""
+PARKED_ROUNDS = 3
+"""Write rates drift by more than that margin, so each round is compared with the rates just before and after it."""
 MAX_CHECK_CPU_PERCENT = 10.0
 PARKED_RATIO, CHECK_CPU = "writes with parked queries, relative", "% of a core for checks"
 
@@ -119,8 +122,15 @@ def measure(cluster: ConsulCluster | QuorateNodes, options: argparse.Namespace) 
     results = {"writes/s": load("writes").per_second()}
     results["consistent reads/s"] = load("consistent reads", is_read=True).per_second()
     if options.parked:
-        with parked_queries(cluster.endpoints, options.parked):
-            results[PARKED_RATIO] = load(f"writes, {options.parked:,} parked").per_second() / results["writes/s"]
+        before, ratios = load("writes").per_second(), []
+        for _ in range(PARKED_ROUNDS):
+            with parked_queries(cluster.endpoints, options.parked):
+                parked = load(f"writes, {options.parked:,} parked").per_second()
+            wait_idle()
+            after = load("writes").per_second()
+            ratios.append(parked / statistics.mean((before, after)))
+            before = after
+        results[PARKED_RATIO] = statistics.median(ratios)
     if options.checks:
         process_id = cluster.processes[cluster.endpoints.index(leader)].pid
         results[CHECK_CPU] = uvloop.run(measure_checks(leader, process_id, options.checks, options.check_interval))
