@@ -7,6 +7,7 @@ rules about which package may import which are import-linter contracts in `pypro
 from __future__ import annotations
 
 import ast
+import gc
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
@@ -96,6 +97,15 @@ class Module:
                     nodes.append(value)
         return tuple(nodes)
 
+    @cached_property
+    def statements(self) -> tuple[ast.AST, ...]:
+        """The statements and `except` clauses at any depth. Without expressions, this is much faster than `nodes`."""
+        statements: list[ast.AST] = [*self.tree.body]
+        for statement in statements:
+            for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+                statements += getattr(statement, block, ())
+        return tuple(statements)
+
 
 @cache
 def read_modules(directory: Path) -> dict[str, Module]:
@@ -113,12 +123,14 @@ MODULES = read_modules(SOURCE)
 
 @pytest.fixture(scope="module", autouse=True)
 def free_syntax_trees() -> Iterator[None]:
-    """Free the trees after these tests. They would add a second to each full garbage collection in this process."""
+    """Free the trees after these tests, and disable the garbage collector until then, because scanning them is slow."""
+    gc.disable()
     yield
     read_modules.cache_clear()
     for module in MODULES.values():
-        vars(module).pop("tree", None)
-        vars(module).pop("nodes", None)
+        for name in ("tree", "nodes", "statements"):
+            vars(module).pop(name, None)
+    gc.enable()
 
 
 def imports_of(module: Module, modules: Mapping[str, Module] = MODULES) -> Iterator[tuple[str, int]]:
@@ -129,11 +141,11 @@ def imports_of(module: Module, modules: Mapping[str, Module] = MODULES) -> Itera
     """
     type_checking_nodes = {
         candidate
-        for node in (module.nodes if module.name == "quorate" else ())
+        for node in (module.statements if module.name == "quorate" else ())
         if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
         for candidate in ast.walk(node)
     }
-    for node in module.nodes:
+    for node in module.statements:
         if node in type_checking_nodes:
             continue
         if isinstance(node, ast.Import):
@@ -213,7 +225,7 @@ def find_mutable_state(module: Module) -> Iterator[str]:
                     yield f"{scope}:{statement.lineno} keeps mutable state in {', '.join(sorted(names))}"
 
     yield from scan(module.tree.body, module.name)
-    for node in module.nodes:
+    for node in module.statements:
         if isinstance(node, ast.Global):
             yield f"{module.name}:{node.lineno} declares a global variable"
 
@@ -245,9 +257,9 @@ def find_oversized_packages(modules: Mapping[str, Module]) -> Iterator[str]:
 
 def find_style_violations(module: Module) -> Iterator[str]:
     for number, line in enumerate(module.text.splitlines(), 1):
-        if re.search(r"#.*\b(TO" + r"DO|FIX" + r"ME|XX" + r"X)\b", line):
+        if "#" in line and re.search(r"#.*\b(TO" + r"DO|FIX" + r"ME|XX" + r"X)\b", line):
             yield f"{module.name}:{number} has a comment that marks unfinished work"
-    for node in module.nodes:
+    for node in module.statements:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             size = line_count(node) - sum(line_count(step) for step in node.body if is_docstring(step))
             if size > MAX_FUNCTION_LINES:
@@ -274,6 +286,8 @@ def find_broad_except(module: Module, handler: ast.ExceptHandler) -> Iterator[st
 
 def find_sleeps(module: Module) -> Iterator[str]:
     """Yield a finding for each use of `time.sleep`. Tests must wait for events instead."""
+    if "sleep" not in module.text:
+        return
     for node in module.nodes:
         if isinstance(node, ast.Attribute) and node.attr == "sleep" and ast.unparse(node) == "time.sleep":
             yield f"{module.name}:{node.lineno} sleeps"
@@ -336,6 +350,16 @@ def test_oversized_package_is_detected() -> None:
     names = [f"package.module{number}" for number in range(MAX_PACKAGE_MODULES + 1)]
     assert list(find_oversized_packages({name: Module(name, "") for name in names}))
     assert not list(find_oversized_packages({name: Module(name, "") for name in names[1:]}))
+
+
+def test_statements_include_every_nested_statement() -> None:
+    blocks = (
+        "match a:\n case 1:\n  b",
+        "try:\n a\nexcept* E:\n b\nelse:\n c\nfinally:\n d",
+        "class C:\n def f():\n  with a:\n   for b in c:\n    d\n   else:\n    e",
+    )
+    module = Module("m", "\n".join(blocks))
+    assert {node for node in module.nodes if isinstance(node, ast.stmt | ast.ExceptHandler)} <= {*module.statements}
 
 
 @pytest.mark.parametrize(
