@@ -6,6 +6,7 @@ the process on an error.
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 
@@ -28,7 +29,8 @@ def run_mypyc(target: Target) -> None:
     extensions = mypycify(
         # Types are checked elsewhere, with the project's settings and the stubs of all libraries. Here, stubs may be
         # missing, and a configuration file in a parent directory could belong to another user.
-        ["--config-file=", "--ignore-missing-imports", *files],
+        # Silencing the imported modules lets mypy skip the bodies of their functions.
+        ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent", *files],
         separate=groups,
         opt_level=OPTIMIZATION_LEVEL,
         debug_level="0",
@@ -42,3 +44,4 @@ def run_mypyc(target: Target) -> None:
 
 if __name__ == "__main__":
     run_mypyc(TARGETS[sys.argv[1]])
+    gc.freeze()  # Otherwise, the interpreter spends about 10 s on collecting mypy's objects before it exits.
