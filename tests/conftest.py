@@ -37,6 +37,7 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
+        gc.freeze()
         gc.set_threshold(YOUNG_GC_THRESHOLD)
         gc.enable()
 
