@@ -458,8 +458,10 @@ def test_digest_depends_on_content_and_timing() -> None:
     assert len({digest(b"same", 0.1), digest(b"sane", 0.1), digest(b"same", 0.2)}) == 3
 
 
-@pytest.mark.parametrize("scenario", [*thorough(run_echo_scenario), cluster_digest])
-def test_digest_is_independent_of_process_and_hash_seed(scenario: Callable[[int], object]) -> None:
+@pytest.mark.parametrize(
+    ("scenario", "processes"), [(cluster_digest, 2), *thorough((cluster_digest, 3), (run_echo_scenario, 3))]
+)
+def test_digest_is_independent_of_process_and_hash_seed(scenario: Callable[[int], object], processes: int) -> None:
     script = (
         f"from tests.simulation.runtime.test_scheduler import *; print({scenario.__name__}(1)); "
         f"print({scenario.__name__}(2))"
@@ -467,12 +469,12 @@ def test_digest_is_independent_of_process_and_hash_seed(scenario: Callable[[int]
     outputs = [
         subprocess.run(
             [sys.executable, "-c", script],
-            env={**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": os.pathsep.join(sys.path)},
+            env={**os.environ, "PYTHONHASHSEED": str(hash_seed), "PYTHONPATH": os.pathsep.join(sys.path)},
             capture_output=True,
             text=True,
             check=True,
         ).stdout.splitlines()
-        for hash_seed in ("1", "2", "3")
+        for hash_seed in range(1, processes + 1)
     ]
-    assert outputs[0] == outputs[1] == outputs[2]
+    assert outputs == [outputs[0]] * processes
     assert outputs[0][0] != outputs[0][1]

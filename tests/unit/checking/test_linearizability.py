@@ -11,6 +11,7 @@ from quorate.checking.linearizability import CheckResult, Verdict, check
 from quorate.checking.models import KV, LOCK, MODELS, QUEUE, REGISTER, Model
 from tests.support.checking.brute_force_checker import is_linearizable, random_history
 from tests.support.checking.history_builder import op, with_key
+from tests.support.marks import thorough
 
 RANDOM_HISTORIES = 1500
 """Number of histories per model. A history of five operations takes about 0.1 ms."""
@@ -181,7 +182,9 @@ def test_verdict_of_handwritten_history(model: Model, operations: list[Operation
 
 
 @pytest.mark.parametrize("name", MODELS)
-@pytest.mark.parametrize(("size", "histories"), [(5, RANDOM_HISTORIES), (7, RANDOM_HISTORIES // 5)])
+@pytest.mark.parametrize(
+    ("size", "histories"), [(5, RANDOM_HISTORIES // 5), (7, RANDOM_HISTORIES // 5), *thorough((5, RANDOM_HISTORIES))]
+)
 def test_verdict_matches_brute_force_checker(name: str, size: int, histories: int) -> None:
     verdicts = set()
     for seed in range(histories):

@@ -18,6 +18,7 @@ from tests.support.consensus.raft_invariants import RaftChecker
 from tests.support.consensus.random_walk import DATA_LOSS_PROFILES, FaultProfile, RandomWalk, walk_until_covered
 from tests.support.consensus.sim_cluster import Envelope, SimCluster
 from tests.support.consensus.zab_invariants import ZabChecker
+from tests.support.marks import thorough
 
 
 def make_walk(protocol: str, seed: int, profile: FaultProfile, initial_voters: int | None = None) -> RandomWalk:
@@ -29,9 +30,10 @@ def make_walk(protocol: str, seed: int, profile: FaultProfile, initial_voters: i
     return walk
 
 
+@pytest.mark.parametrize("min_walks", [1, *thorough(3)])
 @pytest.mark.parametrize("profile", DATA_LOSS_PROFILES)
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_invariants_hold_when_data_dirs_are_lost(protocol: str, profile: FaultProfile) -> None:
+def test_invariants_hold_when_data_dirs_are_lost(protocol: str, profile: FaultProfile, min_walks: int) -> None:
     def walk(seed: int) -> dict[str, int]:
         walk = make_walk(protocol, seed, profile)
         walk.run_random_steps(2500)
@@ -39,7 +41,7 @@ def test_invariants_hold_when_data_dirs_are_lost(protocol: str, profile: FaultPr
         walk.recover()
         return walk.coverage | {"lost data directories": walk.lost_data_dirs}
 
-    walk_until_covered(map(walk, range(30)), {"changes": 6, "lost data directories": 6}, at_least=3)
+    walk_until_covered(map(walk, range(30)), {"changes": 6, "lost data directories": 6}, at_least=min_walks)
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)

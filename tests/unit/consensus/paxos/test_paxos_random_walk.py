@@ -49,14 +49,14 @@ def run_walk(
     return WalkResult(walk, checkers[0])
 
 
-@pytest.mark.parametrize("nodes", [3, *thorough(5)])
+@pytest.mark.parametrize(("nodes", "min_walks"), [(3, 1), *thorough((3, 3), (5, 3))])
 @pytest.mark.parametrize("profile", range(len(FAULT_PROFILES)))
-def test_invariants_hold_on_random_walks(nodes: int, profile: int) -> None:
+def test_invariants_hold_on_random_walks(nodes: int, min_walks: int, profile: int) -> None:
     required = {"elections": 4, "commits": 20, "reads": 1}
     required |= {"changes": 4} if FAULT_PROFILES[profile].change else {}
     required |= {"leadership transfers": 2} if FAULT_PROFILES[profile].transfer_leader else {}
     seeds = range(profile, 15 * len(FAULT_PROFILES), len(FAULT_PROFILES))
-    walk_until_covered((run_walk(nodes, seed, steps=3000).coverage for seed in seeds), required, at_least=3)
+    walk_until_covered((run_walk(nodes, seed, steps=3000).coverage for seed in seeds), required, at_least=min_walks)
 
 
 @pytest.mark.parametrize(

@@ -36,14 +36,14 @@ def run_walk(nodes: int, seed: int, steps: int) -> WalkResult:
     return WalkResult(walk, checker.raft.counts["leadership transfers"])
 
 
-@pytest.mark.parametrize("nodes", [3, *thorough(5)])
+@pytest.mark.parametrize(("nodes", "min_walks"), [(3, 1), *thorough((3, 2), (5, 2))])
 @pytest.mark.parametrize("profile", range(len(FAULT_PROFILES)))
-def test_invariants_hold_on_random_walks(nodes: int, profile: int) -> None:
+def test_invariants_hold_on_random_walks(nodes: int, min_walks: int, profile: int) -> None:
     required = {"elections": 4, "commits": 30, "reads": 4}
     required |= {"changes": 8} if FAULT_PROFILES[profile].change else {}
     required |= {"leadership transfers": 4} if FAULT_PROFILES[profile].transfer_leader else {}
     seeds = range(profile, 15 * len(FAULT_PROFILES), len(FAULT_PROFILES))
-    walk_until_covered((run_walk(nodes, seed, steps=5000).coverage for seed in seeds), required, at_least=2)
+    walk_until_covered((run_walk(nodes, seed, steps=5000).coverage for seed in seeds), required, at_least=min_walks)
 
 
 def test_walk_is_deterministic() -> None:

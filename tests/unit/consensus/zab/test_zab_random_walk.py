@@ -37,7 +37,7 @@ def run_walk(nodes: int, seed: int, steps: int) -> WalkResult:
     return WalkResult(walk, zab)
 
 
-@pytest.mark.parametrize(("nodes", "seeds", "steps"), [(3, 3, 2500), *thorough((5, 2, 3500))])
+@pytest.mark.parametrize(("nodes", "seeds", "steps"), [(3, 1, 2500), *thorough((3, 3, 2500), (5, 2, 3500))])
 @pytest.mark.parametrize("profile", range(len(FAULT_PROFILES)))
 def test_invariants_hold_on_random_walks(nodes: int, seeds: int, steps: int, profile: int) -> None:
     required = {"elections": 2, "commits": 4}
