@@ -307,9 +307,11 @@ class HttpConnection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         self._has_eof = True
-        if self._options.allow_half_close and not (self._is_busy or self.has_queued_input):
+        if not self._options.allow_half_close:
+            return self._transport is not None and self._server.input_scheduler.close_soon(self._transport)
+        if not (self._is_busy or self.has_queued_input):
             asyncio.get_running_loop().call_soon(self._serve_next_request)
-        return self._options.allow_half_close
+        return True
 
     def data_received(self, data: bytes) -> None:
         if self._server.input_scheduler.admit(self, data):
