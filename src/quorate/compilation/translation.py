@@ -35,6 +35,9 @@ def run_mypyc(target: Target) -> None:
         opt_level=OPTIMIZATION_LEVEL,
         debug_level="0",
     )
+    for extension in extensions:
+        # Python's flags include -Wall. On the large generated files, this one check takes GCC up to 16 s each.
+        extension.extra_compile_args = [*extension.extra_compile_args, "-Wno-misleading-indentation"]
     command = Distribution({"name": "quorate", "ext_modules": extensions}).get_command_obj("build_ext")
     command.build_lib = "."
     command.parallel = os.cpu_count()
