@@ -366,6 +366,7 @@ class Node:
             memory=self.memory.child(hosted.service.name),
             connections=budget.add(hosted.service.name) if budget is not None and hosted.host else ConnectionShare(),
             credentials=self._security.credentials(hosted.service.name),
+            reload_credentials=self._security.reload,
             audit=self._security.audit,
             data_dir=str(config.data),
             wal_size_bytes=self._wal.size_bytes,

@@ -865,6 +865,8 @@ class FrontendConfig:
     """Cluster administration. It is None only in tests of frontends that do not use it."""
     credentials: TlsCredentials | None = None
     """The TLS credentials, or None if clients connect in plaintext."""
+    reload_credentials: Callable[[], list[str]] = list
+    """Reloads the node's certificates and token files immediately, and returns the errors."""
     metrics: NodeMetricsView | None = None
     audit: AuditSink | None = None
     """The audit log. Membership changes and leadership transfers are always recorded, and the sink says which other

@@ -2,27 +2,66 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
 
 from tests.support.consul.differential import Comparison
-from tests.support.consul.random_requests import MALFORMED, RequestGenerator
+from tests.support.consul.random_requests import (
+    MALFORMED,
+    MANAGEMENT_SECRET,
+    POLICIES,
+    TOKENS,
+    Request,
+    RequestGenerator,
+    get,
+    put,
+)
 from tests.support.consul.servers import quorate_server, reference_server
 from tests.support.marks import thorough
 
 KV_STATE = ("kv/?recurse", "session/list")
 CATALOG_STATE = ("catalog/nodes", "health/state/any", "health/service/web", "health/service/db")
 AGENT_STATE = ("agent/services", "agent/checks", *CATALOG_STATE)
+ACL_STATE = ("acl/policies", "acl/roles", "acl/tokens")
+
+Makers = Sequence[Callable[[], Request]]
 
 pytestmark = pytest.mark.processes
 
 
 @pytest.fixture
-def comparison(tmp_path: Path) -> Iterator[Comparison]:
-    with reference_server(tmp_path / "consul") as reference, quorate_server(tmp_path / "quorate") as quorate:
+def default_policy() -> str | None:
+    """ACLs are disabled, unless a test has a parameter with this name."""
+    return None
+
+
+@pytest.fixture
+def comparison(tmp_path: Path, default_policy: str | None) -> Iterator[Comparison]:
+    acl = {"default_policy": default_policy, "token": MANAGEMENT_SECRET} if default_policy else None
+    with (
+        reference_server(tmp_path / "consul", acl=acl) as reference,
+        quorate_server(tmp_path / "quorate", acl=acl) as quorate,
+    ):
         yield Comparison(reference, quorate)
+
+
+def requests_of(make: RequestGenerator, area: str) -> tuple[Makers, Makers, Sequence[str]]:
+    """Return the functions that make an area's writes and reads, and the paths that show its whole state."""
+    kv_writes = [make.kv_write, make.kv_write, make.transaction, make.session_write]
+    kv_reads = [make.kv_read, make.kv_read, make.session_read]
+    return {
+        "kv": (kv_writes, kv_reads, KV_STATE),
+        "catalog": ([make.catalog_write], [make.catalog_read], CATALOG_STATE),
+        "agent": ([make.agent_write], [make.agent_read], AGENT_STATE),
+        "all": ([*kv_writes, make.catalog_write], [*kv_reads, make.catalog_read], KV_STATE + CATALOG_STATE),
+    }[area]
+
+
+def check(comparison: Comparison) -> None:
+    if comparison.mismatches:
+        pytest.fail("\n".join(map(str, [*comparison.writes[-8:], "", *comparison.mismatches])), pytrace=False)
 
 
 @pytest.mark.parametrize(
@@ -31,19 +70,47 @@ def comparison(tmp_path: Path) -> Iterator[Comparison]:
 )
 def test_random_requests_get_the_same_responses(comparison: Comparison, area: str, seed: int, steps: int) -> None:
     make = RequestGenerator(seed)
-    kv_writes = [make.kv_write, make.kv_write, make.transaction, make.session_write]
-    kv_reads = [make.kv_read, make.kv_read, make.session_read]
-    writes, reads, state = {
-        "kv": (kv_writes, kv_reads, KV_STATE),
-        "catalog": ([make.catalog_write], [make.catalog_read], CATALOG_STATE),
-        "agent": ([make.agent_write], [make.agent_read], AGENT_STATE),
-        "all": ([*kv_writes, make.catalog_write], [*kv_reads, make.catalog_read], KV_STATE + CATALOG_STATE),
-    }[area]
+    writes, reads, state = requests_of(make, area)
     for _ in range(steps):
         comparison.write(make.random.choice(writes)(), make.random.choice(reads)(), state)
         comparison.send(make.random.choice(reads)())
-        if comparison.mismatches:
-            pytest.fail("\n".join(map(str, [*comparison.writes[-8:], "", *comparison.mismatches])), pytrace=False)
+        check(comparison)
+        make.sessions = len(comparison.sides[0].sessions)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("default_policy", ["deny"])
+def test_acl_endpoints_give_the_same_responses(comparison: Comparison) -> None:
+    make = RequestGenerator(1)
+    for path in ACL_STATE:
+        comparison.send(get(path))
+    for _ in range(400):
+        write = make.acl_write()
+        comparison.write(make.random.choice([write, make.restricted(write)]), make.acl_read(), ACL_STATE)
+        for read in (make.acl_read(), make.kv_read()):
+            comparison.send(make.restricted(read))
+        check(comparison)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("default_policy", ["deny", "allow"])
+@pytest.mark.parametrize("area", ["all", "agent"])
+def test_restricted_tokens_get_the_same_responses(comparison: Comparison, area: str) -> None:
+    make = RequestGenerator(1)
+    writes, reads, state = requests_of(make, area)
+    for name in POLICIES:
+        comparison.send(put("acl/policy", {"Name": name}))
+    for count, (accessor, secret) in enumerate(TOKENS.items(), 1):
+        policies = [{"Name": name} for name in POLICIES[:count]]
+        comparison.send(put("acl/token", {"AccessorID": accessor, "SecretID": secret, "Policies": policies}))
+    for step in range(400):
+        if step % 10 == 0:
+            name = make.random.choice(POLICIES)
+            comparison.write(put(f"acl/policy/$ID({name})", {"Name": name, "Rules": make.rules()}), make.kv_read(), ())
+        write, blocked, read = (make.restricted(make.random.choice(kind)()) for kind in (writes, reads, reads))
+        comparison.write(write, blocked, state)
+        comparison.send(read)
+        check(comparison)
         make.sessions = len(comparison.sides[0].sessions)
 
 
@@ -51,5 +118,4 @@ def test_random_requests_get_the_same_responses(comparison: Comparison, area: st
 def test_malformed_requests_get_the_same_errors(comparison: Comparison) -> None:
     for request in MALFORMED:
         comparison.send(request)
-    if comparison.mismatches:
-        pytest.fail("\n".join(comparison.mismatches), pytrace=False)
+    check(comparison)

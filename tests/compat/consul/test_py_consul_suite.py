@@ -24,15 +24,12 @@ API_MODULES = ("acl", "agent", "catalog", "event", "health", "kv", "operator", "
 MODULES = (*(f"api/test_{name}" for name in API_MODULES), "test_aio", "test_std")
 """The other modules need no server, or test the service mesh, config entries, coordinates and prepared queries."""
 OUT_OF_SCOPE = {
-    "TestAgent.test_agent_leave": "control of the agent process",
-    "TestAgent.test_agent_monitor_rejects_invalid_loglevel": "control of the agent process",
-    "TestAgent.test_agent_reload": "control of the agent process",
-    "TestAgent.test_agent_token_permission_denied": "control of the agent process",
+    "TestAgent.test_agent_leave": "leaving, which needs gossip: a node that Quorate has removed cannot rejoin",
     "TestAgent.test_agent_service_connect": "service mesh",
     "TestCatalog.test_catalog_service_merge_central_config": "service mesh",
     "TestCatalog.test_catalog_service_peer_unknown": "peering",
     "TestHealth.test_health_connect": "service mesh",
-    "TestOperator.test_autopilot_configuration": "autopilot settings",
+    "TestOperator.test_autopilot_configuration": "CleanupDeadServers: Quorate never removes a member by itself",
 }
 """Maps each test that passes only on Consul to the feature that it needs."""
 TIMEOUT_S = 900

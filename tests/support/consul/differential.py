@@ -19,10 +19,10 @@ import json
 import re
 import select
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
-from tests.support.consul.random_requests import Request, get
+from tests.support.consul.random_requests import UNKNOWN_ID, Request, get
 from tests.support.consul.servers import Agent, Response, receive
 
 _REWORDED = re.compile(
@@ -66,8 +66,9 @@ DIFFERENCES: dict[str, Callable[[Request, Outcome, Outcome], bool]] = {
 
 _WAKE_TIMEOUT_S = 10
 _HEADERS = ("X-Consul-Index", "X-Consul-KnownLeader", "X-Consul-LastContact")
-_UNORDERED = re.compile(r"session/(list|node)")
-"""Sessions are sorted by their random IDs."""
+_OPAQUE_FIELDS = ("ContentHash", "Hash", "CreateTime")
+_UNORDERED = re.compile(r"session/(list|node)|acl/(policies|roles|tokens)")
+"""These lists are sorted by random IDs."""
 
 
 class Side:
@@ -78,6 +79,11 @@ class Side:
         self.is_reference = is_reference
         self.name: str = agent.get("agent/self")["Config"]["NodeName"]
         self.sessions: list[str] = []
+        self._acl_ids: dict[str, str] = {}
+        """The ID of the newest policy or role with each name."""
+        self._placeholders = {self.name: "$AGENT"}
+        if agent.token:
+            self._placeholders[agent.get("acl/token/self")["AccessorID"]] = "$MANAGEMENT"
         self.step = 0
         self._steps_by_index = {0: -1}
 
@@ -87,13 +93,21 @@ class Side:
             return str(entries[0]["ModifyIndex"] if entries else 0)
 
         text = re.sub(r"\$S(\d+)", lambda match: self.sessions[int(match[1])], text.replace("$AGENT", self.name))
+        text = re.sub(r"\$ID\((.*?)\)", lambda match: self._acl_ids.get(match[1], UNKNOWN_ID), text)
         return re.sub(r"\$INDEX\((.*?)\)", modify_index, text)
+
+    def _caller(self, request: Request) -> Agent:
+        return self.agent if request.token is None else replace(self.agent, token=request.token)
 
     def call(self, request: Request) -> Response:
         body = None if request.body is None else self._fill(request.body).encode()
-        response = self.agent.call(request.method, self._fill(request.path), body)
+        response = self._caller(request).call(request.method, self._fill(request.path), body)
         if request.path == "session/create" and response.status == 200:
+            self._placeholders[response.body["ID"]] = f"$S{len(self.sessions)}"
             self.sessions.append(response.body["ID"])
+        if request.path in ("acl/policy", "acl/role") and response.status == 200:
+            self._placeholders[response.body["ID"]] = f"$ID({response.body['Name']})"
+            self._acl_ids[response.body["Name"]] = response.body["ID"]
         return response
 
     def write_while_blocked(self, write: Request, read: Request) -> tuple[Response, bool]:
@@ -102,7 +116,7 @@ class Side:
         if not before.index:
             return self.call(write), False
         path = f"{self._fill(read.path)}{'&' if '?' in read.path else '?'}index={before.index}"
-        with contextlib.closing(self.agent.send("GET", path)) as parked:
+        with contextlib.closing(self._caller(read).send("GET", path)) as parked:
             response = self.call(write)
             after = self.call(read)
             context = (
@@ -126,7 +140,7 @@ class Side:
     def outcome(self, request: Request, response: Response) -> Outcome:
         body = self._normalize(response.body)
         if _UNORDERED.match(request.path) and isinstance(body, list):
-            body.sort(key=lambda session: session["ID"])
+            body.sort(key=lambda item: item.get("ID") or item["AccessorID"])
         if request.path.endswith("?passing") and isinstance(body, list):  # Consul's filter reorders the instances.
             body.sort(key=lambda instance: (instance["Node"]["Node"], instance["Service"]["ID"]))
         if request.path == "catalog/services" and isinstance(body, dict):
@@ -136,14 +150,14 @@ class Side:
 
     def _normalize(self, value: Any) -> Any:
         if isinstance(value, str):
-            for number, session in enumerate(self.sessions):
-                value = value.replace(session, f"$S{number}")
-            return re.sub(r"(current modify index) \d+ != \d+", r"\1", value.replace(self.name, "$AGENT")).strip()
+            for text, placeholder in self._placeholders.items():
+                value = value.replace(text, placeholder)
+            return re.sub(r"(current modify index) \d+ != \d+", r"\1", value).strip()
         if isinstance(value, list):
             return [self._normalize(item) for item in value]
         if not isinstance(value, dict):
             return value
-        fields: dict[str, Any] = {name: "" if name == "ContentHash" else item for name, item in value.items()}
+        fields: dict[str, Any] = {name: "" if name in _OPAQUE_FIELDS else item for name, item in value.items()}
         if fields.get("Node") == self.name and "Address" in fields:
             # The agent's own node has a random ID and the metadata of its gossip protocol.
             fields = {name: item for name, item in fields.items() if name == "Node" or name.startswith("Service")}

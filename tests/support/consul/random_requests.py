@@ -1,14 +1,15 @@
 """Generates random requests for the differential test.
 
 A request names values that differ between servers with placeholders: `$AGENT` is the agent's node name, `$S3` is the ID
-of the fourth session that was created, and `$INDEX(key)` is the current ModifyIndex of a key.
+of the fourth session that was created, `$INDEX(key)` is the current ModifyIndex of a key, and `$ID(name)` is the ID of
+an ACL policy or role.
 """
 
 from __future__ import annotations
 
 import base64
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
 
@@ -22,6 +23,11 @@ STATUSES = ("passing", "passing", "warning", "critical")
 TAGS = {"web": ["v1"], "web-2": None, "db": ["v1", "v2"]}
 """The tags of each instance. They change only on one without checks, because Consul's checks keep outdated tags."""
 UNKNOWN_ID = "00000000-1111-2222-3333-444444444444"
+POLICIES = ("p1", "p2")
+ROLES = ("r1", "r2")
+TOKENS = {f"aaaaaaaa-0000-0000-0000-00000000000{n}": f"bbbbbbbb-0000-0000-0000-00000000000{n}" for n in (1, 2)}
+"""Maps accessor IDs to secrets."""
+MANAGEMENT_SECRET = "cccccccc-0000-0000-0000-000000000000"
 
 
 @dataclass(frozen=True)
@@ -29,9 +35,13 @@ class Request:
     method: str
     path: str
     body: str | None = None
+    token: str | None = None
+    """The secret to send in place of the management token's. An empty one makes the request anonymous."""
 
     def __str__(self) -> str:
-        return f"{self.method} {self.path} {(self.body or '')[:300]}"
+        return f"{self.method} {self.path} {(self.body or '')[:600]}" + (
+            "" if self.token is None else f" as {self.token!r}"
+        )
 
 
 def get(path: str) -> Request:
@@ -159,6 +169,56 @@ class RequestGenerator:
             put("agent/check/deregister/own"),
             put(f"agent/check/{choose(['pass', 'warn', 'fail'])}/{check_id}?note=note"),
             put(f"agent/check/update/{check_id}", {"Status": choose(STATUSES), "Output": "out"}),
+        ]
+        return choose(requests)
+
+    def restricted(self, request: Request) -> Request:
+        """Return the request with a random token, which may be the anonymous one or may not exist."""
+        return replace(request, token=self.random.choice([None, None, "", *3 * list(TOKENS.values())]))
+
+    def rules(self) -> str:
+        """Return the text of a random policy, in HCL or JSON."""
+        names = {"key": KEYS[:-1], "node": NODES, "service": SERVICES, "session": NODES}
+        rules: dict[str, Any] = {}
+        for resource, exact in names.items():
+            prefixes = [prefix for prefix in ("", exact[0][0], "a/") if prefix != "a/" or resource == "key"]
+            for kind, name in [*((resource, name) for name in exact), *((f"{resource}_prefix", p) for p in prefixes)]:
+                if self.random.random() < (0.25 if name else 0.8):
+                    access = self.random.choice(["deny", "read", "write", "write"])
+                    rules.setdefault(kind, {})[name] = {"policy": access}
+        acl = self._some(acl=["read", "write"])
+        if self.random.random() < 0.7:
+            return json.dumps(rules | acl)
+        lines = [
+            f'{kind} "{name}" {{ policy = "{rule["policy"]}" }}' for kind in rules for name, rule in rules[kind].items()
+        ]
+        return "\n".join([*lines, *(f'acl = "{access}"' for access in acl.values())])
+
+    def acl_read(self) -> Request:
+        choose = self.random.choice
+        policy, role = choose(POLICIES), choose(ROLES)
+        paths = ["policies", f"policy/$ID({policy})", "roles", f"roles?policy=$ID({policy})", f"role/$ID({role})"]
+        paths += [f"role/name/{role}", "tokens", f"tokens?policy=$ID({policy})", f"tokens?role=$ID({role})"]
+        return get("acl/" + choose([*paths, "token/self", f"token/{choose(list(TOKENS))}"]))
+
+    def acl_write(self) -> Request:
+        choose = self.random.choice
+        policy, role, accessor = choose(POLICIES), choose(ROLES), choose(list(TOKENS))
+        if self.random.random() < 0.15:
+            return Request(
+                "DELETE", "acl/" + choose([f"policy/$ID({policy})", f"role/$ID({role})", f"token/{accessor}"])
+            )
+        links = self._some(
+            Description=["text"],
+            Policies=[[{"Name": policy}], [{"ID": f"$ID({policy})"}], [{"Name": name} for name in POLICIES]],
+            ServiceIdentities=[[], [{"ServiceName": "web"}], [{"ServiceName": "db", "Datacenters": ["dc2"]}]],
+        )
+        scope = self._some(Datacenters=[["dc1"], ["dc2"]])
+        token = {"AccessorID": accessor, "SecretID": TOKENS[accessor], **links, **self._some(Roles=[[{"Name": role}]])}
+        requests = [
+            put(choose(["acl/policy", f"acl/policy/$ID({policy})"]), {"Name": policy, "Rules": self.rules(), **scope}),
+            put(choose(["acl/role", f"acl/role/$ID({role})"]), {"Name": role, **links}),
+            put(choose(["acl/token", f"acl/token/{accessor}"]), token),
         ]
         return choose(requests)
 

@@ -109,7 +109,7 @@ def reference_server(directory: Path, *, acl: dict[str, Any] | None = None) -> I
     }
     token = (acl or {}).get("token", "")
     if acl is not None:
-        tokens = {"master": token} if token else {}
+        tokens = {"master": token, "agent": token} if token else {}
         config["primary_datacenter"] = "dc1"
         config["acl"] = {"enabled": True, "default_policy": acl["default_policy"], "tokens": tokens}
     directory.mkdir(parents=True, exist_ok=True)

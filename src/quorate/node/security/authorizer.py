@@ -11,6 +11,7 @@ header must name this node.
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import ipaddress
 from collections.abc import Mapping
@@ -104,14 +105,12 @@ class Authorizer:
             for name, service_tls in clients_tls.items()
         }
 
-    def refresh(self) -> None:
-        """Reload the token and password files and the certificate's host names."""
-        for file in [*self._tokens.values(), *self.caller_tokens.values(), *self.passwords.values()]:
-            file.refresh()
-        try:
+    def refresh(self) -> list[str]:
+        """Reload the token and password files and the certificate's host names. Return the files' errors."""
+        with contextlib.suppress(OSError):  # `TlsFiles` logs the error and also keeps the old certificate
             self._cert_hosts = self._read_cert_hosts()
-        except OSError:
-            return  # `TlsFiles` logs the error and also keeps the old certificate
+        files = [*self._tokens.values(), *self.caller_tokens.values(), *self.passwords.values()]
+        return [error for file in files if (error := file.refresh())]
 
     def _read_cert_hosts(self) -> tuple[str, ...]:
         """Return the host names in this node's certificate. A foreign website cannot be served under these names."""

@@ -28,8 +28,11 @@ class CredentialFile(ABC):
         self._last_error = ""
         self._entries = self._read()
 
-    def refresh(self) -> None:
-        """Reload the file. If it is unusable, reject all entries, because it may have been removed to revoke them."""
+    def refresh(self) -> str:
+        """Reload the file, and return the error or an empty string.
+
+        If the file is unusable, reject all entries, because it may have been removed to revoke them.
+        """
         error_message = ""
         try:
             self._entries = self._read()
@@ -39,6 +42,7 @@ class CredentialFile(ABC):
         if error_message and error_message != self._last_error:
             _log.error("rejecting all entries of this file: %s", error_message)
         self._last_error = error_message
+        return error_message
 
     def _read(self) -> list[tuple[str, bytes]]:
         try:

@@ -66,6 +66,11 @@ class SecurityContext:
         if self.audit is not None:
             files.credentials.on_rejected = partial(self.audit.record_rejected_connection, listener)
 
+    def reload(self, *, force: bool = True) -> list[str]:
+        """Reload certificates and tokens, and return the errors. Without `force`, skip unchanged certificates."""
+        errors = self.authorizer.refresh()
+        return errors + [error for files in self.tls.values() if (error := files.refresh(force=force))]
+
     async def reload_forever(self, reload_event: asyncio.Event) -> None:
         """Reload certificates and tokens every few seconds, and immediately when `reload_event` is set.
 
@@ -74,7 +79,5 @@ class SecurityContext:
         while True:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(reload_event.wait(), RELOAD_INTERVAL_S)
-            self.authorizer.refresh()
-            for files in self.tls.values():
-                files.refresh(force=reload_event.is_set())
+            self.reload(force=reload_event.is_set())
             reload_event.clear()

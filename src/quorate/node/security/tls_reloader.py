@@ -110,14 +110,14 @@ class TlsFiles:
     def _ca_path(self) -> Path | None:
         return self._tls.client_ca if self._policy is ClientCertPolicy.CLIENTS else self._tls.ca
 
-    def refresh(self, *, force: bool = False) -> None:
+    def refresh(self, *, force: bool = False) -> str:
         """Reload the files if they have changed or `force` is set.
 
-        If they are unusable, log an error and keep the old ones.
+        If they are unusable, keep the old ones, and log and return the error. Otherwise return an empty string.
         """
         file_stats = self._stat_files()
         if file_stats == self._file_stats and not force:
-            return
+            return ""
         self._file_stats = file_stats
         try:
             context, is_trusted, client_context = self._load_contexts()
@@ -126,11 +126,12 @@ class TlsFiles:
             _log.error(
                 "cannot reload the certificates of listen.%s, keeping the previous ones: %s", self.listener, error
             )
-            return
+            return f"listen.{self.listener}: {error}"
         self.client_context = client_context
         self.trusted_cas = _fingerprints(context)
         self.credentials.update(context, is_trusted)
         _log.info("reloaded the certificates of listen.%s", self.listener)
+        return ""
 
     def _stat_files(self) -> list[tuple[int, int, int] | None]:
         """Return the inode, modification time and size of each file, for detecting changes."""

@@ -64,6 +64,8 @@ READS = [
     "GET operator/autopilot/health",
     "GET operator/raft/configuration",
 ]
+STREAMS = ["GET agent/monitor?loglevel=err"]
+UNSUPPORTED = ["PUT agent/leave", "PUT agent/token/default"]
 WRITES: dict[str, Any] = {
     "GET snapshot": b"",
     "PUT snapshot": b"",
@@ -85,6 +87,7 @@ WRITES: dict[str, Any] = {
     "PUT agent/check/update/classified": {"Status": "warning"},
     "PUT agent/check/warn/classified": b"",
     "PUT agent/maintenance?enable=true": b"",
+    "PUT agent/reload": b"",
     "PUT agent/service/deregister/classified": b"",
     "PUT agent/service/maintenance/classified?enable=true": b"",
     "PUT agent/service/register": {"Name": "new"},
@@ -102,6 +105,7 @@ WRITES: dict[str, Any] = {
     "PUT session/renew/SESSION": b"",
     "PUT txn": [{"KV": {"Verb": "delete", "Key": "classified"}}],
 }
+ALL_CALLS = (*PUBLIC, *FILTERED, *READS, *WRITES, *STREAMS, *UNSUPPORTED)
 
 
 class Fixture:
@@ -143,12 +147,12 @@ def node() -> Fixture:
 
 def test_every_route_is_listed_here(node: Fixture) -> None:
     match = node.cluster.frontend(0).router._match
-    calls = [call.partition("?")[0].split() for call in (*PUBLIC, *FILTERED, *READS, *WRITES)]
+    calls = [call.partition("?")[0].split() for call in ALL_CALLS]
     assert {(method, match(f"/v1/{path}")) for method, path in calls} == {route[:2] for route in ROUTES}
 
 
 def test_unknown_token_is_refused(node: Fixture) -> None:
-    for call in (*PUBLIC, *FILTERED, *READS, *WRITES):
+    for call in ALL_CALLS:
         assert "status/" in call or node.send(call, ID) == (403, "ACL not found"), call
 
 
@@ -164,6 +168,16 @@ def test_reads_need_a_rule(node: Fixture) -> None:
         assert node.send(call, node.nothing) == (403, "Permission denied"), call
         status, text = node.send(call, node.reader)
         assert status == 200 and ROOT_SECRET not in text, call
+
+
+def test_streams_need_a_rule(node: Fixture) -> None:
+    for call in STREAMS:
+        assert node.send(call, node.nothing) == (403, "Permission denied"), call
+
+
+def test_unsupported_requests_are_refused(node: Fixture) -> None:
+    for call in UNSUPPORTED:
+        assert node.send(call, ROOT_SECRET)[0] == 501, call
 
 
 def test_writes_need_more_than_read_access(node: Fixture) -> None:

@@ -14,7 +14,7 @@ from quorate.net.http1.messages import AnyResponse, DeferredResponse, HandlerRes
 from quorate.net.http1.rebinding import foreign_host
 from quorate.security.principal import OBSERVER_DENIED_MESSAGE, Principal
 from quorate.services.consul.acl.access_control import AccessControl
-from quorate.services.consul.api import acl, events, kv, operator, sessions, snapshot, txn
+from quorate.services.consul.api import acl, events, kv, operator, process, sessions, snapshot, txn
 from quorate.services.consul.api.blocking import BlockingQueries
 from quorate.services.consul.api.discovery import agent, catalog, health, members
 from quorate.services.consul.api.request import TEXT, Request, Route
@@ -26,6 +26,7 @@ ROUTES: Final[tuple[Route, ...]] = (
     *kv.ROUTES,
     *snapshot.ROUTES,
     *operator.ROUTES,
+    *process.ROUTES,
     *events.ROUTES,
     *catalog.ROUTES,
     *health.ROUTES,

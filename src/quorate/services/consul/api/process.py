@@ -1,0 +1,107 @@
+"""The endpoints under `/v1/agent/` that concern the node's process: `reload`, `monitor`, `leave` and `token`.
+
+The process serves all services. Besides the `agent` rule of the ACLs, these requests therefore need an operator of the
+cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import AsyncIterator
+from typing import Final
+
+from quorate.net.http1.messages import Response, StreamingResponse
+from quorate.services.consul.acl.access_control import AccessControl
+from quorate.services.consul.api.operator import as_cluster_operator
+from quorate.services.consul.api.request import EMPTY, TEXT, Request, Route
+from quorate.services.consul.errors import ConsulError
+
+MAX_BUFFERED_LINES: Final = 512
+"""A client of `monitor` that falls further behind loses the oldest lines."""
+_LOGGER: Final = logging.getLogger("quorate")
+_FORMATTER: Final = logging.Formatter("%(asctime)s [%(levelname)s] %(name)s: %(message)s")
+_LEVELS: Final = {
+    "trace": logging.DEBUG,
+    "debug": logging.DEBUG,
+    "info": logging.INFO,
+    "warn": logging.WARNING,
+    "err": logging.ERROR,
+    "error": logging.ERROR,
+}
+
+
+def reload(request: Request) -> Response:
+    """Reload the certificates and token files, as SIGHUP does. Other settings change only with a restart."""
+    request.authorizer.require("agent", request.backend.node_name, "write")
+    with as_cluster_operator(request, "reload a node's credentials"):
+        if errors := request.backend.config.reload_credentials():
+            raise ConsulError(500, "; ".join(errors))
+    return EMPTY
+
+
+class _LogBuffer(logging.Handler):
+    """Keeps the newest log lines for one client. Any thread may log."""
+
+    def __init__(self, level: int) -> None:
+        super().__init__(level)
+        self.lines: deque[str] = deque(maxlen=MAX_BUFFERED_LINES)
+        self.has_lines = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        try:
+            self.lines.append(_FORMATTER.format(record) + "\n")
+            self._loop.call_soon_threadsafe(self.has_lines.set)
+        except Exception:
+            self.handleError(record)
+
+
+def monitor(request: Request) -> StreamingResponse:
+    """Stream the node's log, until the client disconnects or its ACL token loses the permission."""
+    backend, name = request.backend, request.query.get("loglevel") or "info"
+    request.authorizer.require("agent", backend.node_name, "read")
+    with as_cluster_operator(request, "read a node's log"):
+        if (level := _LEVELS.get(name.lower())) is None:
+            raise ConsulError(400, f"Bad request: Unknown log level: {name}")
+        if not _LOGGER.isEnabledFor(level):
+            raise ConsulError(400, f"Bad request: this node does not log at the level {name}; see log.level")
+        if "logjson" in request.query:
+            raise ConsulError(400, "Bad request: Quorate does not support the parameter logjson")
+    return StreamingResponse(TEXT, _log_chunks(request, level))
+
+
+async def _log_chunks(request: Request, level: int) -> AsyncIterator[bytes]:
+    buffer = _LogBuffer(level)
+    _LOGGER.addHandler(buffer)
+    try:
+        while await buffer.has_lines.wait():
+            buffer.has_lines.clear()
+            await request.backend.readable()
+            request.resolve_token().require("agent", request.backend.node_name, "read")
+            yield "".join(buffer.lines.popleft() for _ in range(len(buffer.lines))).encode(errors="replace")
+    except ConsulError as error:
+        yield f"{error.message}\n".encode()
+    finally:
+        _LOGGER.removeHandler(buffer)
+
+
+def leave(request: Request) -> Response:
+    """Refuse to leave. Service files run `consul leave` at every stop, but a removed node can never rejoin."""
+    raise ConsulError(501, "Quorate does not support leave: stop the node with SIGTERM, or use `quorate member remove`")
+
+
+def set_token(request: Request) -> Response:
+    """Refuse to set a token. Quorate's agents write to the log directly, and need none."""
+    if not request.backend.component(AccessControl).mode:
+        raise ConsulError(401, "ACL support disabled")
+    raise ConsulError(501, "Quorate's agents have no tokens: give policies to the anonymous token, or set dns_token")
+
+
+ROUTES: Final = (
+    Route("PUT", "/v1/agent/reload", reload),
+    Route("GET", "/v1/agent/monitor", monitor),
+    Route("PUT", "/v1/agent/leave", leave),
+    Route("PUT", "/v1/agent/token/", set_token),
+)
