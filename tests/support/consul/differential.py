@@ -28,6 +28,7 @@ from tests.support.consul.servers import Agent, Response, receive
 _REWORDED = re.compile(
     r"$|Request decode failed: |Failed to parse body: |Request body\(|Conflicting flags: |Transaction contains too many"
 )
+_MISSING_ACL_OBJECT = re.compile(r"No such |[Cc]annot find ")
 
 
 @dataclass(frozen=True)
@@ -50,10 +51,29 @@ def _differs_in_unchanged_keys(request: Request, consul: Outcome, quorate: Outco
     )
 
 
+def _differs_in_listed_secrets(request: Request, consul: Outcome, quorate: Outcome) -> bool:
+    """Newer versions of Consul list the secrets too."""
+    if not request.path.startswith("acl/tokens") or not consul.status == quorate.status == 200:
+        return False
+    tokens = [{name: value for name, value in token.items() if name != "SecretID"} for token in quorate.body]
+    return consul == replace(quorate, body=tokens)
+
+
 DIFFERENCES: dict[str, Callable[[Request, Outcome, Outcome], bool]] = {
     "a transaction reports the stored ModifyIndex": _differs_in_unchanged_keys,
     "a read-only transaction has an index": lambda request, consul, quorate: (
         request.path == "txn" and (consul.status, consul.body) == (quorate.status, quorate.body)
+    ),
+    "token lists have secrets": _differs_in_listed_secrets,
+    "errors about missing ACL objects have other details": lambda request, consul, quorate: (
+        request.path.startswith("acl/")
+        and consul.status == quorate.status == 500
+        and bool(_MISSING_ACL_OBJECT.match(consul.body))
+    ),
+    "an unknown service or check gets the same response with and without ACLs": lambda request, consul, quorate: (
+        consul.status == 500
+        and consul.body.startswith(("Unknown service ", "Unknown check "))
+        and (quorate.status >= 400 or "/deregister/" in request.path)
     ),
     "an invalid number is a client error": lambda request, consul, quorate: (
         (consul.status, quorate.status) == (500, 400) and "strconv.ParseUint" in consul.body
@@ -84,6 +104,7 @@ class Side:
         self._placeholders = {self.name: "$AGENT"}
         if agent.token:
             self._placeholders[agent.get("acl/token/self")["AccessorID"]] = "$MANAGEMENT"
+            self._placeholders["Master Token"] = "Initial Management Token"  # Newer versions have renamed it.
         self.step = 0
         self._steps_by_index = {0: -1}
 
@@ -114,7 +135,7 @@ class Side:
         """Send `write` while `read` is parked. Return its response, and whether it woke the read."""
         before = self.call(read)
         if not before.index:
-            return self.call(write), False
+            return self.call(write), self.is_reference  # Consul's index of an empty ACL table is 0, which never blocks.
         path = f"{self._fill(read.path)}{'&' if '?' in read.path else '?'}index={before.index}"
         with contextlib.closing(self._caller(read).send("GET", path)) as parked:
             response = self.call(write)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
@@ -174,6 +175,8 @@ class RequestGenerator:
 
     def restricted(self, request: Request) -> Request:
         """Return the request with a random token, which may be the anonymous one or may not exist."""
+        if request.path == "txn" and re.search('"(get|check-not-exists)"', request.body or ""):
+            return request  # Quorate requires read access for both. Consul 1.7 requires none and write access.
         return replace(request, token=self.random.choice([None, None, "", *3 * list(TOKENS.values())]))
 
     def rules(self) -> str:
