@@ -11,7 +11,6 @@ from tests.support.consul.differential import Comparison
 from tests.support.consul.random_requests import (
     MALFORMED,
     MANAGEMENT_SECRET,
-    POLICIES,
     TOKENS,
     Request,
     RequestGenerator,
@@ -23,7 +22,7 @@ from tests.support.marks import thorough
 
 KV_STATE = ("kv/?recurse", "session/list")
 CATALOG_STATE = ("catalog/nodes", "health/state/any", "health/service/web", "health/service/db")
-AGENT_STATE = ("agent/services", "agent/checks", *CATALOG_STATE)
+LOCAL_STATE = ("agent/services", "agent/checks")
 ACL_STATE = ("acl/policies", "acl/roles", "acl/tokens")
 
 Makers = Sequence[Callable[[], Request]]
@@ -54,7 +53,9 @@ def requests_of(make: RequestGenerator, area: str) -> tuple[Makers, Makers, Sequ
     return {
         "kv": (kv_writes, kv_reads, KV_STATE),
         "catalog": ([make.catalog_write], [make.catalog_read], CATALOG_STATE),
-        "agent": ([make.agent_write], [make.agent_read], AGENT_STATE),
+        "agent": ([make.agent_write], [make.local_read, make.health_read], LOCAL_STATE + CATALOG_STATE),
+        # Consul's catalog keeps a deregistered service if the token that registered it has lost its permissions.
+        "local": ([make.agent_write], [make.local_read], LOCAL_STATE),
         "all": ([*kv_writes, make.catalog_write], [*kv_reads, make.catalog_read], KV_STATE + CATALOG_STATE),
     }[area]
 
@@ -94,19 +95,22 @@ def test_acl_endpoints_give_the_same_responses(comparison: Comparison) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("default_policy", ["deny", "allow"])
-@pytest.mark.parametrize("area", ["all", "agent"])
+@pytest.mark.parametrize("area", ["all", "local"])
 def test_restricted_tokens_get_the_same_responses(comparison: Comparison, area: str) -> None:
     make = RequestGenerator(1)
     writes, reads, state = requests_of(make, area)
-    for name in POLICIES:
+    # Consul 1.7 appears to merge a token's policies into its cached copy of one of them, which then grants too much.
+    # So no policy has two tokens, and all policies change together.
+    names = ("p1", "p2", "p3")
+    for name in names:
         comparison.send(put("acl/policy", {"Name": name}))
-    for count, (accessor, secret) in enumerate(TOKENS.items(), 1):
-        policies = [{"Name": name} for name in POLICIES[:count]]
+    for (accessor, secret), linked in zip(TOKENS.items(), (names[:1], names[1:]), strict=True):
+        policies = [{"Name": name} for name in linked]
         comparison.send(put("acl/token", {"AccessorID": accessor, "SecretID": secret, "Policies": policies}))
     for step in range(400):
-        if step % 10 == 0:
-            name = make.random.choice(POLICIES)
-            comparison.write(put(f"acl/policy/$ID({name})", {"Name": name, "Rules": make.rules()}), make.kv_read(), ())
+        for name in names if step % 10 == 0 else ():
+            policy = put(f"acl/policy/$ID({name})", {"Name": name, "Rules": make.rules()})
+            comparison.write(policy, make.kv_read(), ())
         write, blocked, read = (make.restricted(make.random.choice(kind)()) for kind in (writes, reads, reads))
         comparison.write(write, blocked, state)
         comparison.send(read)

@@ -68,7 +68,7 @@ DIFFERENCES: dict[str, Callable[[Request, Outcome, Outcome], bool]] = {
     "errors about missing ACL objects have other details": lambda request, consul, quorate: (
         request.path.startswith("acl/")
         and consul.status == quorate.status == 500
-        and bool(_MISSING_ACL_OBJECT.match(consul.body))
+        and bool(_MISSING_ACL_OBJECT.match(quorate.body))
     ),
     "an unknown service or check gets the same response with and without ACLs": lambda request, consul, quorate: (
         consul.status == 500
@@ -217,7 +217,10 @@ class Comparison:
         """Return whether Quorate's index for `read` is coarser than Consul's.
 
         Listings depend on the nodes, by whose fields they can be filtered. Unknown services and nodes share one index.
+        Tokens and roles depend on the policies and roles whose names they show.
         """
+        if write.path.startswith(("acl/policy", "acl/role")) and read.path.startswith(("acl/role", "acl/token")):
+            return True
         if not write.path.startswith(("catalog/", "agent/")) or not read.path.startswith(("catalog/", "health/")):
             return False
         is_listing = read.path.startswith(("catalog/services", "health/state/", "health/checks/"))

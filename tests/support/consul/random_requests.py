@@ -150,10 +150,11 @@ class RequestGenerator:
         body = self._some(Service=[service], Check=[check], NodeMeta=[{"rack": "1"}], SkipNodeUpdate=[True])
         return put("catalog/register", {"Node": node, "Address": choose(["10.0.0.1"] * 3 + ["10.0.0.2"]), **body})
 
-    def agent_read(self) -> Request:
-        service = self.random.choice(SERVICES)
-        paths = ["agent/services", "agent/checks", f"agent/service/{self.random.choice(SERVICE_IDS)}"]
-        return get(self.random.choice([*paths, f"health/service/{service}", f"health/service/{service}?passing"]))
+    def local_read(self) -> Request:
+        return get("agent/" + self.random.choice(["services", "checks", f"service/{self.random.choice(SERVICE_IDS)}"]))
+
+    def health_read(self) -> Request:
+        return get(f"health/service/{self.random.choice(SERVICES)}{self.random.choice(['', '?passing'])}")
 
     def agent_write(self) -> Request:
         choose = self.random.choice
@@ -184,7 +185,7 @@ class RequestGenerator:
         names = {"key": KEYS[:-1], "node": NODES, "service": SERVICES, "session": NODES}
         rules: dict[str, Any] = {}
         for resource, exact in names.items():
-            prefixes = [prefix for prefix in ("", exact[0][0], "a/") if prefix != "a/" or resource == "key"]
+            prefixes = [prefix for prefix in ("", exact[0][:2], "a/") if prefix != "a/" or resource == "key"]
             for kind, name in [*((resource, name) for name in exact), *((f"{resource}_prefix", p) for p in prefixes)]:
                 if self.random.random() < (0.25 if name else 0.8):
                     access = self.random.choice(["deny", "read", "write", "write"])

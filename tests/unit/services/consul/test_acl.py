@@ -171,3 +171,15 @@ def test_restoring_a_snapshot_restores_the_permissions() -> None:
     assert cluster.put(target).status == 200
     assert cluster.put("/v1/snapshot", snapshot, headers=ROOT).status == 200
     assert cluster.put(target).status == 403
+
+
+@pytest.mark.parametrize("kind", ["token", "role"])
+def test_blocking_query_sees_the_deletion_of_a_linked_policy(kind: str) -> None:
+    cluster = secured_cluster(1)
+    policy = cluster.put("/v1/acl/policy", {"Name": "linked"}, headers=ROOT).json["ID"]
+    cluster.put(f"/v1/acl/{kind}", {"Name": "holder", "Policies": [{"ID": policy}]}, headers=ROOT)
+    index = cluster.get(f"/v1/acl/{kind}s", headers=ROOT).index
+    query = cluster.start_get(f"/v1/acl/{kind}s?index={index}", headers=ROOT)
+    cluster.delete(f"/v1/acl/policy/{policy}", headers=ROOT)
+    cluster.wait_until(query.done, 1)
+    assert "linked" not in query.result().text

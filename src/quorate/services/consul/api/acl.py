@@ -32,6 +32,8 @@ from quorate.services.consul.uuids import UUID
 
 _ITEM_WORK: Final = 40
 """The work of describing one item of a list, in the units of `Steps`."""
+_SHOWN_KINDS: Final = {POLICIES: (POLICIES,), ROLES: (ROLES, POLICIES), TOKENS: (TOKENS, ROLES, POLICIES)}
+"""A description has the names of the linked policies and roles, so it also changes with them."""
 
 
 def _id_in_path(request: Request, kind: str) -> str:
@@ -48,10 +50,15 @@ def _authorized_body(request: Request, kind: str) -> Body:
     return decode_body(request.http.body, Body, f"Bad request: {kind} decoding failed: ")
 
 
+def _found(source: State | View, kind: bytes, value: Any) -> Found:
+    keys = [VERSIONS + shown for shown in _SHOWN_KINDS[kind]]
+    return Found(value, max((row[0] for key in keys if (row := source.get(key))), default=0), keys)
+
+
 def _read(request: Request, kind: bytes, describe: Callable[[State], Any]) -> HandlerResult:
     def query(state: State) -> Found:
         request.authorizer.require("acl", "", "read")
-        return Found(describe(state), state.index_of(VERSIONS + kind), (VERSIONS + kind,))
+        return _found(state, kind, describe(state))
 
     return request.read(query)
 
@@ -71,8 +78,7 @@ def _list(request: Request, kind: bytes, describe: Callable[[View, str], Any]) -
             if (item := describe(view, each)) is not None:
                 items.append(msgspec.Raw(msgspec.json.encode(item)))
             yield _ITEM_WORK
-        version = view.get(VERSIONS + kind)
-        return Found(items, version[0] if version else 0)
+        return _found(view, kind, items)
 
     def query(state: State) -> Scan:
         request.authorizer.require("acl", "", "read")
@@ -103,7 +109,7 @@ def read_own_token(request: Request) -> HandlerResult:
         token = request.backend.component(AccessControl).find_token(request.token) if request.token else None
         if token is None:
             raise ConsulError(403, NOT_FOUND)
-        return Found(describe_token(state, token), state.index_of(VERSIONS + TOKENS), (VERSIONS + TOKENS,))
+        return _found(state, TOKENS, describe_token(state, token))
 
     return request.read(query)
 
