@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
+from types import MappingProxyType
 from typing import Any, Final
 
 import msgspec
@@ -32,7 +33,9 @@ from quorate.services.consul.uuids import UUID
 
 _ITEM_WORK: Final = 40
 """The work of describing one item of a list, in the units of `Steps`."""
-_SHOWN_KINDS: Final = {POLICIES: (POLICIES,), ROLES: (ROLES, POLICIES), TOKENS: (TOKENS, ROLES, POLICIES)}
+_SHOWN_KINDS: Final = MappingProxyType(
+    {POLICIES: (POLICIES,), ROLES: (ROLES, POLICIES), TOKENS: (TOKENS, ROLES, POLICIES)}
+)
 """A description has the names of the linked policies and roles, so it also changes with them."""
 
 

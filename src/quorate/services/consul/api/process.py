@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import AsyncIterator
+from types import MappingProxyType
 from typing import Final
 
 from quorate.net.http1.messages import Response, StreamingResponse
@@ -22,14 +23,16 @@ MAX_BUFFERED_LINES: Final = 512
 """A client of `monitor` that falls further behind loses the oldest lines."""
 _LOGGER: Final = logging.getLogger("quorate")
 _FORMATTER: Final = logging.Formatter("%(asctime)s [%(levelname)s] %(name)s: %(message)s")
-_LEVELS: Final = {
-    "trace": logging.DEBUG,
-    "debug": logging.DEBUG,
-    "info": logging.INFO,
-    "warn": logging.WARNING,
-    "err": logging.ERROR,
-    "error": logging.ERROR,
-}
+_LEVELS: Final = MappingProxyType(
+    {
+        "trace": logging.DEBUG,
+        "debug": logging.DEBUG,
+        "info": logging.INFO,
+        "warn": logging.WARNING,
+        "err": logging.ERROR,
+        "error": logging.ERROR,
+    }
+)
 
 
 def reload(request: Request) -> Response:
