@@ -121,7 +121,11 @@ def measure(cluster: ConsulCluster | QuorateNodes, options: argparse.Namespace) 
     wait_idle()
     results = {"writes/s": load("writes").per_second()}
     results["consistent reads/s"] = load("consistent reads", is_read=True).per_second()
-    if options.parked:
+    if options.parked and isinstance(cluster, ConsulCluster):
+        # Consul stays slow after the clients disconnect, and further rounds made it lose its leader.
+        with parked_queries(cluster.endpoints, options.parked):
+            results[PARKED_RATIO] = load(f"writes, {options.parked:,} parked").per_second() / results["writes/s"]
+    elif options.parked:
         before, ratios = load("writes").per_second(), []
         for _ in range(PARKED_ROUNDS):
             with parked_queries(cluster.endpoints, options.parked):
