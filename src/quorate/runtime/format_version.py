@@ -17,7 +17,7 @@ import msgspec
 from quorate._version import __version__
 
 OLDEST: Final = 3
-NEWEST: Final = 8
+NEWEST: Final = 9
 """The newest supported format. docs/internals/formats.md lists what each format adds."""
 
 DIRECTORY_FORMAT: Final = 5
@@ -37,6 +37,9 @@ EVENTUAL_FORMAT: Final = 8
 
 CONSUL_FORMAT: Final = 8
 """The format that added the Consul service."""
+
+DEAD_LETTER_FORMAT: Final = 9
+"""The format from which a task that fails permanently is kept as a dead letter."""
 
 UNVERSIONED: Final = 3
 """The format that is assumed for entries, snapshots and peers that do not state one."""
