@@ -23,7 +23,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeVar
 
 from quorate.client.concurrency.cancel_scope import CancelScope
 from quorate.client.concurrency.handoff import AcquisitionHandoff, Release, current_statement, tracked_exit
@@ -32,10 +32,11 @@ from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.etcd.errors import EtcdClientError
 from quorate.client.recipes.wait_queue import REJECTED_RETRY_DELAY_S, recipe_prefix
 from quorate.client.shared.session import Session
-from quorate.client.shared.values import decode_key
+from quorate.client.shared.values import decode_key, from_json_value, to_json_value
 from quorate.errors import ClientClosed, LockLost, QuorateError
 from quorate.wire.etcd.etcd_pb2 import Compare, DeleteRangeRequest, KeyValue, PutRequest, RequestOp, TxnRequest
 
+T = TypeVar("T")
 LOG: Final = logging.getLogger("quorate.client.queue")
 MAX_ERROR_LENGTH: Final = 500
 WATCH_DELAY_S: Final = 0.1
@@ -63,7 +64,8 @@ class JobRecord:
         if self.error:
             record["error"] = self.error
         # A lone surrogate has no UTF-8 encoding.  Its backslash escape is valid JSON and decodes to the same text.
-        return json.dumps(record, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
+        text = json.dumps(record, ensure_ascii=False, separators=(",", ":"), default=to_json_value)
+        return text.encode(errors="backslashreplace")
 
     def with_next_attempt(self) -> JobRecord:
         return replace(self, attempts=self.attempts + 1)
@@ -178,6 +180,15 @@ class AsyncJob:
     def value(self) -> Any:
         """The payload that was passed to `put`: bytes, text or a decoded JSON value."""
         return self._record.value
+
+    def json(self, as_type: type[T]) -> T:
+        """Return the payload converted to a type, such as `datetime`, `list[UUID]` or a dataclass.
+
+        Raises:
+            ValueError: The payload does not match the type.
+        """
+        value: T = from_json_value(self._record.value, as_type)
+        return value
 
     @property
     def id(self) -> str:
@@ -341,6 +352,14 @@ class Job(SyncWrapper[AsyncJob]):
     def value(self) -> Any:
         """The payload that was passed to `put`: bytes, text or a decoded JSON value."""
         return self._wrapped.value
+
+    def json(self, as_type: type[T]) -> T:
+        """Return the payload converted to a type, such as `datetime`, `list[UUID]` or a dataclass.
+
+        Raises:
+            ValueError: The payload does not match the type.
+        """
+        return self._wrapped.json(as_type)
 
     @property
     def id(self) -> str:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar, overload
 
 from quorate.wire.etcd.etcd_pb2 import KeyValue
 
+T = TypeVar("T")
 Key: TypeAlias = str | bytes
 Value: TypeAlias = Any
-"""Bytes are stored unchanged, text as UTF-8, and anything else as JSON."""
+"""Bytes are stored unchanged, text as UTF-8, and anything else as JSON. See `to_json_value` for the extra types."""
 
 
 def encode_key(key: Key) -> bytes:
@@ -33,7 +34,38 @@ def encode_value(value: Value) -> bytes:
         return value.encode()
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":"), default=to_json_value).encode()
+
+
+def to_json_value(value: object) -> Any:
+    """Convert a value that JSON has no type for. This is the `default` hook of `json.dumps`.
+
+    Dates, times and durations become ISO 8601 strings, and UUIDs and decimals their usual text. They carry no type
+    marker, so programs in other languages can read them, and stored data never chooses a class.
+
+    Raises:
+        TypeError: The type is not supported.
+    """
+    # Imported here, like msgspec below, to keep the start of the command line short.
+    from datetime import date, time, timedelta
+    from decimal import Decimal
+    from uuid import UUID
+
+    import msgspec
+
+    if isinstance(value, date | time | timedelta | UUID | Decimal):
+        return msgspec.to_builtins(value)
+    raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
+
+
+def from_json_value(value: Any, as_type: Any) -> Any:
+    """Convert a decoded JSON value to `as_type`. Raises `ValueError` if it does not match the type."""
+    import msgspec
+
+    try:
+        return msgspec.convert(value, as_type, str_keys=True)
+    except msgspec.ValidationError as error:
+        raise ValueError(f"the value does not match {as_type!r}: {error}") from error
 
 
 def prefix_range_end(prefix: bytes) -> bytes:
@@ -82,13 +114,24 @@ class Entry:
         """
         return self.value.decode()
 
-    def json(self) -> Any:
+    @overload
+    def json(self, as_type: type[T]) -> T: ...
+
+    @overload
+    def json(self, as_type: Any = None) -> Any: ...
+
+    def json(self, as_type: Any = None) -> Any:
         """Return the value decoded as JSON.
 
+        Args:
+            as_type: The type to convert the value to, such as `datetime`, `list[UUID]` or a dataclass. Without it,
+                datetimes and UUIDs are returned as strings.
+
         Raises:
-            ValueError: The value is not valid JSON.
+            ValueError: The value is not valid JSON, or does not match `as_type`.
         """
-        return json.loads(self.value)
+        value = json.loads(self.value)
+        return value if as_type is None else from_json_value(value, as_type)
 
 
 @dataclass(frozen=True, slots=True)
