@@ -300,6 +300,11 @@ def encode_slotless(result: CachedResult) -> bytes:
     return msgspec.msgpack.encode(msgspec.structs.astuple(result)[:4])
 
 
+def encode_callerless(result: CachedResult) -> bytes:
+    """Encode a result as the releases before format 9 did."""
+    return msgspec.msgpack.encode(msgspec.structs.astuple(result)[:6])
+
+
 def objects_commands(version: int) -> list[bytes]:
     apples, pears = (object_key(ObjectName("stock", key)) for key in ("apples", "pears"))
     call = Task(TaskSpec(NOW_MS + 5, "/stock/apples/rot", b"{}", (), "rot"), apples)
@@ -327,7 +332,7 @@ def objects_commands(version: int) -> list[bytes]:
         ]
     if version >= 7:
         resolved, pending, forgotten, committed, aborted = (Attempt(b"%d" % n, 5, NOW_MS + 8) for n in range(5))
-        slotted = (make_result_key(f"{NOW_MS}-request3"), msgspec.msgpack.encode(CachedResult(b"3", slot=5)))
+        slotted = (make_result_key(f"{NOW_MS}-request3"), encode_callerless(CachedResult(b"3", slot=5)))
         named = Task(TaskSpec(NOW_MS + 8, "/stock/pears/rot", b"{}", (), "rot"))
         commands += [
             Prepare(resolved, Commit(((pears, 0),), ((pears, b"30"),), tasks=(named,), slot=5)),
@@ -348,7 +353,7 @@ def slot_move_commands() -> list[Command]:
     plums, opaque = object_key(ObjectName("stock", "plums")), make_result_key("moved")
     slot = object_slot(plums)
     away, back, again = (SlotMove(n, 1 - n % 2, n % 2, slot, slot + 1) for n in (1, 2, 3))
-    result = msgspec.msgpack.encode(CachedResult(b"4", slot=slot))
+    result = encode_callerless(CachedResult(b"4", slot=slot))
     source = SourceState(100, NOW_MS + 1, ((0, NOW_MS - 3),), False)
     return [
         Commit((), ((plums, b"60"),)),

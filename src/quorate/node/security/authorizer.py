@@ -76,7 +76,7 @@ class Authorizer:
         }
         self.browser_sessions = BrowserSessionSigner(self._tokens)
         self.caller_tokens = {
-            name: TokenFile(f"{name}.token_file", "caller", path)
+            name: TokenFile(f"{name}.token_file", "", path)
             for name, service_config in config.service_configs.items()
             if (path := service_config.caller_token_file()) is not None
         }

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import re
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import ClassVar, Final
 
@@ -17,7 +18,13 @@ TRANSACTION_ATTR: Final = "_quorate_transaction"
 OWNER_ATTR: Final = "_quorate_owner"
 """The attribute that records the class through which a method is accessed, such as `Stock` for `Stock.take`."""
 
-RESERVED_NAMES: Final = frozenset({"key", "revision", "later", "upgrade"})
+RESERVED_NAMES: Final = frozenset({"key", "revision", "caller", "later", "upgrade"})
+
+CALLER: Final[ContextVar[str | None]] = ContextVar("caller", default=None)
+"""The name of the client whose method call or transaction is running.
+
+It belongs to the call and not to an instance, because instances are cached and serve the calls of many clients.
+"""
 
 
 def to_url_name(name: str) -> str:

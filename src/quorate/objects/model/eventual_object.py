@@ -14,7 +14,7 @@ import msgspec
 
 from quorate.crdt.datatypes import Declaration, is_same_view, local_store
 from quorate.crdt.entry_store import EntryStore
-from quorate.objects.model.base import ObjectBase, UnsupportedOperation
+from quorate.objects.model.base import CALLER, ObjectBase, UnsupportedOperation
 from quorate.objects.model.object import prepare_subclass
 from quorate.objects.model.reflection import ObjectType, object_type_of
 
@@ -142,6 +142,11 @@ class EventualObject(ObjectBase):
     def key(self) -> str:
         """The key that identifies this object within its class. It is empty for a local instance."""
         return self._key
+
+    @property
+    def caller(self) -> str | None:
+        """The authenticated name of the client that made the current call, or `None`. See `Object.caller`."""
+        return CALLER.get()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _local_copy, (type(self), self._key, {name: view.to_plain() for name, view in vars(self).items()})

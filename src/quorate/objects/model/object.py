@@ -8,6 +8,7 @@ from types import FunctionType
 from typing import Any, Final, dataclass_transform
 
 from quorate.objects.model.base import (
+    CALLER,
     OWNER_ATTR,
     RESERVED_NAMES,
     ObjectBase,
@@ -109,6 +110,15 @@ class Object(ObjectBase):
             revision.was_read = True
             raise RevisionNotAssigned
         return revision
+
+    @property
+    def caller(self) -> str | None:
+        """The authenticated name of the client that made the current call, or that started the current transaction.
+
+        It is the name of the client's bearer token if that has one, and otherwise the name in its certificate. It is
+        `None` for a client with neither, and in a scheduled task. Pass the name as an argument if a task needs it.
+        """
+        return CALLER.get()
 
     def later(self, delay: float = 0.0, name: str = "") -> TaskBuilder:
         """Return a builder that schedules a method call, a transaction or an HTTP request.

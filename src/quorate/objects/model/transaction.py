@@ -10,6 +10,7 @@ import msgspec
 
 from quorate.errors import ObjectExists, ObjectNotFound
 from quorate.objects.model.base import (
+    CALLER,
     TRANSACTION_ATTR,
     PendingRevision,
     PendingTask,
@@ -94,6 +95,11 @@ class Transaction:
         self._new_key = new_key
         self._tracked: dict[ObjectName, _TrackedObject] = {}
         self._pending_tasks: list[PendingTask] = []
+
+    @property
+    def caller(self) -> str | None:
+        """The authenticated name of the client that started this transaction, or `None`. See `Object.caller`."""
+        return CALLER.get()
 
     async def get(self, cls: type[O], key: str) -> O:
         """Return the object with the given class and key.

@@ -126,6 +126,19 @@ class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The request id, which is the same for all retries."""
     task_name: str = ""
     """Set if this call is a task that the target object scheduled under a name, which lets the object cancel it."""
+    caller: str | None = None
+    """The name that the receiving node authenticated, which is empty for an anonymous client. It is None for a task,
+    and for a request that a node of an older release received.
+    """
+
+
+def is_same_caller(first: str | None, second: str | None) -> bool:
+    """Return whether two requests with the same id come from one client, so that they may share a result.
+
+    An unknown caller matches all others. Otherwise a retry during a rolling upgrade would be told that it was not
+    executed.
+    """
+    return first == second or first is None or second is None
 
 
 class CallBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="calls"):
@@ -206,6 +219,8 @@ class RunTransaction(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """States that the transaction will probably read. Each of them saves a `ReadObject` round trip."""
     key_slot: int | None = None
     """The slot into which generated keys must fall, so that creating an object involves no further shard."""
+    caller: str | None = None
+    """See `Call.caller`."""
 
 
 class ObjectWrite(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -29,7 +29,7 @@ from quorate.crdt.context import Dot
 from quorate.crdt.entries import Entry
 from quorate.crdt.entry_store import EntryStore
 from quorate.errors import ObjectError, ObjectNotFound
-from quorate.objects.model.base import PendingRevision, PendingTask, RevisionNotAssigned, take_pending_tasks
+from quorate.objects.model.base import CALLER, PendingRevision, PendingTask, RevisionNotAssigned, take_pending_tasks
 from quorate.objects.model.errors import (
     SEE_LOG,
     invalid_arguments,
@@ -267,6 +267,7 @@ class UserCodeExecutor:
         method, args, kwargs = decoded
         cached.instance._revision = revision
         thread_count, reference_count = threading.active_count(), sys.getrefcount(cached.instance)
+        previous_caller = CALLER.set(call.caller or None)
         try:
             value = method.encode_result(method.run(cached.instance, *args, **kwargs))
             state = object_type.encode_state(cached.instance)
@@ -288,6 +289,8 @@ class UserCodeExecutor:
                 self._cache, self._cache_bytes = {}, 0
                 return self._run_call(object_type, target, cached, call, revision)
             return CallResult(problem=problem_from_exception(error, label))
+        finally:
+            CALLER.reset(previous_caller)
         has_changed = state != cached.state
         cached.state = state
         if threading.active_count() > thread_count or sys.getrefcount(cached.instance) > reference_count:
@@ -331,12 +334,15 @@ class UserCodeExecutor:
         if isinstance(decoded, Problem):
             return CallResult(problem=decoded)
         method, args, kwargs = decoded
+        previous_caller = CALLER.set(call.caller or None)
         try:
             return CallResult(method.encode_result(method.run(instance, *args, **kwargs)))
         except BaseException as error:  # user code may raise anything, including SystemExit
             label = f"{object_type.cls.__name__}.{call.method}"
             self._report_error(error, f"{label} of {key!r}")
             return CallResult(problem=problem_from_exception(error, label))
+        finally:
+            CALLER.reset(previous_caller)
 
     def _read_fields(self, object_type: ObjectType[Any], instance: Object | EventualObject) -> CallResult:
         name = object_type.cls.__name__
@@ -393,6 +399,7 @@ class UserCodeExecutor:
             )
             return
         prefetched = {state.target: state for state in request.prefetched}
+        CALLER.set(request.caller or None)  # Each transaction is an asyncio task with its own context.
         pending_revision = PendingRevision()
         transaction = Transaction(
             partial(self._read_object, request.work_id, prefetched),

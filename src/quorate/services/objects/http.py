@@ -123,6 +123,7 @@ class RequestExecutor(EventualHost, Protocol):
         request_id: str = "",
         is_retry: bool = False,
         timeout_s: float = DEFAULT_TIMEOUT_S,
+        caller: str | None = None,
     ) -> RequestResult: ...
 
     async def list(
@@ -130,7 +131,13 @@ class RequestExecutor(EventualHost, Protocol):
     ) -> KeyPage: ...
 
     async def delete(
-        self, target: ObjectName, *, request_id: str = "", is_retry: bool = False, timeout_s: float = DEFAULT_TIMEOUT_S
+        self,
+        target: ObjectName,
+        *,
+        request_id: str = "",
+        is_retry: bool = False,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+        caller: str | None = None,
     ) -> RequestResult: ...
 
 
@@ -140,7 +147,7 @@ class HttpListener:
     def __init__(
         self, executor: RequestExecutor, config: FrontendConfig, authenticate: Callable[[str], str | None] | None = None
     ) -> None:
-        """`authenticate` returns a bearer token's owner, or None if the token is unknown.
+        """`authenticate` returns a bearer token's name, which may be empty, or None if the token is unknown.
 
         Without it, no token is needed.
         """
@@ -247,8 +254,14 @@ class HttpListener:
         )
 
     def _principal_of(self, request: Request) -> Principal:
-        owner = self._token_owner(request)
-        return request.principal if owner is None else Principal(owner, AuthMethod.TOKEN)
+        """Return the owner of the bearer token if it has a name, and otherwise the owner of the certificate.
+
+        Connections share parsed headers, so the result must not be cached with them.
+        """
+        owner = None if self._authenticate is None else self._token_owner(request)
+        if owner is None or (not owner and request.principal.name):
+            return request.principal
+        return Principal(owner, AuthMethod.TOKEN)
 
     def _check_headers(self, request: Request) -> None:
         """Raise `RequestError` unless the host, bearer token and content type are acceptable.
@@ -383,7 +396,7 @@ class HttpListener:
         raise RequestError("not_found", f"cannot GET {request.path}: use POST to call a method")
 
     def _post(self, request: Request, options: CallOptions) -> HandlerResult:
-        parts = _split_path(request.path)
+        parts, caller = _split_path(request.path), self._principal_of(request).name
         if len(parts) == 3 and parts[2]:
             target = _parse_target(catalogue := self._require_catalogue(), parts)
             if parts[2][0] == "_":
@@ -391,10 +404,10 @@ class HttpListener:
                     "not_found", f"{parts[0]} has no public method {parts[2]}: only tasks can call private ones"
                 )
             if parts[0] in catalogue.eventual:
-                return self._eventual.call(target, Call(parts[2], request.body or b"{}"), options)
+                return self._eventual.call(target, Call(parts[2], request.body or b"{}", "", "", caller), options)
             if options.consistency is not None:
                 reject_replica_count(parts[0], options.consistency)
-            call = Call(parts[2], request.body or b"{}", options.request_id)
+            call = Call(parts[2], request.body or b"{}", options.request_id, "", caller)
             return self._submit_call(target, call, options.is_retry, None, options.timeout_s, options.token)
         if len(parts) == 1:
             if parts[0] not in (available := self._require_catalogue().transactions):
@@ -409,6 +422,7 @@ class HttpListener:
                 request_id=options.request_id,
                 is_retry=options.is_retry,
                 timeout_s=options.timeout_s,
+                caller=caller,
             )
             return self._await_response(pending, options.token, self._slot_of(request, parts))
         raise RequestError("not_found", f"POST {request.path}: expected /CLASS/KEY/METHOD or /TRANSACTION")
@@ -445,7 +459,11 @@ class HttpListener:
         if options.consistency is not None:
             reject_replica_count(target.type_name, options.consistency)
         pending = self._executor.delete(
-            target, request_id=options.request_id, is_retry=options.is_retry, timeout_s=options.timeout_s
+            target,
+            request_id=options.request_id,
+            is_retry=options.is_retry,
+            timeout_s=options.timeout_s,
+            caller=self._principal_of(request).name,
         )
         return self._await_response(pending, options.token, self._slot_of(request, parts))
 

@@ -198,9 +198,10 @@ class ObjectsRouter:
         is_retry: bool = False,
         read_options: ObjectReadOptions | None = None,
         timeout_s: float = DEFAULT_TIMEOUT_S,
+        caller: str | None = None,
     ) -> RequestResult:
         """Call a method and wait for the result. See `submit_call` for the arguments."""
-        call = Call(method, arguments, request_id)
+        call = Call(method, arguments, request_id, caller=caller)
         return await await_result(
             lambda on_result: self.submit_call(
                 target, call, on_result, is_retry=is_retry, read_options=read_options, timeout_s=timeout_s
@@ -215,6 +216,7 @@ class ObjectsRouter:
         request_id: str = "",
         is_retry: bool = False,
         timeout_s: float = DEFAULT_TIMEOUT_S,
+        caller: str | None = None,
     ) -> RequestResult:
         """Run a transaction and wait for the result.
 
@@ -223,7 +225,8 @@ class ObjectsRouter:
         Raises:
             ValueError: The request id is invalid.
         """
-        return await self._execute(ObjectName("", transaction), arguments, request_id, is_retry, timeout_s)
+        call = Call("", arguments, request_id, caller=caller)
+        return await self._execute(ObjectName("", transaction), call, is_retry, timeout_s)
 
     async def list(
         self,
@@ -237,31 +240,33 @@ class ObjectsRouter:
         return await self.lister.list(type_name, after_key, limit, read_options, timeout_s)
 
     async def delete(
-        self, target: ObjectName, *, request_id: str = "", is_retry: bool = False, timeout_s: float = DEFAULT_TIMEOUT_S
+        self,
+        target: ObjectName,
+        *,
+        request_id: str = "",
+        is_retry: bool = False,
+        timeout_s: float = DEFAULT_TIMEOUT_S,
+        caller: str | None = None,
     ) -> RequestResult:
         """Delete an object.
 
         The result's value is `true` if it existed. Raises `ValueError` for an invalid request id.
         """
-        return await self._execute(target, DELETION.arguments, request_id, is_retry, timeout_s)
+        return await self._execute(target, Call("", DELETION.arguments, request_id, caller=caller), is_retry, timeout_s)
 
-    async def _execute(
-        self, target: ObjectName, arguments: bytes, request_id: str, is_retry: bool, timeout_s: float
-    ) -> RequestResult:
+    async def _execute(self, target: ObjectName, call: Call, is_retry: bool, timeout_s: float) -> RequestResult:
         """Run a deletion, or a transaction if the target's class name is empty. Generate an id if there is none."""
         shard = self._only_shard()
         if shard is None:
-            return await self._forward(target, Call("", arguments, request_id), is_retry, timeout_s)
+            return await self._forward(target, call, is_retry, timeout_s)
         await shard.has_capacity.wait()
-        if request_id:
+        if request_id := call.request_id:
             is_checked = shard.needs_admission_check(request_id)
             rejection = await shard.check_admission(request_id, timeout_s) if is_checked else None
-            return rejection or await self._execute_locally(
-                shard, target, Call("", arguments, request_id), is_retry, timeout_s
-            )
+            return rejection or await self._execute_locally(shard, target, call, is_retry, timeout_s)
         request_ids = self._forwarder.request_ids
         for _ in range(MAX_ID_ATTEMPTS):
-            call = Call("", arguments, request_ids.generate(shard.shard_id)[0])
+            call = msgspec.structs.replace(call, request_id=request_ids.generate(shard.shard_id)[0])
             result = await self._execute_locally(shard, target, call, is_retry, timeout_s)
             if not request_ids.correct_clock(shard.shard_id, result):
                 break

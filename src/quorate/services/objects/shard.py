@@ -240,11 +240,15 @@ class ShardFrontend:
     ) -> Awaitable[RequestResult]:
         """Run a deletion, or a transaction if the target's class name is empty. See `TransactionExecutor.run`."""
         if target.type_name:
-            return delete_object(
-                self.store, self.group, target, call.request_id, is_retry=is_retry, timeout_s=timeout_s
-            )
+            return delete_object(self.store, self.group, target, call, is_retry=is_retry, timeout_s=timeout_s)
         return self.transactions.run(
-            target.key, call.arguments, call.request_id, is_retry=is_retry, timeout_s=timeout_s, local_only=local_only
+            target.key,
+            call.arguments,
+            call.request_id,
+            is_retry=is_retry,
+            timeout_s=timeout_s,
+            local_only=local_only,
+            caller=call.caller,
         )
 
     def _run_task(

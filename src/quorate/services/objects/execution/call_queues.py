@@ -32,7 +32,7 @@ import msgspec
 
 from quorate.consensus.api.replica import Leadership, Role
 from quorate.objects.model.deferred_calls import MAX_TASKS_PER_COMMIT
-from quorate.objects.protocol.messages import BatchResult, Call, CallResult, ObjectName
+from quorate.objects.protocol.messages import BatchResult, Call, CallResult, ObjectName, is_same_caller
 from quorate.objects.protocol.slots import key_slot
 from quorate.services.api import Group, RejectReason
 from quorate.services.objects.execution.commits import submit_commit
@@ -133,7 +133,7 @@ class QueuedCall:
 
     def join(self, other: QueuedCall) -> None:
         """Merge a duplicate into this pending request, or reject it if it uses the same id for a different call."""
-        if (other.target, other.call) != (self.target, self.call):
+        if self._content() != other._content() or not is_same_caller(self.call.caller, other.call.caller):
             other.respond(request_id_reused())
             return
         if other.caller == self.caller:
@@ -141,6 +141,9 @@ class QueuedCall:
         else:
             self.other_callers = {**(self.other_callers or {}), other.caller: other.on_result}
         self.is_retry = self.is_retry or other.is_retry
+
+    def _content(self) -> tuple[ObjectName, str, bytes, bytes]:
+        return self.target, self.call.method, self.call.arguments, self.task_id
 
     def respond(self, result: RequestResult) -> None:
         """Send the result to all waiting callers."""
@@ -475,12 +478,11 @@ class CallQueues:
             return False
         cached = self._store.results.get(queued.result_key)
         if cached is not None:
-            self._respond(
-                queued,
-                replay_cached_result(
-                    cached[1], session_token(self._store, self._group), request_fingerprint(queued.target, queued.call)
-                ),
+            token, fingerprint = (
+                session_token(self._store, self._group),
+                request_fingerprint(queued.target, queued.call),
             )
+            self._respond(queued, replay_cached_result(cached[1], token, fingerprint, queued.call.caller))
         elif not self._store.is_in_window(queued.result_key):
             self._respond(queued, too_old(self._store, self._group.wall_ms()))
         else:
@@ -681,7 +683,11 @@ def _build_commit(batch: _Batch, state: bytes | None, slot: int | None) -> Commi
                 completed_tasks.append(queued.task_id.decode())
         elif call_result.has_changed or call_result.tasks or queued.is_retry:
             cached_result = CachedResult(
-                call_result.value, call_result.problem, request_fingerprint(queued.target, queued.call), slot=slot
+                call_result.value,
+                call_result.problem,
+                request_fingerprint(queued.target, queued.call),
+                slot=slot,
+                caller=queued.call.caller,
             )
             results.append((queued.result_key, msgspec.msgpack.encode(cached_result)))
             batch.cached_calls[queued] = None

@@ -43,10 +43,15 @@ def is_deletion(call: Call) -> bool:
 
 
 async def delete_object(
-    store: Store, group: Group, target: ObjectName, request_id: str, *, is_retry: bool, timeout_s: float
+    store: Store, group: Group, target: ObjectName, call: Call, *, is_retry: bool, timeout_s: float
 ) -> RequestResult:
     """Delete an object through a replica of its shard. Raises `ValueError` if the request id is invalid."""
-    key, result_key, in_doubt, reason = object_key(target), make_result_key(request_id), False, "there is no leader"
+    key, result_key, in_doubt, reason = (
+        object_key(target),
+        make_result_key(call.request_id),
+        False,
+        "there is no leader",
+    )
     fingerprint = request_fingerprint(target, DELETION)
     slot = key_slot(target.key)
     try:
@@ -56,7 +61,7 @@ async def delete_object(
                     return wrong_shard(in_doubt)
                 cached = store.results.get(result_key)
                 if cached is not None:
-                    return replay_cached_result(cached[1], session_token(store, group), fingerprint)
+                    return replay_cached_result(cached[1], session_token(store, group), fingerprint, call.caller)
                 if not store.is_in_window(result_key):
                     return outcome_unknown() if in_doubt else too_old(store, group.wall_ms())
                 if group.leadership.leader is None:
@@ -66,7 +71,9 @@ async def delete_object(
                 revision, _ = store.objects.get(key) or (0, None)
                 existed = b"true" if revision else b"false"
                 stored_slot = result_slot(store, target.key)
-                encoded_result = msgspec.msgpack.encode(CachedResult(existed, None, fingerprint, slot=stored_slot))
+                encoded_result = msgspec.msgpack.encode(
+                    CachedResult(existed, None, fingerprint, slot=stored_slot, caller=call.caller)
+                )
                 command = Commit(
                     ((key, revision),),
                     ((key, None),),

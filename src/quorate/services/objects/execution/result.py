@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from quorate.objects.protocol.messages import UNKNOWN_TARGET, Problem
+from quorate.objects.protocol.messages import UNKNOWN_TARGET, Problem, is_same_caller
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.objects.protocol.slots import key_slot
 from quorate.runtime.format_version import SHARDING_FORMAT
@@ -86,10 +86,10 @@ async def await_result(start: Callable[[Callable[[R], None]], None]) -> R:
     return await future
 
 
-def replay_cached_result(data: bytes, token: SessionToken, fingerprint: int) -> RequestResult:
-    """Return the cached result for a retry, or an error if the id was used for a different request."""
+def replay_cached_result(data: bytes, token: SessionToken, fingerprint: int, caller: str | None) -> RequestResult:
+    """Return the cached result for a retry, or an error if the id was used for a different request or caller."""
     cached = msgspec.msgpack.decode(data, type=CachedResult)
-    if cached.fingerprint != fingerprint:
+    if cached.fingerprint != fingerprint or not is_same_caller(cached.caller, caller):
         return request_id_reused()
     return RequestResult(cached.value, cached.problem, token if cached.token is None else token.merge(cached.token))
 

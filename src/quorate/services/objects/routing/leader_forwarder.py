@@ -205,7 +205,7 @@ class LeaderForwarder:
             shard = self._shard_of(target, call)
         if ids_left:
             request_id, key = self.request_ids.generate(shard)
-            call = Call(call.method, call.arguments, request_id)
+            call = Call(call.method, call.arguments, request_id, "", call.caller)
         else:
             key = make_result_key(call.request_id)
         route = self._route(self._shard_of(target, call) if shard is None else shard)

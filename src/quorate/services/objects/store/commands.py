@@ -88,6 +88,8 @@ class CachedResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The slot with which the result moves. It is None in results of older releases, which every shard must keep."""
     token: SessionToken | None = None
     """The session token of the participants, if the result is that of a two-phase commit."""
+    caller: str | None = None
+    """The `Call.caller` of the request. It is not part of the fingerprint, because a client can forge a checksum."""
 
 
 def commit_id(result_key: bytes, encoded_result: bytes) -> bytes:

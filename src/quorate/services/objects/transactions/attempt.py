@@ -72,6 +72,7 @@ class TransactionAttempt:
         transaction: str,
         arguments: bytes,
         request_id: str,
+        caller: str | None,
         new_key_slot: int | None,
         prefetch: Sequence[ObjectName],
     ) -> TransactionResult | None:
@@ -81,6 +82,7 @@ class TransactionAttempt:
             transaction: The name of the function.
             arguments: Its arguments, as a JSON object.
             request_id: The id that deduplicates retries.
+            caller: See `Call.caller`.
             new_key_slot: The slot for the keys that it generates, or None for any slot.
             prefetch: The objects that it will probably read.
 
@@ -100,7 +102,9 @@ class TransactionAttempt:
             for state in prefetched:
                 self._fail_if_busy(state.target)
             self._worker.send(
-                RunTransaction(self._work_id, transaction, arguments, request_id, tuple(prefetched), new_key_slot)
+                RunTransaction(
+                    self._work_id, transaction, arguments, request_id, tuple(prefetched), new_key_slot, caller
+                )
             )
             while isinstance(message := await self._next_message(), ReadObject):
                 if self.exceeds_read_limit():

@@ -86,6 +86,7 @@ class _TransactionRequest:
     __slots__ = (
         "arguments",
         "attempt_start_ms",
+        "caller",
         "conflict_key",
         "coordinator",
         "in_doubt",
@@ -105,6 +106,7 @@ class _TransactionRequest:
         transaction: str,
         arguments: bytes,
         request_id: str,
+        caller: str | None,
         is_retry: bool,
         task_id: bytes,
         slot: int,
@@ -114,6 +116,7 @@ class _TransactionRequest:
         self.transaction = transaction
         self.arguments = arguments
         self.request_id = request_id
+        self.caller = caller
         self.result_key = b"" if task_id else make_result_key(request_id)
         self.task_id = task_id
         self.slot = slot
@@ -178,6 +181,7 @@ class TransactionExecutor:
         timeout_s: float,
         task_id: bytes = b"",
         local_only: bool = False,
+        caller: str | None = None,
     ) -> RequestResult:
         """Run a transaction until it completes or times out.
 
@@ -189,6 +193,7 @@ class TransactionExecutor:
             timeout_s: Seconds until the request fails.
             task_id: The scheduled task that this transaction completes, if any.
             local_only: Never forward the request, because another node has already forwarded it here.
+            caller: See `Call.caller`.
 
         Raises:
             ValueError: The request id is invalid.
@@ -198,7 +203,9 @@ class TransactionExecutor:
         coordinator = self._create_coordinator()
         # A forwarded request does not name its task, so it would neither complete the task nor notice a cancellation.
         may_forward = not local_only and not task_id
-        txn = _TransactionRequest(transaction, arguments, request_id, is_retry, task_id, slot, may_forward, coordinator)
+        txn = _TransactionRequest(
+            transaction, arguments, request_id, caller, is_retry, task_id, slot, may_forward, coordinator
+        )
         expires_at_s = asyncio.get_running_loop().time() + timeout_s
         try:
             async with asyncio.timeout_at(expires_at_s):
@@ -211,7 +218,7 @@ class TransactionExecutor:
                     if outcome is not None:
                         return outcome_unknown() if txn.in_doubt and not is_retry and _is_too_old(outcome) else outcome
                     self._last_forwarded_ms[transaction] = now_ms
-                call = Call("", arguments, request_id)
+                call = Call("", arguments, request_id, caller=caller)
                 remaining_s = expires_at_s - asyncio.get_running_loop().time()
                 was_in_doubt, txn.in_doubt = txn.in_doubt, True
                 target, forward = ObjectName("", transaction), self._forwarder.submit
@@ -339,7 +346,7 @@ class TransactionExecutor:
         key_slot = None if self._store.ownership.owns_all else txn.slot
         txn.read_set = prefetch
         try:
-            response = await attempt.run(txn.transaction, txn.arguments, txn.request_id, key_slot, prefetch)
+            response = await attempt.run(txn.transaction, txn.arguments, txn.request_id, txn.caller, key_slot, prefetch)
         except (AttemptFailed, asyncio.CancelledError):
             txn.extend_read_set(attempt.prefetch_misses)
             raise
@@ -367,7 +374,7 @@ class TransactionExecutor:
             return None if self._store.has_task(txn.task_id) else RequestResult()
         cached = self._store.results.get(txn.result_key)
         if cached is not None:
-            return replay_cached_result(cached[1], self._replica.session_token(), txn.fingerprint())
+            return replay_cached_result(cached[1], self._replica.session_token(), txn.fingerprint(), txn.caller)
         return None if self._store.is_in_window(txn.result_key) else too_old(self._store, self._group.wall_ms())
 
     async def _confirm_read_only(
@@ -396,7 +403,12 @@ class TransactionExecutor:
         attempt.validate()
         slot = txn.slot if self._store.cluster_format >= SHARDING_FORMAT else None
         cached = CachedResult(
-            response.value, response.problem, txn.fingerprint(), self._group.random.randrange(0, 1 << 32), slot
+            response.value,
+            response.problem,
+            txn.fingerprint(),
+            self._group.random.randrange(0, 1 << 32),
+            slot,
+            caller=txn.caller,
         )
         command = Commit(
             (*attempt.reads.items(), *attempt.remote_reads.items()),
