@@ -65,7 +65,7 @@ from quorate.objects.model.base import OWNER_ATTR
 from quorate.objects.model.deferred_calls import build_path, encode_call, encode_transaction, validate_key
 from quorate.objects.model.eventual_object import EventualObject
 from quorate.objects.model.object import Object
-from quorate.objects.model.reflection import decode_custom_type, function_type_hints, object_type_of
+from quorate.objects.model.reflection import decode_custom_type, function_type_hints, object_type_of, result_type
 from quorate.objects.model.transaction import Transaction
 from quorate.objects.protocol.causal_token import parse_client_token
 from quorate.objects.protocol.messages import NO_DEDUPLICATION
@@ -459,7 +459,7 @@ class AsyncObjects:
     def _decode(self, function: Callable[..., Any], response: ClientResponse) -> Any:
         decoder = self._decoders.get(function)
         if decoder is None:
-            return_type = function_type_hints(function, function.__qualname__).get("return", Any)
+            return_type = result_type(function_type_hints(function, function.__qualname__))
             decoder = self._decoders[function] = msgspec.json.Decoder(return_type, dec_hook=decode_custom_type)
         with _report_schema_mismatch(f"{function.__qualname__} was executed, but its result"):
             return decoder.decode(response.body)

@@ -4,7 +4,8 @@ Start with `codec`, which encodes the state of a class and the arguments of a ca
 
 - `schema` builds a `TypeCodec` from an annotation.
 - `type_codecs` has the codecs for scalars, containers and unions.
-- `struct_codecs` has the codecs for dataclasses and `msgspec.Struct`.
+- `struct_codecs` has the codecs for dataclasses, `msgspec.Struct` and pydantic models.
+- `models` recognizes pydantic's types.
 - `plain_values` presents encoded state as plain values, for migrations.
 
 For every value that an annotation allows, decoding returns an equal value with the same types at every level. Objects

@@ -19,6 +19,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from msgspec.msgpack import Ext
 
+from quorate.serialization.models import is_model
 from quorate.serialization.struct_codecs import fields_of
 from quorate.serialization.type_codecs import (
     FACTORY_FALLBACK_PREFIX,
@@ -75,7 +76,7 @@ def _children(value: Any) -> Sequence[Any] | None:
         return value
     if isinstance(value, dict):
         return [*value, *value.values()]
-    if isinstance(value, msgspec.Struct) or dataclasses.is_dataclass(value):
+    if isinstance(value, msgspec.Struct) or dataclasses.is_dataclass(value) or is_model(type(value)):
         return [getattr(value, field.name) for field in fields_of(type(value))]
     return None
 
@@ -271,7 +272,7 @@ def _as_plain(value: Any) -> tuple[Any, _Markers]:
         tag = {} if config.tag is None else {config.tag_field: config.tag}
         fields = {**tag, **{field.encode_name: getattr(value, field.name) for field in fields_of(type(value))}}
         return [*fields.values()] if config.array_like else fields, markers
-    if dataclasses.is_dataclass(value):
+    if dataclasses.is_dataclass(value) or is_model(type(value)):
         return {field.name: getattr(value, field.name) for field in fields_of(type(value))}, markers
     return msgspec.to_builtins(value, builtin_types=(bytes,)), ()
 

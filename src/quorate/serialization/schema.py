@@ -14,11 +14,13 @@ import types
 import typing
 from collections import abc
 from collections.abc import Iterator, Mapping, Sequence
+from operator import methodcaller
 from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get_origin
 
 import msgspec
 
 from quorate.serialization import type_codecs
+from quorate.serialization.models import derives_from, is_model, model_fields, stored_type
 from quorate.serialization.struct_codecs import RecordCodec, fields_of
 from quorate.serialization.type_codecs import TypeCodec
 
@@ -69,6 +71,8 @@ def resolve_hints(target: Any, error_prefix: str, local_namespace: dict[str, Any
     Raises:
         TypeError: An annotation cannot be resolved.
     """
+    if is_model(target):
+        return {field.name: field.type for field in model_fields(target)}
     try:
         return typing.get_type_hints(target, None, local_namespace, include_extras=True)
     except NameError as error:
@@ -92,6 +96,7 @@ class CodecBuilder:
 
     def codec_for(self, annotation: Any) -> TypeCodec:
         """Return the codec for `annotation`. If it is unsupported, raise a `TypeError` that suggests an alternative."""
+        annotation = stored_type(annotation)
         origin, type_args = get_origin(annotation), get_args(annotation)
         if origin is Annotated:
             return self._annotated_codec(type_args[0], type_args[1:])
@@ -158,6 +163,13 @@ class CodecBuilder:
             dataclasses.is_dataclass(declared_type) and not issubclass(declared_type, _UNSUPPORTED_BASES)
         ):
             return self._record_codec(declared_type, annotation)
+        if is_model(declared_type):
+            return self._record_codec(declared_type, annotation)
+        if derives_from(declared_type, "SecretStr", "SecretBytes"):
+            plain_type = str if derives_from(declared_type, "SecretStr") else bytes
+            return type_codecs.WrapperCodec(declared_type, plain_type, methodcaller("get_secret_value"), self.codec_for)
+        if derives_from(declared_type, "AnyUrl"):
+            return type_codecs.WrapperCodec(declared_type, str, str, self.codec_for)
         raise TypeError(f"{declared_type.__qualname__} cannot be serialized; use a dataclass")
 
     def _record_codec(self, declared_type: type, annotation: Any) -> TypeCodec:
@@ -177,6 +189,8 @@ class CodecBuilder:
     def _field_hints(self, annotation: Any) -> dict[str, Any]:
         """Return the annotations of a class and its bases, with type variables substituted. Raises `TypeError`."""
         declared_type = get_origin(annotation) or annotation
+        if is_model(declared_type):  # pydantic has already substituted them
+            return resolve_hints(declared_type, declared_type.__qualname__)
         hints: dict[str, Any] = {}
         for base, bindings in _bases_with_bindings(declared_type, get_args(annotation)):
             base_hints = resolve_hints(base, base.__qualname__)

@@ -1,4 +1,4 @@
-"""Codecs for values with named fields: dataclasses, `msgspec.Struct` types and the state of a class."""
+"""Codecs for values with named fields: dataclasses, Structs, pydantic models and the state of a class."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.serialization.models import blank_model, check_storable, is_model, model_fields
 from quorate.serialization.type_codecs import (
     DecodedObjects,
     Plain,
@@ -75,7 +76,9 @@ class FieldCodecs:
 
 
 def fields_of(record_type: Any) -> Sequence[Any]:
-    """Return the field descriptors of a dataclass or a `msgspec.Struct`."""
+    """Return the field descriptors of a dataclass, a `msgspec.Struct` or a pydantic model."""
+    if is_model(record_type):
+        return model_fields(record_type)
     return (
         msgspec.structs.fields(record_type)
         if issubclass(record_type, msgspec.Struct)
@@ -84,7 +87,7 @@ def fields_of(record_type: Any) -> Sequence[Any]:
 
 
 class RecordCodec(TypeCodec):
-    """Encodes a dataclass or a `msgspec.Struct` field by field.
+    """Encodes a dataclass, a `msgspec.Struct` or a pydantic model field by field.
 
     Decoding runs none of the class's code, except the default factories of fields that are missing from the data.
     """
@@ -109,6 +112,12 @@ class RecordCodec(TypeCodec):
             """
             if self._is_array_like or self._tag or _has_dict(record_type):
                 self._to_dicts = None
+        elif is_model(record_type):
+            check_storable(record_type)
+            self._new_instance = partial(blank_model, record_type)
+            self._set_field = object.__setattr__
+            has_value_semantics = False
+            self._to_dicts = _copy_attributes
         else:
             self._new_instance = partial(object.__new__, record_type)
             self._set_field = object.__setattr__

@@ -15,6 +15,8 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from msgspec.msgpack import Ext
 
+from quorate.serialization.models import derives_from
+
 Plain: TypeAlias = Any
 """A value that MessagePack can represent, including a marker."""
 
@@ -337,7 +339,8 @@ class TextCodec(TypeCodec):
         if getattr(value, "fold", 0) == 1:
             return encode_marker("fold", self._encode(value.replace(fold=0), seen))
         text = msgspec.to_builtins(value)
-        if getattr(value, "tzinfo", None) is not None:
+        # pydantic parses a fixed offset into its own class, which is decoded as an equal `datetime.timezone`.
+        if getattr(value, "tzinfo", None) is not None and not derives_from(type(value.tzinfo), "TzInfo"):
             round_tripped: Any = msgspec.convert(text, self._value_type)
             if repr(round_tripped) != repr(value):
                 raise SerializationError(
@@ -356,6 +359,27 @@ class TextCodec(TypeCodec):
             return plain if type(plain) is self._value_type else msgspec.convert(plain, self._value_type)
         except msgspec.ValidationError as error:
             raise SerializationError(str(error)) from error
+
+
+class WrapperCodec(TypeCodec):
+    """Encodes one of pydantic's secrets or URLs as the string or bytes that it wraps."""
+
+    is_immutable = True
+
+    def __init__(
+        self, value_type: type, plain_type: type, unwrap: Callable[[Any], Any], build_codec: Callable[[type], TypeCodec]
+    ) -> None:
+        super().__init__((value_type,), (plain_type,), build_codec)
+        self._unwrap = unwrap
+
+    def _encode(self, value: Any, seen: SeenObjects) -> Plain:
+        plain = self._unwrap(value)
+        if not self.accepts(plain):
+            raise self._type_error(type(plain))
+        return plain
+
+    def _decode(self, plain: Plain, decoded: DecodedObjects) -> Any:
+        return self.classes[0](plain)
 
 
 class EnumCodec(TypeCodec):

@@ -12,6 +12,7 @@ import msgspec
 
 from quorate.errors import InvalidCommand
 from quorate.objects.model.base import OWNER_ATTR, PendingTask, UnsupportedOperation, is_transaction
+from quorate.objects.model.pydantic_json import encode_input, encode_output
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.protocol.messages import TaskSpec
 
@@ -93,7 +94,7 @@ def encode_arguments(function: Callable[..., Any], first_arg: Any, args: Any, kw
     try:
         bound = _cached_signature(function).bind(first_arg, *args, **kwargs).arguments
         by_name = dict([*bound.items()][1:])
-        return msgspec.json.encode(by_name)
+        return msgspec.json.encode(by_name, enc_hook=encode_input)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise InvalidCommand(f"{function.__qualname__}: {error}") from error
 
@@ -215,7 +216,7 @@ class TaskBuilder:
             raise ValueError(f"post({url!r}): the URL must start with http:// or https://")
         self._schedule(
             url,
-            b"" if body is None else msgspec.json.encode(body),
+            b"" if body is None else msgspec.json.encode(body, enc_hook=encode_output),
             tuple((str(name), str(value)) for name, value in (headers or {}).items()),
         )
 

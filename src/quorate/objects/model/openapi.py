@@ -10,7 +10,8 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from quorate.crdt.datatypes import is_crdt
-from quorate.objects.model.reflection import DICT_SUBCLASSES, ObjectType, RemoteFunction
+from quorate.objects.model.pydantic_json import json_schemas, needs_pydantic
+from quorate.objects.model.reflection import DICT_SUBCLASSES, ObjectType, RemoteFunction, walk_types
 
 _RESPONSE_HEADERS: Final = (
     ("quorate-token", "The session token, which includes that of the request. Send it unchanged with the next request"),
@@ -123,19 +124,24 @@ class _SchemaRegistry:
 
     def __init__(self, types: list[Any]) -> None:
         self._types = types
+        self._argument_types: list[Any] = []
         self._labels: dict[int, str] = {}
         self._schemas: dict[int, dict[str, Any]] = {}
         self.components: dict[str, Any] = {}
 
     def add(self, function: RemoteFunction, label: str) -> None:
         self._types += [function.arguments_struct, function.return_type]
+        self._argument_types.append(function.arguments_struct)
         self._labels[id(function.return_type)] = f"the return type of {label}"
         self._labels[id(function.arguments_struct)] = label
 
     def build(self, object_types: Mapping[str, ObjectType[Any]], state_structs: Mapping[str, Any]) -> None:
         """Generate the schemas of all added types. Raises `TypeError`, naming the first type that has none."""
+        pydantic_schemas: dict[type, dict[str, Any]] = {}
 
         def describe_custom_type(cls: type) -> dict[str, Any]:
+            if needs_pydantic(cls):
+                return pydantic_schemas.setdefault(cls, {"type": "object"})
             for name, object_type in object_types.items():
                 if object_type.cls is cls:
                     return {"$ref": f"#/components/schemas/{state_structs[name].__name__}"}
@@ -159,6 +165,15 @@ class _SchemaRegistry:
                     label = self._labels.get(id(hint), getattr(hint, "__name__", str(hint)))
                     raise TypeError(f"{label} cannot be represented in JSON: {error}") from error
             raise
+        if pydantic_schemas:  # The first pass has only collected these types.
+            inputs = [*walk_types(self._argument_types, into_models=False)]
+            outputs = {
+                *walk_types([hint for hint in self._types if hint not in self._argument_types], into_models=False)
+            }
+            described, definitions = json_schemas([*pydantic_schemas], inputs, outputs, self.components.keys())
+            pydantic_schemas.update(described)
+            schemas, self.components = generate(self._types)
+            self.components.update(definitions)
         self._schemas = {id(hint): schema for hint, schema in zip(self._types, schemas, strict=True)}
 
     def get(self, hint: Any) -> dict[str, Any]:

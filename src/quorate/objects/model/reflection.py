@@ -13,7 +13,7 @@ import inspect
 import re
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from math import inf
 from types import FunctionType, NoneType
 from typing import Any, ClassVar, Final, Generic, TypeVar, cast, get_args, get_origin
@@ -21,8 +21,11 @@ from typing import Any, ClassVar, Final, Generic, TypeVar, cast, get_args, get_o
 import msgspec
 
 from quorate.crdt.datatypes import CRDT, is_crdt
+from quorate.objects.model import pydantic_json
 from quorate.objects.model.base import OWNER_ATTR, RESERVED_NAMES, ObjectBase, init_metadata, public_base, to_url_name
+from quorate.objects.model.pydantic_json import Mode, json_type, needs_pydantic
 from quorate.serialization.codec import AttributesCodec
+from quorate.serialization.models import derives_from, is_from_pydantic, is_model, stored_type
 from quorate.serialization.plain_values import PlainState
 from quorate.serialization.schema import resolve_hints
 from quorate.serialization.type_codecs import SerializationError
@@ -82,19 +85,18 @@ class RemoteFunction:
                 raise TypeError(
                     f"{label}: the parameter `{parameter.name}` has no type annotation; write `{parameter.name}: ...`"
                 )
-            default = parameter.default
+            default, hint = parameter.default, _parameter_type(hints[parameter.name], parameter, label)
             if default is parameter.empty:
-                fields.append((parameter.name, hints[parameter.name]))
+                fields.append((parameter.name, hint))
             else:
-                fields.append((parameter.name, hints[parameter.name], _struct_default(default)))
+                fields.append((parameter.name, hint, _struct_default(default)))
             self._positional_count += parameter.kind is not parameter.KEYWORD_ONLY
-        return_type = hints.get("return", Any)
-        self.return_type = Any if return_type is object else return_type
+        self.return_type = result_type(hints)
         name = "".join(part.capitalize() for part in label.replace(".", "_").split("_"))
         self.arguments_struct = msgspec.defstruct(f"{name}Arguments", fields, kw_only=True, forbid_unknown_fields=True)
         """The type of the JSON object that callers send."""
         self._parameter_names = self.arguments_struct.__struct_fields__
-        self._decoder = msgspec.json.Decoder(self.arguments_struct, dec_hook=decode_custom_type)
+        self._decoder = msgspec.json.Decoder(self.arguments_struct, dec_hook=partial(decode_custom_type, mode="input"))
         self._trusted_return_type = self.return_type if self.return_type in (int, str, bool, type(None)) else None
 
     def decode_arguments(self, arguments: bytes) -> tuple[Sequence[Any], Mapping[str, Any]]:
@@ -103,14 +105,17 @@ class RemoteFunction:
         Raises:
             msgspec.DecodeError: The JSON is malformed or does not match the parameters. The message gives the location.
         """
-        values = msgspec.structs.astuple(self._decoder.decode(arguments or b"{}"))
+        try:
+            values = msgspec.structs.astuple(self._decoder.decode(arguments or b"{}"))
+        except msgspec.ValidationError as error:
+            raise pydantic_json.with_full_path(error) from None
         return values[: self._positional_count], dict(
             zip(self._parameter_names[self._positional_count :], values[self._positional_count :], strict=True)
         )
 
     @cached_property
     def _result_decoder(self) -> msgspec.json.Decoder[Any]:
-        return msgspec.json.Decoder(self.return_type, dec_hook=decode_custom_type)
+        return msgspec.json.Decoder(self.return_type, dec_hook=partial(decode_custom_type, mode="check"))
 
     def encode_result(self, value: Any) -> bytes:
         """Encode a return value as JSON. Raises `TypeError` if callers could not decode it as the declared type."""
@@ -141,7 +146,9 @@ class ObjectType(Generic[O]):
         hints = resolve_hints(cls, cls.__name__)
         user_names = hints.keys() - inspect.get_annotations(ObjectBase).keys()
         self.hints = {
-            name: hint for name, hint in hints.items() if name in user_names and not _is_constant(cls, name, hint)
+            name: stored_type(hint)
+            for name, hint in hints.items()
+            if name in user_names and not _is_constant(cls, name, hint)
         }
         """The type of each state field."""
         _check_attributes(cls, hints)
@@ -175,7 +182,7 @@ class ObjectType(Generic[O]):
             try:
                 _check_finite(AttributesCodec({name: self.hints[name]}, "").encode({name: value}))
             except SerializationError as error:
-                if type(value).__name__ == "Field":
+                if type(value).__name__ in ("Field", "FieldInfo"):
                     advice = "each object gets its own copy of a default, so write `= []` or `= {}` instead of field()"
                     raise TypeError(f"{cls.__name__}.{name}: {advice}") from error
                 raise TypeError(
@@ -298,13 +305,16 @@ class ObjectType(Generic[O]):
     def state_struct(self) -> type[msgspec.Struct]:
         """The type of the JSON object that callers see when they read the fields."""
         defaults = {name: _struct_default(value) for name, value in self.defaults.items()}
-        fields = [(name, hint, *([defaults[name]] if name in defaults else [])) for name, hint in self.hints.items()]
+        fields = [
+            (name, json_type(hint), *([defaults[name]] if name in defaults else []))
+            for name, hint in self.hints.items()
+        ]
         struct = msgspec.defstruct(self.cls.__name__, cast(Any, fields), kw_only=True)
         struct.__doc__ = vars(self.cls).get("__doc__")
         return struct
 
     def to_json(self, instance: O) -> bytes:
-        return msgspec.json.encode(vars(instance))
+        return msgspec.json.encode(vars(instance), enc_hook=pydantic_json.encode_output)
 
     def from_json(self, key: str, data: bytes | msgspec.Raw, revision: int = 0) -> O:
         """Decode an instance from JSON. Raises `msgspec.DecodeError` if the JSON does not match the fields."""
@@ -314,14 +324,13 @@ class ObjectType(Generic[O]):
             msgspec.structs.asdict(msgspec.json.decode(data, type=self.state_struct, dec_hook=decode_custom_type)),
         )
 
-    def from_plain(self, key: str, value: Any) -> O:
+    def from_plain(self, key: str, value: Any, mode: Mode = "output") -> O:
         """Build an instance from parsed JSON.
 
         Raises `msgspec.ValidationError` if the value does not match the fields.
         """
-        return self._instantiate(
-            key, 0, msgspec.structs.asdict(msgspec.convert(value, self.state_struct, dec_hook=decode_custom_type))
-        )
+        fields = msgspec.convert(value, self.state_struct, dec_hook=partial(decode_custom_type, mode=mode))
+        return self._instantiate(key, 0, msgspec.structs.asdict(fields))
 
 
 class TooLarge(Exception):
@@ -353,20 +362,45 @@ def function_type_hints(function: Callable[..., Any], label: str) -> dict[str, A
     )
 
 
-def decode_custom_type(hint: Any, value: Any) -> Any:
-    """A msgspec `dec_hook` that decodes objects and the dicts from `collections`."""
+def result_type(hints: Mapping[str, Any]) -> Any:
+    """Return the type that msgspec decodes for the result of a function with these hints."""
+    hint = hints.get("return", Any)
+    return Any if hint is object else json_type(stored_type(hint))
+
+
+def _parameter_type(hint: Any, parameter: inspect.Parameter, label: str) -> Any:
+    """Return the type that msgspec decodes for a parameter. Raises `TypeError` if a constraint would be ignored."""
+    if derives_from(type(parameter.default), "FieldInfo"):
+        raise TypeError(f"{label}: Field() is not a default value; write `{parameter.name}: Annotated[..., Field()]`")
+    decoded_type = json_type(hint)
+    for part in walk_types([decoded_type], into_models=False):
+        if needs_pydantic(part) and (not isinstance(part, type) or dataclasses.is_dataclass(part)):
+            raise TypeError(
+                f"{label}: pydantic cannot validate {part} inside a dataclass or Struct; make that class a BaseModel"
+            )
+    return decoded_type
+
+
+def decode_custom_type(hint: Any, value: Any, mode: Mode = "output") -> Any:
+    """A msgspec `dec_hook` that decodes objects, pydantic's types and the dicts from `collections`."""
+    if needs_pydantic(hint):
+        # msgspec checks the class of a model that is not `Delegated`, so a mere check must produce one too.
+        is_nested_check = mode == "check" and is_model(hint)
+        decoded = pydantic_json.decode(hint, value, mode)
+        return hint.model_construct() if is_nested_check else decoded
     origin, type_args = get_origin(hint) or hint, get_args(hint)
     if origin in DICT_SUBCLASSES:
         if type_args:
             key_type, value_type = type_args[0], int if origin is Counter else type_args[1]
             dict_type = dict[key_type, value_type]  # type: ignore[valid-type]
-            value = msgspec.convert(value, dict_type, str_keys=True, strict=False, dec_hook=decode_custom_type)
+            hook = partial(decode_custom_type, mode=mode)
+            value = msgspec.convert(value, dict_type, str_keys=True, strict=False, dec_hook=hook)
         return (
             defaultdict(get_origin(type_args[1]) or type_args[1], value)
             if origin is defaultdict and type_args
             else origin(value)
         )
-    return object_type_of(origin).from_plain("", value)
+    return object_type_of(origin).from_plain("", value, mode)
 
 
 def encode_custom_type(value: Any) -> Any:
@@ -375,6 +409,8 @@ def encode_custom_type(value: Any) -> Any:
         return vars(value)
     if isinstance(value, CRDT):
         return value.to_plain()
+    if is_from_pydantic(type(value)):
+        return pydantic_json.encode_output(value)
     raise TypeError(f"the return value contains a {type(value).__name__}, which cannot be encoded as JSON")
 
 
@@ -389,23 +425,24 @@ def _class_attribute(cls: type, name: str) -> Any:
     return inspect.getattr_static(cls, name, _MISSING)
 
 
-def walk_types(hints: Iterable[Any]) -> Iterator[Any]:
+def walk_types(hints: Iterable[Any], into_models: bool = True) -> Iterator[Any]:
     """Yield each hint once, including nested type arguments and the field types of dataclasses and similar classes."""
-    stack, seen = [*hints], set()
+    stack = [*hints]
+    seen: list[Any] = []  # not a set, because an annotation may be unhashable
     while stack:
         hint = stack.pop()
         if hint in seen:
             continue
-        seen.add(hint)
+        seen.append(hint)
         yield hint
         stack += get_args(hint)
         origin = get_origin(hint) or hint
-        if isinstance(origin, type) and _has_fields(origin):
+        if isinstance(origin, type) and _has_fields(origin) and (into_models or not is_model(origin)):
             stack += resolve_hints(origin, origin.__qualname__).values()
 
 
 def _has_fields(cls: type) -> bool:
-    return dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct) or hasattr(cls, "_fields")
+    return dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct) or hasattr(cls, "_fields") or is_model(cls)
 
 
 def _has_non_json_keys(hint: Any) -> bool:

@@ -16,6 +16,7 @@ from quorate.objects.model.deferred_calls import build_path
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.object import Object
 from quorate.objects.model.reflection import walk_types
+from quorate.serialization.models import is_model, stored_type
 from quorate.serialization.schema import resolve_hints
 from quorate.serialization.struct_codecs import fields_of
 
@@ -101,11 +102,12 @@ def _user_defined_names(cls: type) -> set[str]:
 
 
 def _format_type(hint: Any) -> str:
+    hint = stored_type(hint)
     return hint.__name__ if isinstance(hint, type) else str(hint)
 
 
 def _nested_fields(hints: Iterable[Any], is_eventual: bool) -> Iterator[list[tuple[str, str, bool]]]:
-    """Yield the fields of each dataclass, Struct and enum in these types, as (qualified name, type, has default)."""
+    """Yield the fields of each record class and enum in these types, as (qualified name, type, has default)."""
     for cls in {get_origin(hint) or hint: None for hint in walk_types(hints)}:
         if not isinstance(cls, type):
             continue
@@ -114,7 +116,7 @@ def _nested_fields(hints: Iterable[Any], is_eventual: bool) -> Iterator[list[tup
             yield [(f"{name}.{member.name}", repr(member.value), True) for member in cls]
         elif is_eventual:
             yield [*_stored_fields(cls)]
-        elif dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct):
+        elif dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct) or is_model(cls):
             field_hints = resolve_hints(cls, name)
             yield [
                 (f"{name}.{field.name}", _format_type(field_hints[field.name]), _has_default(field))

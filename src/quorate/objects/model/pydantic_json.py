@@ -1,0 +1,270 @@
+"""Converts pydantic's types to and from the JSON of calls. pydantic is imported only once user code has used it.
+
+msgspec handles the JSON, and passes the parts that belong to pydantic to the hooks in this module. The two directions
+differ, as they do in pydantic:
+
+- Arguments are *input*. The server validates them. A client or a task sends every field, including excluded ones and
+  secrets, and refuses a model that the server would validate to a different value.
+- Results and fields are *output*. Aliases, serializers and `exclude` apply, and secrets are masked. The client runs no
+  validators on output if it can avoid them, because the values have already been validated once.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Mapping
+from functools import cache, partial
+from types import NoneType, UnionType
+from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
+
+import msgspec
+
+from quorate.serialization.models import annotate, derives_from, is_from_pydantic, is_model, map_arguments, stored_type
+
+Mode = Literal["input", "output", "check"]
+"""How JSON is decoded. With `check`, the server only confirms that a result has the declared type."""
+
+MAX_REPORTED_ERRORS: Final = 10
+_SECRET_MASK: Final = "**********"
+_SERIALIZERS: Final = ("PlainSerializer", "WrapSerializer", "EncodedBytes", "EncodedStr", "Json")
+
+
+class Delegated(type):
+    """A class that stands for an annotation in a msgspec type, so that msgspec passes its values to `decode`."""
+
+    hint: Any
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        return True  # msgspec checks the class of the value that a hook returns
+
+
+class InvalidFields(ValueError):
+    """The errors that pydantic found in a value, without the input, which may be secret."""
+
+    def __init__(self, errors: list[tuple[str, str]]) -> None:
+        self.errors = errors
+        """The path and the message of each error."""
+        super().__init__(self.describe(""))
+
+    def describe(self, root: str) -> str:
+        return "; ".join(f"{text} - at `{root}{path}`" if root or path else text for path, text in self.errors)
+
+
+def needs_pydantic(hint: Any) -> bool:
+    """Return whether only pydantic can validate the outermost layer of an annotation."""
+    origin, type_args = get_origin(hint), get_args(hint)
+    if origin is Annotated:
+        return any(is_from_pydantic(type(item)) for item in type_args[1:])
+    if origin in (Union, UnionType):
+        # msgspec cannot choose between a custom type and any other type.
+        return len({*type_args} - {NoneType}) > 1 and any(map(needs_pydantic, type_args))
+    return isinstance(hint, Delegated) or is_from_pydantic(hint) or hasattr(hint, "__pydantic_validator__")
+
+
+def json_type(hint: Any) -> Any:
+    """Return the type that msgspec decodes for an annotation. Raises `TypeError` if pydantic does not support it."""
+    if not needs_pydantic(hint):
+        return map_arguments(hint, json_type)
+    if _has_bytes(hint):
+        raise TypeError(f"{hint}: pydantic and Quorate encode bytes differently, so put the bytes in a model")
+    return Delegated(getattr(hint, "__name__", "Union"), (), {"hint": hint})
+
+
+def _has_bytes(hint: Any) -> bool:
+    return hint is bytes or any(map(_has_bytes, get_args(hint)))
+
+
+@cache
+def adapter(hint: Any) -> Any:
+    """Return pydantic's `TypeAdapter` for an annotation or a `Delegated` class."""
+    import pydantic
+
+    try:
+        return pydantic.TypeAdapter(hint.hint if isinstance(hint, Delegated) else hint)
+    except pydantic.PydanticUserError as error:
+        raise TypeError(error.message) from error
+
+
+# --- decoding ---------------------------------------------------------------------------------
+
+
+def decode(hint: Any, value: Any, mode: Mode) -> Any:
+    """Convert parsed JSON to an annotation or a `Delegated` class. Raises `InvalidFields`."""
+    return _validate(hint if mode == "input" else _output_type(hint, mode), msgspec.json.encode(value))
+
+
+def _validate(hint: Any, data: bytes) -> Any:
+    import pydantic
+
+    try:
+        return adapter(hint).validate_json(data)  # unlike `validate_python`, this lets strict models have dates
+    except pydantic.ValidationError as error:
+        raise InvalidFields(
+            [
+                ("".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in item["loc"]), item["msg"])
+                for item in error.errors()[:MAX_REPORTED_ERRORS]
+            ]
+        ) from None
+
+
+def with_full_path(error: msgspec.ValidationError) -> msgspec.ValidationError:
+    """Join the path at which msgspec called `decode` with the paths that pydantic reported."""
+    if not isinstance(error.__cause__, InvalidFields):
+        return error
+    root = str(error).removeprefix(str(error.__cause__)).removeprefix(" - at ").strip("`")
+    return msgspec.ValidationError(error.__cause__.describe(root or "$"))
+
+
+@cache
+def _output_type(hint: Any, mode: Mode) -> Any:
+    """Return a type that accepts the output for `hint`, with as few of the user's validators as possible."""
+    import pydantic
+
+    if isinstance(hint, Delegated):
+        return _output_type(hint.hint, mode)
+    origin, type_args = get_origin(hint), get_args(hint)
+    if is_model(hint):
+        if _has_custom_output(hint):
+            return Any if mode == "check" else hint
+        return annotate(Any, [pydantic.PlainValidator(partial(_construct, hint, mode))])
+    if origin is Annotated:
+        return _output_type(type_args[0], mode)  # values are encoded by their class, so the metadata had no effect
+    if origin in (Union, UnionType) and needs_pydantic(hint) and mode == "output":
+        return hint  # validators and discriminators may decide which member this is
+    return map_arguments(stored_type(hint), partial(_output_type, mode=mode))
+
+
+def _has_custom_output(model: Any) -> bool:
+    """Return whether the model's JSON is not just its fields, so that only its validators can convert it back."""
+    decorators, config = model.__pydantic_decorators__, model.model_config
+    return bool(
+        model.__pydantic_root_model__
+        or decorators.field_serializers
+        or decorators.model_serializers
+        or config.get("extra") == "allow"
+        or any(name.startswith("ser_json_") or name in ("json_encoders", "use_enum_values") for name in config)
+        or any(_has_serializer(info.rebuild_annotation()) for info in model.model_fields.values())
+    )
+
+
+def _has_serializer(hint: Any) -> bool:
+    return derives_from(type(hint), *_SERIALIZERS) or any(map(_has_serializer, get_args(hint)))
+
+
+def _construct(model: Any, mode: Mode, data: Any) -> Any:
+    """Build a model from its output. An excluded field gets its default, or remains unset if it has none."""
+    if not isinstance(data, dict):
+        raise ValueError(f"expected an object for {model.__name__}")
+    values = {}
+    for name, info in model.model_fields.items():
+        if (key := info.serialization_alias or name) in data:
+            values[name] = decode(info.annotation, data[key], mode)
+        elif info.is_required() and not info.exclude and not getattr(info, "exclude_if", None):
+            raise ValueError(f"{model.__name__} is missing the field `{key}`")
+    return model.model_construct(**values)
+
+
+# --- encoding ---------------------------------------------------------------------------------
+
+
+def encode_output(value: Any) -> msgspec.Raw:
+    """Encode a value as pydantic does. This is an `enc_hook` for msgspec, and raises `TypeError` for other values."""
+    if not is_from_pydantic(type(value)):
+        raise TypeError(f"a {type(value).__name__} cannot be encoded as JSON")
+    return msgspec.Raw(adapter(type(value)).dump_json(value, by_alias=True))
+
+
+def encode_input(value: Any) -> Any:
+    """Encode an argument so that validation restores it. This is an `enc_hook` for msgspec.
+
+    Raises:
+        TypeError: The value does not belong to pydantic.
+        ValueError: The value is invalid, or validation would change it.
+    """
+    if not is_from_pydantic(type(value)):
+        return encode_output(value)
+    import pydantic_core
+
+    cls = type(value)
+    plain = _as_input(value)
+    problem = "validating it again gives a different value; its validators must accept their own results unchanged"
+    # The second form suits a model whose validators accept only what its serializers produce.
+    for encode in (
+        partial(pydantic_core.to_json, plain),
+        partial(adapter(cls).dump_json, value, by_alias=True, round_trip=True),
+    ):
+        try:
+            if _validate(cls, data := encode()) == value:
+                return msgspec.Raw(data)
+        except ValueError as error:
+            problem = str(error) if encode.func is pydantic_core.to_json else problem
+    raise ValueError(f"the {cls.__name__} cannot be sent: {problem}")
+
+
+def _as_input(value: Any) -> Any:
+    """Replace the models in a value with dicts of all their fields, and the secrets with their contents."""
+    if is_model(type(value)):
+        return _as_input(value.root) if value.__pydantic_root_model__ else _input_fields(value)
+    if derives_from(type(value), "Secret", "SecretStr", "SecretBytes"):
+        if (secret := value.get_secret_value()) in (_SECRET_MASK, _SECRET_MASK.encode()):
+            raise ValueError("a secret that was read from an object is masked, and would overwrite the real one")
+        return _as_input(secret)
+    if isinstance(value, Mapping):
+        return {key: _as_input(item) for key, item in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [*map(_as_input, value)]
+    if dataclasses.is_dataclass(value):
+        return {field.name: _as_input(getattr(value, field.name)) for field in dataclasses.fields(value)}
+    return value
+
+
+def _input_fields(instance: Any) -> dict[str, Any]:
+    fields = _as_input(instance.model_extra or {})
+    for name, info in type(instance).model_fields.items():
+        if name not in vars(instance):
+            continue
+        value = vars(instance)[name]
+        default = info.default_factory() if info.default_factory in (list, dict, set) else info.default
+        if name not in instance.model_fields_set and value == default:
+            continue  # the field remains unset, which matters to a method that applies a partial update
+        alias = info.validation_alias if instance.model_config.get("validate_by_alias", True) else None
+        alias = getattr(alias, "choices", [alias])[0] or name
+        *parents, key = getattr(alias, "path", [alias])
+        target = fields
+        for parent in parents:
+            target = target.setdefault(parent, {})
+        target[key] = _as_input(value)
+    return dict(fields)
+
+
+# --- schemas ----------------------------------------------------------------------------------
+
+
+def json_schemas(
+    classes: list[type], inputs: Collection[Any], outputs: Collection[Any], taken_names: Collection[str]
+) -> tuple[dict[type, dict[str, Any]], dict[str, Any]]:
+    """Return the JSON schema of each class, and the OpenAPI components that they refer to.
+
+    A class that is among both `inputs` and `outputs`, because a dataclass contains it, may have either form.
+
+    Raises:
+        TypeError: pydantic cannot describe a type.
+    """
+    import pydantic
+
+    requests: list[Any] = [(cls, "validation", adapter(cls)) for cls in classes if cls in inputs]
+    requests += [(cls, "serialization", adapter(cls)) for cls in classes if cls in outputs or cls not in inputs]
+    for prefix in ("", "pydantic."):
+        template = f"#/components/schemas/{prefix}{{model}}"
+        try:
+            schemas, shared = pydantic.TypeAdapter.json_schemas(requests, ref_template=template)
+        except pydantic.PydanticUserError as error:
+            raise TypeError(f"a pydantic type cannot be represented in JSON: {error.message}") from error
+        components = {prefix + name: schema for name, schema in shared.get("$defs", {}).items()}
+        if components.keys().isdisjoint(taken_names):
+            break
+    described: dict[type, dict[str, Any]] = {}
+    for (cls, _), schema in schemas.items():
+        other = described.get(cls, schema)
+        described[cls] = schema if other == schema else {"anyOf": [other, schema]}
+    return described, components

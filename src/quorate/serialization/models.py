@@ -1,0 +1,132 @@
+"""Recognizes pydantic's types, and describes how they are stored, without importing pydantic.
+
+A model is stored field by field under its attribute names, like a dataclass. Aliases, serializers and `exclude` shape
+only its JSON, so they cannot lose stored data. Validators do not run when a model is decoded: one that is stricter
+than before would lock away old objects, and one that transforms its input would change them on every load.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import operator
+from collections.abc import Callable, Mapping
+from functools import partial, reduce
+from types import MappingProxyType, UnionType
+from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
+
+_PACKAGES: Final = frozenset({"pydantic", "pydantic_core", "annotated_types"})
+
+_STORED_AS: Final[Mapping[str, str]] = MappingProxyType(
+    {
+        **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), "datetime"),
+        **dict.fromkeys(("PastDate", "FutureDate"), "date"),
+    }
+)
+"""The classes that pydantic uses only as annotations, and the names of their values' classes in `datetime`."""
+
+
+@dataclasses.dataclass(frozen=True)
+class ModelField:
+    """A field of a pydantic model, with the attributes that the field of a dataclass has."""
+
+    name: str
+    type: Any
+    default: Any
+    default_factory: Any
+
+
+def is_from_pydantic(cls: Any) -> bool:
+    """Return whether `cls` is a class that pydantic defines, or a subclass of one."""
+    return isinstance(cls, type) and any(base.__module__.partition(".")[0] in _PACKAGES for base in cls.__mro__)
+
+
+def derives_from(cls: Any, *names: str) -> bool:
+    """Return whether `cls` is a subclass of a pydantic class with one of these names."""
+    return isinstance(cls, type) and any(
+        base.__name__ in names and base.__module__.partition(".")[0] in _PACKAGES and ".v1" not in base.__module__
+        for base in cls.__mro__
+    )
+
+
+def is_model(cls: Any) -> bool:
+    return hasattr(cls, "__pydantic_validator__") and derives_from(cls, "BaseModel")
+
+
+def map_arguments(hint: Any, function: Callable[[Any], Any]) -> Any:
+    """Return a union or a generic type with `function` applied to each type argument. Other hints are unchanged."""
+    origin, type_args = get_origin(hint), get_args(hint)
+    if origin is Literal or not type_args:
+        return hint
+    if origin is Annotated:
+        inner = function(type_args[0])
+        return hint if inner is type_args[0] else annotate(inner, [*type_args[1:]])
+    mapped = [function(type_arg) for type_arg in type_args]
+    if all(map(operator.is_, mapped, type_args)):
+        return hint
+    return reduce(operator.or_, mapped) if origin in (Union, UnionType) else operator.getitem(origin, tuple(mapped))
+
+
+def annotate(hint: Any, metadata: list[Any]) -> Any:
+    annotated: Any = Annotated
+    return annotated[(hint, *metadata)] if metadata else hint
+
+
+def stored_type(hint: Any) -> Any:
+    """Return the hint without pydantic's validators and constraints, which do not affect how a value is stored."""
+    if get_origin(hint) is Annotated:
+        inner, *metadata = get_args(hint)
+        kept = [item for item in metadata if not is_from_pydantic(type(item))]
+        if len(kept) < len(metadata):
+            return annotate(stored_type(inner), kept)
+    elif derives_from(hint, "EmailStr"):
+        return str
+    elif derives_from(hint, *_STORED_AS):
+        return getattr(__import__("datetime"), _STORED_AS[hint.__name__])
+    return map_arguments(hint, stored_type)
+
+
+def model_fields(model: Any) -> list[ModelField]:
+    """Return the stored fields of a model. Raises `TypeError` if an annotation cannot be resolved."""
+    if not model.__pydantic_complete__ and not model.model_rebuild(raise_errors=False):
+        raise TypeError(f"{model.__qualname__}: an annotation uses a name that is not defined in its module")
+    fields = []
+    for name, info in model.model_fields.items():
+        hint = stored_type(info.annotation)
+        if model.model_config.get("use_enum_values"):
+            hint = _allow_enum_values(hint)
+        # A factory that reads the other fields cannot fill in a field that is missing from stored data.
+        has_default = not info.is_required() and not info.default_factory_takes_validated_data
+        factory = partial(info.get_default, call_default_factory=True) if has_default else dataclasses.MISSING
+        fields.append(ModelField(name, hint, dataclasses.MISSING, factory))
+    return fields
+
+
+def _allow_enum_values(hint: Any) -> Any:
+    if isinstance(hint, type) and issubclass(hint, enum.Enum):
+        # The member itself remains possible, because pydantic converts neither defaults nor assigned values.
+        return reduce(operator.or_, [type(member.value) for member in hint], hint)
+    return map_arguments(hint, _allow_enum_values)
+
+
+def check_storable(model: Any) -> None:
+    """Raise `TypeError` if an instance of the model can hold data outside its fields."""
+    if model.__private_attributes__:
+        raise TypeError(
+            f"{model.__qualname__}.{min(model.__private_attributes__)} is a private attribute, so it would be lost: "
+            "make it a field with Field(exclude=True)"
+        )
+    if model.model_config.get("extra") == "allow":
+        raise TypeError(
+            f'{model.__qualname__} has extra="allow", and undeclared fields would be lost: keep them in a dict field'
+        )
+
+
+def blank_model(model: Any) -> Any:
+    """Return an instance without field values. None of the model's code runs."""
+    instance = object.__new__(model)
+    object.__setattr__(instance, "__pydantic_fields_set__", {*model.__pydantic_fields__})
+    if not model.__pydantic_root_model__:
+        object.__setattr__(instance, "__pydantic_extra__", None)
+        object.__setattr__(instance, "__pydantic_private__", None)
+    return instance

@@ -1,0 +1,270 @@
+"""Tests for pydantic models as the arguments, results and state of objects."""
+
+from __future__ import annotations
+
+import enum
+import json
+import subprocess
+import sys
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import Annotated, Any, Generic, Literal, TypeVar
+
+import msgspec
+import pydantic
+import pytest
+from pydantic import AfterValidator, AliasPath, AwareDatetime, BaseModel, ConfigDict, Field, HttpUrl, SecretStr
+
+import quorate
+from quorate import crdt
+from quorate.objects.model.deferred_calls import encode_arguments
+from quorate.objects.model.loader import UserCode
+from quorate.objects.model.reflection import RemoteFunction, decode_custom_type, object_type_of
+from quorate.objects.model.schema import incompatible_changes, schema_of
+from quorate.objects.protocol.messages import ObjectName
+from quorate.serialization.type_codecs import SerializationError
+from tests.support.objects_cluster import Cluster
+
+T = TypeVar("T")
+
+
+class Line(BaseModel):
+    item: str
+    count: int = Field(1, gt=0)
+
+
+class Order(BaseModel):
+    lines: list[Line] = []
+    due: AwareDatetime | None = None
+
+
+class Login(BaseModel):
+    user_name: str = Field(alias="userName")
+    city: str = Field("", validation_alias=AliasPath("address", "city"), serialization_alias="town")
+    password: SecretStr
+    note: str = Field(exclude=True)
+
+
+class Color(enum.Enum):
+    RED = "red"
+
+
+class Mixed(BaseModel):
+    model_config = ConfigDict(use_enum_values=True)
+
+    price: Decimal
+    color: Color
+    site: HttpUrl
+    data: bytes = b""
+
+    @pydantic.field_serializer("price")
+    def round_price(self, price: Decimal) -> int:
+        return int(price)
+
+
+class Box(BaseModel, Generic[T]):
+    content: T
+
+
+class Cat(BaseModel):
+    kind: Literal["cat"]
+
+
+class Dog(BaseModel):
+    kind: Literal["dog"]
+
+
+class Doubled(BaseModel):
+    n: Annotated[int, AfterValidator(lambda n: 2 * n)]
+
+
+@dataclass
+class Parcel:
+    line: Line
+    label: bytes = b""
+
+
+LOGIN = Login.model_validate({"userName": "ann", "address": {"city": "Oslo"}, "password": "hunter2", "note": "vip"})
+VALUES = [
+    (Order, Order.model_validate({"lines": [{"item": "tea"}], "due": "2030-01-01T10:00:00+02:00"})),
+    (Login, LOGIN),
+    (Mixed, Mixed.model_validate({"price": "1.50", "color": "red", "site": "https://a.example/", "data": "ab"})),
+    (Box[Line], Box[Line](content=Line(item="tea"))),
+    (pydantic.RootModel[list[int]], pydantic.RootModel[list[int]]([1])),
+    (dict[str, list[Line | None]], {"a": [Line(item="tea"), None]}),
+    (list[Cat | Dog], [Dog(kind="dog"), Cat(kind="cat")]),
+    (Parcel, Parcel(Line(item="tea"), b"\xff")),
+    (SecretStr, SecretStr("hunter2")),
+    (AwareDatetime, datetime(2030, 1, 1, tzinfo=UTC)),
+]
+
+
+def holder(hint: Any, version: int = 1, **namespace: Any) -> Any:
+    return type("Holder", (quorate.Object,), {"__annotations__": {"value": hint}, **namespace}, version=version)
+
+
+def echo(hint: Any) -> RemoteFunction:
+    def function(self: Any, value: Any) -> Any: ...
+
+    function.__annotations__ = {"value": hint, "return": hint}
+    return RemoteFunction(function, "echo")
+
+
+def send(hint: Any, value: Any) -> Any:
+    function = echo(hint)
+    return function.decode_arguments(encode_arguments(function.run, None, (value,), {}))[0][0]
+
+
+def receive(hint: Any, value: Any) -> Any:
+    function = echo(hint)
+    return msgspec.json.decode(function.encode_result(value), type=function.return_type, dec_hook=decode_custom_type)
+
+
+def reload(old: Any, new: Any, value: Any) -> Any:
+    return object_type_of(new).decode_state("k", 1, object_type_of(old).encode_state(old(value=value))).value
+
+
+@pytest.mark.parametrize(("hint", "value"), VALUES)
+def test_state_and_arguments_keep_every_field(hint: Any, value: Any) -> None:
+    cls = holder(hint)
+    UserCode([cls])
+    assert reload(cls, cls, value) == value
+    assert reload(cls, holder(hint, version=2), value) == value
+    assert send(hint, value) == value
+
+
+@pytest.mark.parametrize(("hint", "value"), [pair for pair in VALUES if pair[0] not in (Login, Mixed, SecretStr)])
+def test_client_decodes_results(hint: Any, value: Any) -> None:
+    assert receive(hint, value) == value
+
+
+def test_output_uses_aliases_and_hides_secrets() -> None:
+    assert json.loads(echo(Login).encode_result(LOGIN)) == {"userName": "ann", "town": "Oslo", "password": "*" * 10}
+    received = receive(Login, LOGIN)
+    assert (received.user_name, received.city) == ("ann", "Oslo")
+    received.note = "vip"
+    with pytest.raises(quorate.InvalidCommand, match="masked"):
+        send(Login, received)
+
+
+def test_validator_that_transforms_never_runs_twice() -> None:
+    value, cls = Doubled(n=1), holder(Doubled)
+    assert reload(cls, cls, value).n == receive(Doubled, value).n == 2
+    with pytest.raises(quorate.InvalidCommand, match="different value"):
+        send(Doubled, value)
+
+
+def test_argument_keeps_its_unset_fields() -> None:
+    order = Order()
+    assert send(Order, order).model_fields_set == set()
+    order.lines.append(Line(item="tea"))
+    assert send(Order, order) == order
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "path"),
+    [
+        (list[Order], [{"lines": [{"item": "tea", "count": 0}]}], "$.value[0].lines[0].count"),
+        (Parcel, {"line": {"item": "tea", "count": 0}}, "$.value.line.count"),
+        (Annotated[int, Field(gt=0)], 0, "$.value"),
+        (list[pydantic.PositiveInt] | None, [1, 0], "$.value[1]"),
+    ],
+)
+def test_invalid_argument_is_reported_with_its_path(hint: Any, value: Any, path: str) -> None:
+    with pytest.raises(msgspec.ValidationError) as caught:
+        echo(hint).decode_arguments(json.dumps({"value": value}).encode())
+    assert str(caught.value) == f"Input should be greater than 0 - at `{path}`"
+
+
+def test_values_of_the_wrong_type_are_refused() -> None:
+    line, cls = Line(item="tea"), holder(Line)
+    line.count = "many"  # type: ignore[assignment]
+    with pytest.raises(SerializationError, match=r"value\.count"):
+        reload(cls, cls, line)
+    with pytest.raises(TypeError, match="declared return type"):
+        echo(Line).encode_result(Order())
+
+
+class Private(BaseModel):
+    _cache: int = 0
+
+
+class Open(BaseModel, extra="allow"):
+    pass
+
+
+@dataclass
+class Unchecked:
+    count: pydantic.PositiveInt
+
+
+def test_definitions_that_would_lose_data_or_checks_are_refused() -> None:
+    for hint, message in [(Private, "private attribute"), (Open, "undeclared fields"), (Box[set[int]], "a set's")]:
+        with pytest.raises(TypeError, match=message):
+            object_type_of(holder(hint))
+    with pytest.raises(TypeError, match="make that class a BaseModel"):
+        echo(Unchecked)
+    with pytest.raises(TypeError, match="Line"):
+        object_type_of(type("Cart", (quorate.EventualObject,), {"__annotations__": {"line": crdt.Register[Line]}}))
+
+
+def test_stricter_validator_leaves_stored_state_readable() -> None:
+    old = pydantic.create_model("Item", count=(int, ...))
+    new = pydantic.create_model("Item", count=(int, Field(gt=0, alias="n")), tags=(list[str], []))
+    assert vars(reload(holder(old), holder(new), old(count=-1))) == {"count": -1, "tags": []}
+    assert not [*incompatible_changes(*(schema_of(UserCode([holder(model)])) for model in (old, new)))]
+
+
+def test_changed_model_field_needs_an_upgrade() -> None:
+    old, new = pydantic.create_model("Item", count=(int, ...)), pydantic.create_model("Item", total=(int, ...))
+    [(_, message)] = incompatible_changes(*(schema_of(UserCode([holder(model)])) for model in (old, new)))
+    assert "Item.count: int was removed" in message
+
+    def upgrade(cls: type, state: dict[str, Any], version: int) -> None:
+        state["value"][0]["total"] = state["value"][0].pop("count")
+        state["value"][1] = state["value"][0]
+
+    shared = old(count=3)
+    upgraded = reload(holder(list[old]), holder(list[new], 2, upgrade=classmethod(upgrade)), [shared, shared])  # type: ignore[valid-type]
+    assert upgraded == [new(total=3)] * 2
+
+
+def test_digest_does_not_depend_on_the_address_of_a_validator() -> None:
+    classes = [holder(list[Annotated[str, AfterValidator(lambda text: text)]]) for _ in range(2)]
+    assert len({UserCode([cls]).catalogue.digest for cls in classes}) == 1
+
+
+class Basket(quorate.Object):
+    order: Order = Order()
+
+    def add(self, line: Line) -> Order:
+        self.order.lines.append(line)
+        return self.order
+
+
+@quorate.transaction
+async def repeat(t: quorate.Transaction, line: Line) -> None:
+    (await t.get(Basket, "ann")).order.lines[0].count += 1
+    t.later().call(Basket.add, "ann", line)
+
+
+def test_cluster_commits_models_that_methods_transactions_and_tasks_change() -> None:
+    cluster, ann = Cluster(served=(Basket, repeat)), ObjectName("basket", "ann")
+    frontend = cluster.frontend(0)
+    problem = cluster.run(0, frontend.call(ann, "add", b'{"line": {"item": "tea", "count": 0}}')).problem
+    assert problem is not None and problem.code == "invalid" and "$.line.count" in problem.message
+    assert cluster.run(0, frontend.call(ann, "add", b'{"line": {"item": "tea"}}')).problem is None
+    assert cluster.run(0, frontend.run("repeat", b'{"line": {"item": "jam"}}')).problem is None
+    cluster.sleep(2)
+    basket = object_type_of(Basket).from_json("ann", cluster.run(0, frontend.call(ann, "", b"{}")).value)
+    assert basket.order == Order(lines=[Line(item="tea", count=2), Line(item="jam")])
+
+
+def test_pydantic_is_not_imported_unless_user_code_imports_it() -> None:
+    code = (
+        "import sys, quorate, quorate.client.objects; from quorate.objects.model.loader import UserCode\n"
+        "class Cell(quorate.Object):\n  n: list[int] = []\n  def add(self, n: int | str) -> int: ...\n"
+        "UserCode([Cell]); assert not [name for name in sys.modules if 'pydantic' in name.partition('.')[0]]"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)
