@@ -1,7 +1,7 @@
 """Tests that no service loses writes on any protocol under load, kill -9, membership changes and a full restart.
 
 The other tests in this directory use the default protocols. To run all of them on another protocol, use
-`QUORATE_PROTOCOL=paxos pytest -m processes`.
+`QUORATE_TEST_PROTOCOL=paxos pytest -m processes`.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 Nodes are started as users start them: `python -m quorate node --config FILE`. Each node holds the read end of a pipe
 whose write end belongs to the test process (`--stop-with-fd`), so no node outlives a killed test run.
 
-Set QUORATE_PROTOCOL=paxos (or raft, zab, or a list as accepted by `quorate up --protocol`) to run every cluster on that
-protocol instead of the defaults.
+Set QUORATE_TEST_PROTOCOL=paxos (or raft, zab, or a list as accepted by `quorate up --protocol`) to run every cluster on
+that protocol instead of the defaults.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from quorate.node.config.config import NodeConfig, make_config, render_config
 READY_TIMEOUT_S = 60.0
 """Timeout for operations that take well under a second on an idle machine, with a wide margin for a busy one."""
 
-PROTOCOL = os.environ.get("QUORATE_PROTOCOL")
+PROTOCOL = os.environ.get("QUORATE_TEST_PROTOCOL")
 
 SMALL_STORAGE = {"storage": {"segment_bytes": 1 << 16, "snapshot_threshold_bytes": 1 << 17}}
 """The smallest allowed WAL settings, which cause snapshots and segment rotation after a few hundred writes."""

@@ -23,8 +23,8 @@ from quorate.simulation.harness.cluster import CLIENT_PORT, ClusterSettings, Sim
 from quorate.simulation.runtime.scheduler import Simulation
 
 T = TypeVar("T")
-PROTOCOL = os.environ.get("QUORATE_PROTOCOL") or format_protocols(parse_protocols(None, [ZOOKEEPER.name]))
-"""The consensus protocols of the test clusters: the value of `QUORATE_PROTOCOL` if it is set, otherwise the
+PROTOCOL = os.environ.get("QUORATE_TEST_PROTOCOL") or format_protocols(parse_protocols(None, [ZOOKEEPER.name]))
+"""The consensus protocols of the test clusters: the value of `QUORATE_TEST_PROTOCOL` if it is set, otherwise the
 defaults.
 """
 

@@ -8,15 +8,16 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import NoReturn
 
 import click
 
 from quorate.cli.common.errors import InvalidConfigError
-from quorate.node.config.config import ConfigError, NodeConfig, SettingValue, check_exposed_listeners, load_config
+from quorate.node.config.config import ConfigError, NodeConfig, SettingValue
 from quorate.node.config.protocols import EXAMPLE_SPEC, PROTOCOL_NAMES
+from quorate.node.config.variables import KEYS_BY_VARIABLE, ignored_variables, resolve_config
 from quorate.services.registry import SERVICES
 
 STOP_GRACE_S = 10.0
@@ -48,6 +49,9 @@ Examples:
   quorate node --config node.toml --protocol paxos
   quorate node --config node.toml --set timing.election_timeout_ms=1000
 
+Every setting has an environment variable, such as QUORATE_TIMING_ELECTION_TIMEOUT_MS for timing.election_timeout_ms.
+Write the members as QUORATE_MEMBERS=0=10.0.0.1:3181,1=10.0.0.2:3181,2=10.0.0.3:3181.
+
 A new cluster forms once all nodes in [members] have connected to each other. To add a node to an existing cluster,
 set join = true in FILE, list the node and the current members in [members], and run `quorate member add`.
 
@@ -75,10 +79,9 @@ def _listen_options(command: Callable[..., None]) -> Callable[..., None]:
 @click.option(
     "--config",
     "file",
-    required=True,
     metavar="FILE",
     type=click.Path(path_type=Path),
-    help="Configuration file, in TOML.",
+    help="Configuration file, in TOML. Optional if environment variables provide the settings.",
 )
 @click.option("--node", "node_id", type=int, metavar="ID", help="ID of this node in [members].")
 @click.option(
@@ -104,7 +107,7 @@ def _listen_options(command: Callable[..., None]) -> Callable[..., None]:
 )
 @click.option("--stop-with-fd", type=int, hidden=True, help="Stop when the other end of this pipe is closed.")
 def node(
-    file: Path,
+    file: Path | None,
     node_id: int | None,
     data: Path | None,
     protocol: str | None,
@@ -116,7 +119,8 @@ def node(
 ) -> None:
     """Run one node in the foreground.
 
-    The node runs until it receives SIGTERM or SIGINT. Options override the configuration file.
+    The node runs until it receives SIGTERM or SIGINT. Options override environment variables, which override the
+    configuration file.
     """
     flags: dict[str, SettingValue | None] = {
         "node": node_id,
@@ -129,17 +133,31 @@ def node(
     if stop_with_fd is not None:
         watch_supervisor(stop_with_fd)
     overrides = parse_settings(settings) | {name: value for name, value in flags.items() if value is not None}
-    run_and_exit(load_node_config(file, overrides))
+    variables = node_variables(stop_with_fd)
+    if file is None and not overrides and KEYS_BY_VARIABLE.keys().isdisjoint(variables):
+        raise click.UsageError(
+            "Pass --config FILE, or set QUORATE_CLUSTER, QUORATE_NODE, QUORATE_DATA and QUORATE_MEMBERS."
+        )
+    run_and_exit(load_node_config(file, variables, overrides))
 
 
-def load_node_config(file: Path, overrides: dict[str, SettingValue]) -> NodeConfig:
+def node_variables(stop_with_fd: int | None) -> Mapping[str, str]:
+    """Return the environment variables from which a node takes settings.
+
+    A supervised node, such as one of `quorate up` or of a test cluster, takes none. Its supervisor has written its
+    complete configuration, and an inherited QUORATE_DATA would point it at another node's data.
+    """
+    return os.environ if stop_with_fd is None else {}
+
+
+def load_node_config(file: Path | None, variables: Mapping[str, str], overrides: dict[str, SettingValue]) -> NodeConfig:
     """Load a node's configuration and check its listeners, or raise `InvalidConfigError`."""
+    for name in ignored_variables(variables):
+        click.echo(f"Warning: the environment variable {name} is not a setting, and is ignored.", err=True)
     try:
-        config = load_config(file, overrides)
-        check_exposed_listeners(config, str(file))
+        return resolve_config(file, variables, overrides)
     except ConfigError as error:
         raise InvalidConfigError(str(error)) from error
-    return config
 
 
 def run_and_exit(config: NodeConfig) -> NoReturn:

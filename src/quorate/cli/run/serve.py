@@ -9,7 +9,7 @@ import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing
 from itertools import chain
 from pathlib import Path
@@ -21,8 +21,9 @@ from quorate.cli.common.cluster_dir import load_classes, locked_directory, open_
 from quorate.cli.common.errors import EXIT_FAILURE, CommandError, InvalidConfigError
 from quorate.cli.common.ports import BasePorts, check_ports
 from quorate.cli.run.local_cluster import program_name, run_cluster, token_flag
-from quorate.cli.run.node import load_node_config, run_and_exit, watch_supervisor
+from quorate.cli.run.node import load_node_config, node_variables, run_and_exit, watch_supervisor
 from quorate.node.config.config import MAX_MEMBERS, NodeConfig, SettingValue
+from quorate.node.config.variables import variable_for
 from quorate.objects.model.schema import Schema, has_type_changes, incompatible_changes, parse_schema
 from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.worker.compatibility import write_objects
@@ -115,7 +116,7 @@ def serve(
         _reject_local_cluster_options(click.get_current_context(), config)
         if stop_with_fd is not None:
             watch_supervisor(stop_with_fd)
-        run_and_exit(_load_single_node_config(file, config))
+        run_and_exit(_load_single_node_config(file, config, node_variables(stop_with_fd)))
     schema = _load_schema(file)
     data = data or Path(f"{file.stem}-data")
     ports = BasePorts(
@@ -161,13 +162,13 @@ def _reject_local_cluster_options(context: click.Context, config: Path) -> None:
             )
 
 
-def _load_single_node_config(file: Path, config: Path) -> NodeConfig:
+def _load_single_node_config(file: Path, config: Path, variables: Mapping[str, str]) -> NodeConfig:
     """Load the configuration for --config, and check that the code in `file` can read the stored objects.
 
     Raises:
         InvalidConfigError: Either is invalid, so a process supervisor should not retry.
     """
-    settings = load_node_config(config, _config_overrides(config, file))
+    settings = load_node_config(config, variables, _config_overrides(config, file, variables))
     try:
         schema = _load_schema(file)
         settings.data.mkdir(0o700, parents=True, exist_ok=True)
@@ -177,14 +178,18 @@ def _load_single_node_config(file: Path, config: Path) -> NodeConfig:
     return settings
 
 
-def _config_overrides(config: Path, file: Path) -> dict[str, SettingValue]:
+def _config_overrides(config: Path, file: Path, variables: Mapping[str, str]) -> dict[str, SettingValue]:
     """Return the settings that this command adds to the configuration file. An unreadable file is reported later."""
     settings: dict[str, SettingValue] = {"objects.code": str(file.absolute())}
     try:
         has_services = "services" in tomllib.loads(config.read_text(encoding="utf-8"))
     except (OSError, ValueError):
         has_services = True
-    return settings if has_services else {"services": ",".join(SERVICES), **settings}
+    return (
+        settings
+        if has_services or variable_for("services") in variables
+        else {"services": ",".join(SERVICES), **settings}
+    )
 
 
 def _load_schema(file: Path) -> Schema:

@@ -200,7 +200,9 @@ class NodeConfig:
     reject peers with another cluster name.
     """
     node: int
-    """This node's ID. It must be one of the keys of `members`."""
+    """This node's ID. It must be one of the keys of `members`. `QUORATE_NODE` may also be the name of a StatefulSet's
+    pod: `quorate-2` means 2.
+    """
     data: Path
     """The data directory, which holds this node's WAL and snapshots. A relative path is resolved against the
     configuration file's directory.
@@ -430,10 +432,16 @@ def make_config(
 
 
 def _parse_override(dotted_key: str, text: str) -> object:
-    """Convert command-line text to the declared type of a setting.
+    """Convert the text of an option or an environment variable to the declared type of a setting.
 
     Text that does not convert is returned unchanged, so that the reader reports it with the allowed values.
     """
+    if dotted_key == "node" and (pod := re.fullmatch(r"[a-z0-9][a-z0-9.-]*-([0-9]{1,9})", text)):
+        return int(pod[1])
+    if dotted_key == "members":
+        entries = [entry.strip().partition("=") for entry in text.split(",")]
+        members = {node: address for node, equals, address in entries if equals}
+        return members if len(members) == len(entries) else text
     section, *names = dotted_key.split(".")
     declared: Any = SERVICES[section].config_type if section in SERVICES else get_type_hints(NodeConfig).get(section)
     for name in names:
@@ -520,6 +528,8 @@ _KNOWN_KEYS = (
     *(f"{section}.{key.name}" for section, section_type in _SECTION_TYPES.items() for key in keys_of(section_type)),
     *_SECTION_TYPES,
 )
+SETTING_KEYS = tuple(key for key in _KNOWN_KEYS if key != "listen" and key not in _SECTION_TYPES)
+"""The dotted key of every setting. `members` counts as one setting."""
 
 
 class _NodeConfigReader(SettingsReader):
@@ -652,6 +662,10 @@ class _NodeConfigReader(SettingsReader):
         return None
 
     def _read_members(self) -> dict[int, Address]:
+        if isinstance(text := self.tree.get("members"), str):
+            allowed = "must be a section, [members], or in a variable or option ID=HOST:PORT,... with distinct IDs"
+            self.report_invalid("members", text, allowed)
+            return {}
         section = self.read_section("members")
         if section is None:
             return {}

@@ -161,3 +161,20 @@ def test_admin_hosts_alone_do_not_protect_the_admin_listener(tmp_path: Path, sta
     result = run(tmp_path, *(f"--set={setting}" for setting in settings))
     assert "any client that connects could change the cluster" in result.output
     assert not started_configs
+
+
+def test_only_an_unsupervised_node_reads_variables(
+    tmp_path: Path, started_configs: list[NodeConfig], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.cli.run.node.watch_supervisor", lambda _: None)
+    monkeypatch.setenv("QUORATE_NODE", "quorate-1")
+    monkeypatch.setenv("QUORATE_VERSION", "1")
+    assert "QUORATE_VERSION is not a setting" in run(tmp_path).output
+    assert run(tmp_path, "--stop-with-fd", "0").output == ""
+    assert [config.node for config in started_configs] == [1, 0]
+
+
+def test_node_without_any_settings_is_usage_error() -> None:
+    result = CliRunner().invoke(main, ["node"])
+    assert result.exit_code == 2
+    assert "Pass --config FILE, or set QUORATE_CLUSTER" in result.output
