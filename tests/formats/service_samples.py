@@ -35,6 +35,7 @@ from quorate.services.objects.store.commands import (
     Adopt,
     Attempt,
     CachedResult,
+    CancelTask,
     Command,
     Commit,
     Decide,
@@ -46,9 +47,11 @@ from quorate.services.objects.store.commands import (
     Purge,
     Release,
     Resolve,
+    RetryTask,
     SourceState,
     Sweep,
     Task,
+    TaskFailure,
     commit_id,
     make_result_key,
     object_key,
@@ -344,6 +347,14 @@ def objects_commands(version: int) -> list[bytes]:
             Decide(aborted),
             Forget((forgotten.id,)),
             *slot_move_commands(),
+        ]
+    if version >= 9:
+        first_id = f"{NOW_MS}-00000001.1"
+        commands += [
+            Postpone(first_id, NOW_MS, failure=TaskFailure("status 401", NOW_MS, is_permanent=True)),
+            RetryTask(first_id),
+            Postpone(first_id, NOW_MS, failure=TaskFailure("status 403", NOW_MS, is_permanent=True)),
+            CancelTask(f"{NOW_MS}-00000001.0"),
         ]
     return [msgspec.msgpack.encode(command) for command in commands]
 

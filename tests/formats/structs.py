@@ -656,6 +656,14 @@ SAMPLES: tuple[msgspec.Struct, ...] = (
         deleted=(b"b18",),
     ),
     objects_commands.Postpone(task_id="s1", due_ms=2),
+    objects_commands.TaskFailure(error="s1", time_ms=2, is_permanent=True),
+    objects_commands.StoredTask(
+        objects_messages.TaskSpec(due_ms=1, url="s2", body=b"b3"), failure=objects_commands.TaskFailure("s4", 5)
+    ),
+    objects_commands.RetryTask(task_id="s1"),
+    objects_commands.CancelTask(task_id="s1"),
+    routing_messages.ScanTasks(start=b"b1", end=b"b2", limit=3, only_dead_letters=True, options=ObjectReadOptions()),
+    routing_messages.ScannedTasks(tasks={}, last_key=b"b1", slots=((2, 3),)),
     objects_commands.Sweep(expire_before_ms=1, time_ms=2),
     objects_commands.EnableOutbound(),
     objects_commands.Attempt(id=b"b1", primary_slot=2, deadline_ms=3),

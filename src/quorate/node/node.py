@@ -44,6 +44,7 @@ from quorate.node.admin.server import AdminListener, AdminRouter, CachedResponse
 from quorate.node.admin.services import ServiceOperations
 from quorate.node.admin.shards import ShardRoutes
 from quorate.node.admin.status_stream import StatusStream
+from quorate.node.admin.tasks import TaskRoutes
 from quorate.node.backup.coordinator import BackupCoordinator
 from quorate.node.backup.participant import BackupParticipant
 from quorate.node.config.address import NO_ADDRESS, Address
@@ -238,6 +239,7 @@ class Node:
             **self.operations.routes(),
             **self._service_operations.routes(),
             **ShardRoutes(self, self.shard_operations).routes(),
+            **TaskRoutes(self).routes(),
             ("POST", "/delete"): console.delete,
             ("POST", "/unlock"): console.unlock,
         }

@@ -9,7 +9,7 @@ routes:
     GET /metrics   Prometheus metrics (see `node.monitoring.metrics`)
     GET /          the web console (see `console`)
 
-A handler takes the request's JSON body, or None if there is none, and returns a response, an awaitable of one, or a
+A handler takes a POST's JSON body, a GET's query parameters, or None, and returns a response, an awaitable of one, or a
 stream. Requests are authorized before the handler runs (see `node.security.authorizer`). Denied requests and operator
 actions are recorded in the audit log. Admin clients need only one request per connection, so the connection closes
 after each response.
@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
 from typing import Any, Final, TypeAlias
+from urllib.parse import parse_qsl
 
 import msgspec
 from msgspec.structs import replace
@@ -58,8 +59,11 @@ Route: TypeAlias = tuple[str, str]
 
 PROBE_PATHS: Final = ("/livez", "/readyz", "/readyz/eventual")
 """Paths that need no authentication, because supervisors and load balancers have no credentials."""
-OPERATOR_ONLY_PATHS: Final = ("/backup",)
-"""Read-only paths that still require an operator, because they expose all data."""
+OPERATOR_ONLY_PATHS: Final = (
+    "/backup",
+    "/tasks",
+)
+"""Read-only paths that still require an operator, because they expose stored values."""
 UNAUTHORIZED_RESPONSE: Final = replace(
     json_response(
         {
@@ -168,7 +172,7 @@ class AdminRouter:
         if handler is None:
             return self._no_route_response(path)
         try:
-            body = _read_body(request.body) if method == "POST" else None
+            body = _read_body(request.body) if method == "POST" else dict(parse_qsl(request.query)) or None
             reply = handler(body)
         except BadRequestError as error:
             return bad_request(error)

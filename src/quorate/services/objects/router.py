@@ -17,14 +17,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Callable, Collection
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, Literal, Protocol
 
 import msgspec
 
 from quorate.consensus.api.replica import NodeId
-from quorate.objects.protocol.messages import Call, Catalogue, ObjectName
+from quorate.objects.protocol.messages import Call, Catalogue, ObjectName, Problem
+from quorate.objects.protocol.task_info import TaskPage
 from quorate.objects.protocol.worker_api import Worker
 from quorate.services.api import FrontendConfig, Group
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
@@ -72,6 +73,7 @@ from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardCl
 from quorate.services.objects.shard import ShardContext, ShardFrontend
 from quorate.services.objects.store.commands import EnableOutbound, make_result_key
 from quorate.services.objects.store.store import Store
+from quorate.services.objects.tasks.task_manager import OPERATOR_ACCESS, TaskManager, TaskQuery, TaskRequestError
 from quorate.services.objects.workers.client import WorkerClient
 from quorate.services.sharded import RouterHost
 
@@ -114,6 +116,7 @@ class ObjectsRouter:
         self._tasks: Final = BackgroundTasks()
         self._reads: Final = ReadRouter(host, self.locator, self.client, self._tasks)
         self.lister: Final = KeyLister(self.locator, self.client)
+        self.task_manager: Final = TaskManager(host, self.locator, self.client, self.lister)
         self.eventual: Final = Coordinator(host, config, self._worker)
         self.local_state: Final = self.eventual.table
         self._register_handlers()
@@ -397,6 +400,21 @@ class ObjectsRouter:
                         await asyncio.sleep(RETRY_DELAY_S)
         except TimeoutError:
             return False
+
+    async def list_tasks(self, parameters: Mapping[str, str], timeout_s: float) -> TaskPage | Problem:
+        """Return a page of all tasks for an operator, given the parameters of a `TaskQuery`."""
+        try:
+            return await self.task_manager.list(TaskQuery.parse(parameters), OPERATOR_ACCESS, timeout_s)
+        except TaskRequestError as error:
+            return error.problem
+
+    async def change_task(self, action: Literal["retry", "cancel"], task_id: str, timeout_s: float) -> Problem | None:
+        """Retry or cancel any task for an operator."""
+        try:
+            await self.task_manager.change(action, task_id, OPERATOR_ACCESS, timeout_s)
+        except TaskRequestError as error:
+            return error.problem
+        return None
 
     def data_browser(self) -> ObjectsBrowser:
         return ObjectsBrowser(self, self.lister, self._context.config.scheduler)

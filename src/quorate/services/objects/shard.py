@@ -336,7 +336,7 @@ class ShardFrontend:
         """Return None, because the router's browser covers all shards."""
 
     def is_idle(self) -> bool:
-        has_requests = len(self.store.tasks) or self.call_queues.pending_count() or self._forwarded
+        has_requests = self.store.has_active_tasks() or self.call_queues.pending_count() or self._forwarded
         return not has_requests and self.participant.is_idle() and self.resolver.is_idle() and not self.mover.is_active
 
     def stats(self) -> dict[str, int]:
@@ -345,6 +345,7 @@ class ShardFrontend:
             "reexecutions": self.transactions.retry_count,
             "cross_shard_transactions": self.resolver.committed_count,
             "recovered_transactions": self.resolver.recovered_count,
+            "failed_tasks": self._scheduler.failed_count,
             "alarm": int(self.quota.is_exhausted()),
             "calls": self.call_queues.executed_count + self._forwarded_count,
             "size_bytes": self.quota.used_bytes(),

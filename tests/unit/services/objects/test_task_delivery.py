@@ -58,16 +58,19 @@ class ThreeShards(Cluster):
     def wait_until_settled(self) -> None:
         stores = [self.replica(shard).store for shard in range(3)]
         self.wait_until(
-            lambda: not any(store.tasks or store.prepared or store.decisions.committed(1) for store in stores)
+            lambda: (
+                not any(store.has_active_tasks() or store.prepared or store.decisions.committed(1) for store in stores)
+            )
         )
 
 
-def test_calls_to_another_shard_take_effect_once_and_an_object_error_ends_the_task() -> None:
+def test_calls_to_another_shard_take_effect_once_and_an_object_error_fails_the_task() -> None:
     cluster = ThreeShards()
     specs = [cluster.call_to(1, n=-100), cluster.call_to(1, takes_s=0.8), *[cluster.call_to(1)] * 19]
     cluster.submit(0, Commit((), tasks=tuple(Task(spec, cluster.row_key(0)) for spec in specs)))
     cluster.wait_until_settled()
     assert cluster.count(1) == 20
+    assert cluster.replica(0).store.stats()["dead_letters"] == 1
 
 
 def test_named_call_of_a_transaction_runs_unless_its_object_is_deleted_or_its_name_is_cancelled() -> None:

@@ -39,7 +39,6 @@ from quorate.services.objects.execution.commits import submit_commit
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.execution.result import (
     RequestResult,
-    is_retryable,
     locked_reason,
     outcome_unknown,
     over_quota,
@@ -679,7 +678,7 @@ def _build_commit(batch: _Batch, state: bytes | None, slot: int | None) -> Commi
     completed_tasks = []
     for queued, call_result in zip(batch.calls, batch.results, strict=True):
         if queued.task_id:
-            if call_result.problem is None or not is_retryable(call_result.problem):
+            if call_result.problem is None:
                 completed_tasks.append(queued.task_id.decode())
         elif call_result.has_changed or call_result.tasks or queued.is_retry:
             cached_result = CachedResult(

@@ -74,6 +74,11 @@ def is_retryable(problem: Problem) -> bool:
     return problem.code in ("failed", "too_long", "too_large", "invalid") or problem.name == UNKNOWN_TARGET
 
 
+def is_rejection(problem: Problem) -> bool:
+    """Return whether the user's code has rejected a call with an `ObjectError`, which fails a task permanently."""
+    return problem.code in ("object_error", "exists", "not_found") and not is_retryable(problem)
+
+
 async def await_result(start: Callable[[Callable[[R], None]], None]) -> R:
     """Call `start` with a callback, and wait for the result that is passed to the callback."""
     future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
@@ -185,6 +190,14 @@ def upgrade_incomplete() -> RequestResult:
     message = (
         "this attempt was not executed: opaque idempotency keys need format 4, which the cluster adopts once every "
         "member is running the newer release; finish the upgrade (docs/operations/upgrade.md), or use a timestamped key"
+    )
+    return _error_result("unavailable", "UpgradeIncomplete", message)
+
+
+def tasks_need_upgrade() -> RequestResult:
+    message = (
+        "not executed: listing, retrying and cancelling tasks needs format 9, which the cluster adopts once every "
+        "member is running the newer release; finish the upgrade (docs/operations/upgrade.md)"
     )
     return _error_result("unavailable", "UpgradeIncomplete", message)
 

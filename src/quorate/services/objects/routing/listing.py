@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -35,7 +35,7 @@ from quorate.services.objects.execution.result import (
     unavailable,
 )
 from quorate.services.objects.routing.locator import LocalShard, ShardLocator
-from quorate.services.objects.routing.messages import ScanKeys, ScannedKeys
+from quorate.services.objects.routing.messages import ScanKeys, ScannedKeys, ScanTasks
 from quorate.services.objects.routing.reads import read_timeout
 from quorate.services.objects.routing.shard_client import RETRY_DELAY_S, ShardClient, ShardGone
 from quorate.services.objects.store.commands import object_key, object_slot, parse_object_key
@@ -95,20 +95,24 @@ class KeyLister:
         Raises:
             ScanFailed: The deadline, on the event loop's clock, has passed.
         """
+        return _merge(await self.ask_owners(request, deadline_s, slots), slots)
+
+    async def ask_owners(
+        self, request: ScanKeys | ScanTasks, deadline_s: float, slots: range = ALL_SLOTS
+    ) -> Sequence[Any]:
+        """Send a scan to shards until their responses cover these slots, and return them. Raises `ScanFailed`."""
         share = 2 * request.limit // len(self._locator.map.groups) + MIN_ROWS_PER_SHARD
         request = replace(request, limit=min(request.limit, share))
         is_missing = bytearray(SLOT_COUNT)
         is_missing[slots.start : slots.stop] = b"\1" * len(slots)
-        responses: list[ScannedKeys] = []
+        responses: list[Any] = []
         awaited: dict[ShardId, None] = {}
 
-        async def ask(shard: ShardId, request: ScanKeys) -> None:
+        async def ask(shard: ShardId, request: ScanKeys | ScanTasks) -> None:
             with contextlib.suppress(ShardGone):
                 # A newer map may show that the shard's slots have left, before this node learns that it was dropped.
                 version = self._locator.map.version
-                response: ScannedKeys | None = await self._client.request_any(
-                    shard, request, lambda: self._locator.map.version == version
-                )
+                response = await self._client.request_any(shard, request, lambda: self._locator.map.version == version)
                 if response is not None:
                     responses.append(response)
                     for start, end in response.slots:
@@ -132,7 +136,7 @@ class KeyLister:
                     attempt += 1
         except TimeoutError:
             raise ScanFailed(self._timeout_result([*awaited], is_missing.find(1), attempt > 0)) from None
-        return _merge(responses, slots)
+        return responses
 
     def _timeout_result(self, awaited: Sequence[ShardId], slot: int, was_misrouted: bool) -> RequestResult:
         if not self._locator.is_sharded or slot < 0:

@@ -22,7 +22,7 @@ from quorate.services.api import RejectReason
 from quorate.services.common.shard_map import FIRST_SHARD, MoveObstacle, ShardId, ShardMap, SlotMove
 from quorate.services.common.table import Row
 from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
-from quorate.services.objects.store.commands import Attempt, Prepare, Resolve, Slot, Task
+from quorate.services.objects.store.commands import Attempt, Prepare, Resolve, Slot, StoredTask, Task
 from quorate.services.objects.store.store import Aborted, ApplyResult
 from quorate.services.sharded import RouterHost
 
@@ -151,6 +151,27 @@ class ScannedKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10
     """Carries the session token and the consistency level."""
 
 
+class ScanTasks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=103):
+    """Asks any replica for its tasks with ids in [start, end). The response is `ScannedTasks`. It needs format 9."""
+
+    start: bytes
+    end: bytes
+    limit: int
+    """The maximum number of rows to examine."""
+    only_dead_letters: bool
+    options: ObjectReadOptions
+
+
+class ScannedTasks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=103):
+    """The response to `ScanTasks`, with the tasks of the slots that the shard owned at that moment."""
+
+    tasks: dict[bytes, StoredTask]
+    """The tasks by id, without their headers and without large bodies."""
+    last_key: bytes | None
+    """The last id that was examined, or None if the whole range was."""
+    slots: tuple[tuple[int, int], ...]
+
+
 class RunTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
     """Asks an object's leader to run a scheduled call and prepare its effects. The response is a `TaskOutcome`."""
 
@@ -177,7 +198,7 @@ class TaskStatus(enum.IntEnum):
     ABSENT = 1
     """The marker, or the task that was looked for, does not exist."""
     FAILED = 2
-    """The call failed in a way that leaves the task pending."""
+    """The call failed in a way that leaves the task pending, or the task that was looked for is a dead letter."""
     RETRY = 3
     WRONG_SHARD = 4
 
@@ -270,12 +291,15 @@ RequestBody: TypeAlias = (
     | AskOutcome
     | ReadCall
     | ScanKeys
+    | ScanTasks
     | SubmitCommand
     | RunTask
     | FindTask
     | OfferSlots
 )
-ResponseBody: TypeAlias = ObjectRows | Vote | ReadOutcome | ScannedKeys | CommandOutcome | TaskOutcome | OfferOutcome
+ResponseBody: TypeAlias = (
+    ObjectRows | Vote | ReadOutcome | ScannedKeys | ScannedTasks | CommandOutcome | TaskOutcome | OfferOutcome
+)
 
 
 class ShardRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):

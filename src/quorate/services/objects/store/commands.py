@@ -122,6 +122,21 @@ class Task(msgspec.Struct, frozen=True, array_like=True, gc=False):
     role: TaskRole = TaskRole.PLAIN
 
 
+class TaskFailure(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The error of a task's latest failed attempt."""
+
+    error: str
+    time_ms: int
+    is_permanent: bool = False
+    """Makes the task a dead letter, or a marker that of a dead letter (see `task_index`)."""
+
+
+class StoredTask(Task, frozen=True, array_like=True, gc=False):
+    """A row of the tasks table. `Task` lacks the extra field, because prepared commits must keep their encoding."""
+
+    failure: TaskFailure | None = None
+
+
 class Attempt(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Identifies one run of two-phase commit. Each execution of a transaction is a new attempt."""
 
@@ -210,6 +225,20 @@ class Postpone(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     due_ms: int
     is_failure: bool = True
     """If False, the attempt is not counted, because it only lacked another shard."""
+    failure: TaskFailure | None = None
+    """Replaces the task's latest failure. It is ignored before format 9."""
+
+
+class RetryTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
+    """Makes a task that has failed due at once, with the same id. It does not affect a task that has never failed."""
+
+    task_id: str
+
+
+class CancelTask(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=21):
+    """Removes a pending task or a dead letter."""
+
+    task_id: str
 
 
 class Sweep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
@@ -281,4 +310,7 @@ class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
 
 
 MoveCommand: TypeAlias = Drain | Release | Adopt | Purge
-Command: TypeAlias = Commit | Postpone | Sweep | EnableOutbound | Prepare | Resolve | Decide | Forget | MoveCommand
+TaskCommand: TypeAlias = RetryTask | CancelTask
+Command: TypeAlias = (
+    Commit | Postpone | Sweep | EnableOutbound | Prepare | Resolve | Decide | Forget | MoveCommand | TaskCommand
+)

@@ -36,14 +36,14 @@ from quorate.services.objects.store.commands import (
     CachedResult,
     Drain,
     MoveCommand,
-    Task,
+    StoredTask,
     object_slot,
 )
 from quorate.services.objects.store.task_index import creation_revision, needs_marker, owner_of, task_slot
 from quorate.services.objects.store.two_phase import Decision
 
 _decode_result: Final = msgspec.msgpack.Decoder(CachedResult).decode
-_decode_task: Final = msgspec.msgpack.Decoder(Task).decode
+_decode_task: Final = msgspec.msgpack.Decoder(StoredTask).decode
 _decode_decision: Final = msgspec.msgpack.Decoder(Decision).decode
 
 

@@ -10,7 +10,7 @@ The state consists of the slots that the shard owns (`Ownership`) and eight tabl
 - `objects` maps a class and key to the object's state.
 - `results` maps a request id to its cached result. A result with a timestamped id is kept for a minute, and a request
   with an older id is rejected. No request can therefore take effect twice, although results are evicted.
-- `tasks` maps a task id to a scheduled task.
+- `tasks` maps a task id to a scheduled task or a dead letter (see `task_index`).
 - `deletions` lists deleted objects that had too many tasks to remove in one command. Those tasks count as cancelled.
 - `opaque_index` orders the opaque request ids in `results` by commit time. Only a `Sweep` deletes their results.
 - `prepared` and `decisions` hold the state of cross-shard transactions, which `two_phase` describes.
@@ -32,7 +32,7 @@ import msgspec
 
 from quorate.objects.protocol.slots import SLOT_COUNT
 from quorate.runtime import format_version
-from quorate.runtime.format_version import SHARDING_FORMAT
+from quorate.runtime.format_version import DEAD_LETTER_FORMAT, SHARDING_FORMAT
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId, SlotMove
 from quorate.services.common.table import Rows, Table
 from quorate.services.objects.store.commands import (
@@ -42,6 +42,7 @@ from quorate.services.objects.store.commands import (
     TIMESTAMP_BYTES,
     Adopt,
     Attempt,
+    CancelTask,
     Command,
     Commit,
     Decide,
@@ -54,9 +55,12 @@ from quorate.services.objects.store.commands import (
     Purge,
     Release,
     Resolve,
+    RetryTask,
     SourceState,
+    StoredTask,
     Sweep,
     Task,
+    TaskCommand,
     TaskRole,
     key_timestamp_ms,
     object_slot,
@@ -77,6 +81,7 @@ from quorate.services.objects.store.task_index import (
     TaskIndex,
     creation_revision,
     due_key,
+    is_dead_letter,
     owner_of,
     place_tasks,
     slots_of,
@@ -229,6 +234,8 @@ class Store:
             elif isinstance(command, Drain | Release | Adopt | Purge):
                 outcomes.append(self._apply_move(command))
                 future_limit_key = self._future_limit_key()
+            elif isinstance(command, RetryTask | CancelTask):
+                outcomes.append(self._change_task(command))
             else:
                 outcomes.append(self._apply_two_phase(command))
         if self.decisions:
@@ -451,7 +458,7 @@ class Store:
         Each task replaces itself and gets a new id, so an execution that is unaware of the marker cannot commit.
         """
         keys = self._task_index.unmarked.take(b"", None, SWEEP_BATCH_SIZE)
-        if tasks := [task for key in keys if (task := self.get_task(key)) is not None]:
+        if tasks := [task for key in keys if (task := self.find_task(key)) is not None]:
             self._write(Commit((), tasks=place_tasks(tasks, None)))
 
     def _postpone(self, command: Postpone) -> ApplyResult:
@@ -461,13 +468,37 @@ class Store:
             return Aborted(AbortReason.TASK_NOT_PENDING, key)
         if not self.ownership.owns_all and not self.ownership.owns(slot := task_slot(task)):
             return Aborted(AbortReason.WRONG_SHARD, key, slot)
-        self.revision += 1
-        self._task_index.remove(task, key)
         spec = msgspec.structs.replace(task.spec, due_ms=command.due_ms)
         is_failure = command.is_failure or self.cluster_format < SHARDING_FORMAT
-        task = msgspec.structs.replace(task, spec=spec, attempts=task.attempts + is_failure)
-        self.tasks.put(key, self.revision, _encode_task(task))
-        self._task_index.add(task, key)
+        failure = (command.failure or task.failure) if self.cluster_format >= DEAD_LETTER_FORMAT else None
+        postponed = msgspec.structs.replace(task, spec=spec, attempts=task.attempts + is_failure, failure=failure)
+        return self._update_task(key, task, postponed)
+
+    def _change_task(self, command: TaskCommand) -> ApplyResult:
+        """Retry or cancel a task. Locks do not matter, because `Resolve` looks up the tasks that it replaces."""
+        if self.cluster_format < DEAD_LETTER_FORMAT:
+            return Aborted(AbortReason.INVALID_COMMAND)
+        key = command.task_id.encode()
+        task = self.find_task(key)
+        if task is None or task.role is TaskRole.MARKER:
+            return Aborted(AbortReason.TASK_NOT_PENDING, key)
+        if not self.ownership.owns(slot := task_slot(task)):
+            return Aborted(AbortReason.WRONG_SHARD, key, slot)
+        if isinstance(command, CancelTask):
+            self.revision += 1
+            self._remove_task(key)
+        elif task.failure is not None:
+            spec = msgspec.structs.replace(task.spec, due_ms=min(task.spec.due_ms, self.time_ms))
+            failure = msgspec.structs.replace(task.failure, is_permanent=False)
+            attempts = 0 if is_dead_letter(task) else task.attempts
+            self._update_task(key, task, msgspec.structs.replace(task, spec=spec, attempts=attempts, failure=failure))
+        return self.revision
+
+    def _update_task(self, key: bytes, old: StoredTask, new: StoredTask) -> int:
+        self.revision += 1
+        self._task_index.remove(old, key)
+        self.tasks.put(key, self.revision, _encode_task(new))
+        self._task_index.add(new, key)
         return self.revision
 
     def _add_task(self, task: Task, key: bytes) -> None:
@@ -484,7 +515,7 @@ class Store:
         row = self.tasks.get(key)
         assert row is not None
         self.tasks.delete(key)
-        self._task_index.remove(msgspec.msgpack.decode(row[1], type=Task), key)
+        self._task_index.remove(msgspec.msgpack.decode(row[1], type=StoredTask), key)
 
     def _timestamped_result_usage(self) -> tuple[int, int]:
         """Return the number and the total size of the results with timestamped ids."""
@@ -611,14 +642,14 @@ class Store:
         return not len(self._task_index.unmarked) and not self.prepared.touches(start, end)
 
     def export_tasks(self, keys: Iterable[bytes], start: int, end: int) -> Rows:
-        """Return the rows of the pending tasks among `keys` that live in the slots [start, end).
+        """Return the rows of the tasks and dead letters among `keys` that live in the slots [start, end).
 
         Cancelled tasks are omitted, so `deletions` does not move.
         """
         return [
             (key, *row)
             for key in keys
-            if (task := self.get_task(key)) and start <= task_slot(task) < end and (row := self.tasks.get(key))
+            if (task := self.find_task(key)) and start <= task_slot(task) < end and (row := self.tasks.get(key))
         ]
 
     def import_tasks(self, rows: Rows) -> None:
@@ -627,7 +658,7 @@ class Store:
         The revision must be at least that shard's before the slots are owned, or a deletion would miss these tasks.
         """
         for key, revision, data in rows:
-            task = msgspec.msgpack.decode(data, type=Task)
+            task = msgspec.msgpack.decode(data, type=StoredTask)
             if self.tasks.get(key) is not None:
                 self._remove_task(key)
             if (replaced := self.find_replaced_task(task)) is not None:
@@ -681,18 +712,33 @@ class Store:
         """Return a timestamp that the store will accept in a new request id. `wall_ms` is the caller's current time."""
         return self.next_free_ms(max(self.time_ms, self.horizon_ms, wall_ms))
 
-    def get_task(self, key: bytes) -> Task | None:
-        """Return a pending task, or None if it is done, replaced or cancelled."""
+    def get_task(self, key: bytes) -> StoredTask | None:
+        """Return a pending task, or None if it is done, replaced, cancelled or a dead letter."""
+        task = self.find_task(key)
+        return None if task is None or is_dead_letter(task) else task
+
+    def find_task(self, key: bytes) -> StoredTask | None:
+        """Return a pending task or a dead letter, or None if it is done, replaced or cancelled."""
         row = self.tasks.get(key)
         if row is None:
             return None
-        task = msgspec.msgpack.decode(row[1], type=Task)
+        task = msgspec.msgpack.decode(row[1], type=StoredTask)
         deletion = self.deletions.get(owner_of(task)) if len(self.deletions) else None
         return None if deletion is not None and creation_revision(key) < deletion[0] else task
 
     def has_task(self, key: bytes) -> bool:
-        """Return whether a task is pending. `tasks` may also hold cancelled tasks that await a `Sweep`."""
-        return (self.get_task(key) if len(self.deletions) else self.tasks.get(key)) is not None
+        """Return whether a task is pending. `tasks` also holds dead letters, and cancelled tasks before a `Sweep`."""
+        must_decode = len(self.deletions) or len(self._task_index.dead_letters)
+        return (self.get_task(key) if must_decode else self.tasks.get(key)) is not None
+
+    def has_active_tasks(self) -> bool:
+        """Return whether there is a task that keeps the shard awake, or a cancelled one that awaits a `Sweep`."""
+        index = self._task_index
+        return len(self.tasks) > len(index.dead_letters) + index.dormant_marker_count or bool(len(self.deletions))
+
+    def dead_letter_keys(self, start: bytes, end: bytes, limit: int) -> list[bytes]:
+        """Return the keys of up to `limit` dead letters in [start, end). They may be cancelled."""
+        return self._task_index.dead_letters.take(start, end, limit)
 
     def find_replaced_task(self, task: Task) -> bytes | None:
         """Return the key of the existing task that has the same origin and name as `task`, if there is one."""
@@ -806,7 +852,8 @@ class Store:
             "revision": self.revision,
             "objects": len(self.objects),
             "cached_results": len(self.results),
-            "tasks": len(self.tasks),
+            "tasks": len(self.tasks) - len(self._task_index.dead_letters),
+            "dead_letters": len(self._task_index.dead_letters),
             "outbound_requests": self._task_index.count_outbound(),
             "outbound_paused": int(self.outbound_paused),
             "prepared": len(self.prepared),
@@ -825,7 +872,9 @@ def _encode_task(task: Task) -> bytes:
 
     Otherwise a replica that replays an older log and one that loads an older snapshot would have different checksums.
     """
-    if task.slot is not None or task.role is not TaskRole.PLAIN:
+    if isinstance(task, StoredTask) and task.failure is not None:
         return msgspec.msgpack.encode(task)
+    if task.slot is not None or task.role is not TaskRole.PLAIN:
+        return msgspec.msgpack.encode((task.spec, task.origin, task.attempts, task.slot, task.role))
     spec = msgspec.structs.astuple(task.spec)
     return msgspec.msgpack.encode((spec if task.spec.is_timer else spec[:-1], task.origin, task.attempts))

@@ -7,6 +7,11 @@ A transaction's named task that calls an object has two masters: it is replaced 
 is deleted. Once the store is sharded, such a task has two rows. The *marked* task lives with its name, and its *marker*
 lives with the object and is removed by a deletion. The commit that runs the task requires and removes both. A
 replacement leaves the old marker behind, which the scheduler removes when it is due.
+
+A task that has failed permanently is a *dead letter*. It keeps its row, so snapshots, slot moves and the quota treat it
+like any task, but it is in no queue. It also keeps its name and its owner. Otherwise, a retry could run a timer that
+the application has since cancelled or replaced. The marker of a dead letter is *dormant*: it stays in its queue, so
+that it is removed some time after the dead letter, but it does not keep its shard awake.
 """
 
 from __future__ import annotations
@@ -23,6 +28,7 @@ from quorate.services.common.sorted_keys import SortedKeys
 from quorate.services.common.table import Rows
 from quorate.services.objects.store.commands import (
     Commit,
+    StoredTask,
     Task,
     TaskRole,
     object_key,
@@ -44,7 +50,7 @@ MARKER_DELAY_MS: Final = 5_000
 class TaskIndex:
     """Finds scheduled tasks by due time within a queue, by name, or by the object that owns them."""
 
-    __slots__ = ("_by_due_time", "_by_name", "_by_owner", "unmarked")
+    __slots__ = ("_by_due_time", "_by_name", "_by_owner", "dead_letters", "dormant_marker_count", "unmarked")
 
     def __init__(self) -> None:
         self._by_due_time = [SortedKeys() for _ in range(QUEUE_COUNT)]
@@ -55,9 +61,16 @@ class TaskIndex:
         """Tasks that a deletion would cancel, by owner and then by the revision that created them."""
         self.unmarked = SortedKeys()
         """The ids of the tasks that need a marker before a slot can move."""
+        self.dead_letters = SortedKeys()
+        """The ids of the dead letters."""
+        self.dormant_marker_count = 0
 
     def add(self, task: Task, key: bytes) -> None:
-        self._by_due_time[queue_of(task)].add(due_key(task, key))
+        if is_dead_letter(task):
+            self.dead_letters.add(key)
+        else:
+            self._by_due_time[queue_of(task)].add(due_key(task, key))
+            self.dormant_marker_count += _has_failed_permanently(task)
         if owner := owner_of(task):
             self._by_owner.add(_owned_key(owner, creation_revision(key)) + key)
         if task.spec.name:
@@ -66,7 +79,11 @@ class TaskIndex:
                 self.unmarked.add(key)
 
     def remove(self, task: Task, key: bytes) -> None:
-        self._by_due_time[queue_of(task)].remove(due_key(task, key))
+        if is_dead_letter(task):
+            self.dead_letters.remove(key)
+        else:
+            self._by_due_time[queue_of(task)].remove(due_key(task, key))
+            self.dormant_marker_count -= _has_failed_permanently(task)
         if owner := owner_of(task):
             self._by_owner.remove(_owned_key(owner, creation_revision(key)) + key)
         if task.spec.name:
@@ -80,7 +97,7 @@ class TaskIndex:
         The index is built incrementally, because there may be millions of tasks.
         """
         for key, _, data in rows:
-            self.add(msgspec.msgpack.decode(data, type=Task), key)
+            self.add(msgspec.msgpack.decode(data, type=StoredTask), key)
 
     def find_by_name(self, task: Task) -> bytes | None:
         return self._by_name.get(name_key(task))
@@ -97,6 +114,14 @@ class TaskIndex:
     def due(self, now_ms: int, limit: int, queue: int, after: bytes) -> list[bytes]:
         """Return the keys of up to `limit` due tasks in a queue, oldest first."""
         return [key[6:] for key in self._by_due_time[queue].take(after + b"\0", time_prefix(now_ms + 1), limit)]
+
+
+def is_dead_letter(task: Task) -> bool:
+    return task.role is not TaskRole.MARKER and _has_failed_permanently(task)
+
+
+def _has_failed_permanently(task: Task) -> bool:
+    return isinstance(task, StoredTask) and task.failure is not None and task.failure.is_permanent
 
 
 def queue_of(task: Task) -> int:

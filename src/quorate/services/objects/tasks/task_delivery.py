@@ -24,6 +24,7 @@ import msgspec
 
 from quorate.objects.protocol.messages import BatchResult, Call, ObjectName
 from quorate.objects.protocol.slots import key_slot
+from quorate.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.services.common.shard_map import ShardId
 from quorate.services.common.table import Row
 from quorate.services.objects.execution.call_queues import check_batch_result
@@ -33,7 +34,7 @@ from quorate.services.objects.routing.locator import ShardLocator
 from quorate.services.objects.routing.messages import FindTask, RequestBody, RunTask, TaskOutcome, TaskStatus
 from quorate.services.objects.routing.shard_client import ShardClient, ShardGone
 from quorate.services.objects.store.commands import Attempt, Commit, Prepare, Task, TaskRole, object_key
-from quorate.services.objects.store.task_index import marked_task_of, marker_of, task_slot
+from quorate.services.objects.store.task_index import is_dead_letter, marked_task_of, marker_of, task_slot
 from quorate.services.objects.transactions.replica import Replica
 from quorate.services.objects.transactions.resolution import Resolver
 from quorate.services.objects.workers.client import WorkerClient
@@ -75,7 +76,7 @@ class TaskDelivery:
     # --- on the task's shard ---------------------------------------------------------------------------
 
     async def deliver(self, key: bytes, task: Task, target: ObjectName, call: Call) -> RequestResult:
-        """Run a scheduled call. Unless the result is a retryable problem or `over_quota`, the task has ended.
+        """Run a scheduled call. If the result has a problem, the task is normally still pending.
 
         Raises:
             Deferred: The task must be started again, if it is still pending.
@@ -113,11 +114,11 @@ class TaskDelivery:
         if not is_committed:
             raise Deferred
 
-    async def is_marker_needed(self, marker: Task) -> bool:
-        """Return whether a marker's task may still be pending. Raises `Deferred` if that is unknown."""
+    async def find_marked_task(self, marker: Task) -> TaskStatus:
+        """Return the status of a marker's task. Raises `Deferred` if it is unknown."""
         task = marked_task_of(marker)
         _, outcome = await self._request_at(task_slot(task), FindTask(task))
-        return outcome.status is not TaskStatus.ABSENT
+        return outcome.status
 
     def has_unreachable_shard(self) -> bool:
         locator = self._locator
@@ -175,14 +176,15 @@ class TaskDelivery:
         if not self._store.ownership.owns(task_slot(request.task)):
             return TaskOutcome(TaskStatus.WRONG_SHARD)
         found = self._find(request.task)
-        is_pending = found is not None and found.spec.owner(None) == request.task.spec.owner(None)
-        # A lock on the name may belong to the transaction that created the marker.
-        may_exist = is_pending or self._store.locks.is_task_locked(request.task)
-        return TaskOutcome(TaskStatus.DONE if may_exist else TaskStatus.ABSENT)
+        if self._store.locks.is_task_locked(request.task):
+            return TaskOutcome(TaskStatus.DONE)  # The lock may belong to the transaction that created the marker.
+        if found is None or found.spec.owner(None) != request.task.spec.owner(None):
+            return TaskOutcome(TaskStatus.ABSENT)
+        return TaskOutcome(TaskStatus.FAILED if is_dead_letter(found) else TaskStatus.DONE)
 
     def _find(self, task: Task) -> Task | None:
-        """Return the pending task or marker that has the same name as `task`."""
-        return self._store.get_task(self._store.find_replaced_task(task) or b"")
+        """Return the task, dead letter or marker that has the same name as `task`."""
+        return self._store.find_task(self._store.find_replaced_task(task) or b"")
 
     async def _execute(
         self, target: ObjectName, call: Call, claim: tuple[Task, ...], wrap: Callable[[Commit], Commit | Prepare]
@@ -206,6 +208,10 @@ class TaskDelivery:
             if (problem := result.problem) is not None and is_retryable(problem):
                 return TaskOutcome(TaskStatus.FAILED, problem)
             reads = ((key, 0 if row is None else row[0]),)
+            if problem is not None and self._group.format() >= DEAD_LETTER_FORMAT:
+                # The task and its marker remain. This commit only confirms that the error came from the current state.
+                is_current = isinstance(await self._replica.submit(_encode(Commit(reads, slot=slot)), term), int)
+                return TaskOutcome(TaskStatus.FAILED, problem) if is_current else TaskOutcome(TaskStatus.RETRY)
             writes = () if response.state is None else ((key, response.state),)
             effects = Commit(reads, writes, (), (*claim, *(Task(spec, key) for spec in result.tasks)), slot=slot)
             if self._replica.quota.rejects(effects):

@@ -6,6 +6,9 @@ can detect duplicates.
 
 Each shard runs the tasks of the slots that it owns. `task_delivery` handles calls to other shards. A task that needs an
 unreachable shard is postponed without counting the attempt, so it is never abandoned and does not hold up the others.
+
+A failed attempt has no effects and leaves the task pending. A separate `Postpone` then records the error, and turns the
+task into a dead letter if the failure is permanent. If the leader changes in between, the task only runs again.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from urllib.parse import unquote
 import msgspec
 
 from quorate.objects.protocol.messages import (
+    UNKNOWN_TARGET,
     BatchResult,
     Call,
     ObjectName,
@@ -30,16 +34,19 @@ from quorate.objects.protocol.messages import (
     TransactionResult,
 )
 from quorate.objects.protocol.slots import key_slot
+from quorate.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.services.api import Group, RejectReason
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.call_queues import CallQueues, QueuedCall
-from quorate.services.objects.execution.result import OVER_QUOTA, RequestResult, is_retryable
+from quorate.services.objects.execution.result import OVER_QUOTA, RequestResult, is_rejection, is_retryable
+from quorate.services.objects.routing.messages import TaskStatus
 from quorate.services.objects.store.commands import (
     SWEEP_FORMAT,
     Commit,
     EnableOutbound,
     Postpone,
     Task,
+    TaskFailure,
     TaskRole,
     object_key,
 )
@@ -73,6 +80,12 @@ INITIAL_BACKOFF_MS: Final = 1_000
 MAX_BACKOFF_MS: Final = 3_600_000
 MAX_ATTEMPTS: Final = 36
 """With the backoff above, a task is retried for about a day."""
+MAX_MISMATCH_ATTEMPTS: Final = 9
+"""The limit for a task whose method is unknown or rejects its arguments. It lasts about nine minutes, because the
+leader may still run the old code during a rolling deployment.
+"""
+MAX_ERROR_CHARS: Final = 500
+DORMANT_MARKER_DELAY_MS: Final = 3_600_000
 _REJECTED_STATUSES: Final = range(300, 500)
 _RETRYABLE_STATUSES: Final = frozenset({408, 425, 429})
 """The statuses in `_REJECTED_STATUSES` for which a later attempt may succeed."""
@@ -126,6 +139,8 @@ class TaskScheduler:
         """Maps the id of each running task to its queue."""
         self._has_backlog = False
         """Whether more calls may be due than are running. If so, they start without waiting for the next tick."""
+        self.failed_count = 0
+        """The number of permanent failures that this node has seen as the leader."""
 
     def reset(self) -> None:
         """Stop tracking the running tasks after a leadership change. The leader starts those that are still pending."""
@@ -232,21 +247,22 @@ class TaskScheduler:
         self._on_call_result(key, task, await self._delivery.deliver(key, task, target, call))
 
     async def _check_marker(self, key: bytes, marker: Task) -> None:
-        """Remove a marker whose task was replaced, cancelled by name or abandoned."""
-        if await self._delivery.is_marker_needed(marker):
-            self._defer(key, MAX_DEFERRAL_MS)
-        else:
+        """Remove a marker whose task was replaced or cancelled, and make that of a dead letter dormant."""
+        status, now_ms = await self._delivery.find_marked_task(marker), self._group.wall_ms()
+        if status is TaskStatus.ABSENT:
             self._submit(key, Commit((), completed_tasks=(key.decode(),)))
+        elif status is TaskStatus.FAILED:
+            dormant = TaskFailure("", now_ms, is_permanent=True)
+            self._submit(key, Postpone(key.decode(), now_ms + DORMANT_MARKER_DELAY_MS, False, dormant))
+        else:
+            self._defer(key, MAX_DEFERRAL_MS)
 
     def _defer(self, key: bytes, delay_ms: int) -> None:
         """Move a task to the end of its queue, without counting the attempt."""
         self._submit(key, Postpone(key.decode(), self._group.wall_ms() + max(delay_ms, RETRY_DELAY_MS), False))
 
     def _on_call_result(self, key: bytes, task: Task, result: RequestResult) -> None:
-        """Handle the result of a scheduled call or transaction.
-
-        If it succeeded or failed permanently, its commit has already removed the task.
-        """
+        """Handle the result of a scheduled call or transaction. If it succeeded, its commit has removed the task."""
         problem, start_ms = result.problem, self._transaction_start_ms.pop(key, None)
         if problem is not None and self._store.has_task(key):
             if problem.name == OVER_QUOTA:
@@ -255,7 +271,12 @@ class TaskScheduler:
                 self._schedule_retry(key, task, problem.message)
                 return
             if is_retryable(problem):
-                self._retry_or_abandon(key, task, f"{problem.name}: {problem.message}")
+                is_mismatch = problem.code == "invalid" or problem.name == UNKNOWN_TARGET
+                limit = MAX_MISMATCH_ATTEMPTS if is_mismatch and self._keeps_dead_letters() else MAX_ATTEMPTS
+                self._retry_or_abandon(key, task, f"{problem.name}: {problem.message}", limit)
+                return
+            if is_rejection(problem):
+                self._abandon(key, task, f"{problem.name}: {problem.message}")
                 return
             if start_ms is not None and not self._store.ownership.owns_all:
                 # The transaction may need an unreachable shard. If it were started again at once, it would stay first.
@@ -287,8 +308,8 @@ class TaskScheduler:
                 key, task, f"the server responded with status {status}" if status else "no response was received"
             )
 
-    def _retry_or_abandon(self, key: bytes, task: Task, reason: str) -> None:
-        if task.attempts >= MAX_ATTEMPTS:
+    def _retry_or_abandon(self, key: bytes, task: Task, reason: str, limit: int = MAX_ATTEMPTS) -> None:
+        if task.attempts >= limit:
             self._abandon(key, task, reason)
         else:
             self._schedule_retry(key, task, reason)
@@ -296,11 +317,22 @@ class TaskScheduler:
     def _schedule_retry(self, key: bytes, task: Task, reason: str) -> None:
         delay_ms = min(INITIAL_BACKOFF_MS << task.attempts, MAX_BACKOFF_MS)
         _log.info("task %s will be retried in %d s: %s", task.spec.url, delay_ms // 1000, reason)
-        self._submit(key, Postpone(key.decode(), self._group.wall_ms() + delay_ms))
+        failure = TaskFailure(reason[:MAX_ERROR_CHARS], self._group.wall_ms())
+        self._submit(key, Postpone(key.decode(), failure.time_ms + delay_ms, failure=failure))
 
     def _abandon(self, key: bytes, task: Task, reason: str) -> None:
-        _log.error("giving up on task %s: %s", task.spec.url, reason)
-        self._submit(key, Commit((), completed_tasks=(key.decode(),)))
+        """Fail a task permanently. Clients can read `reason`, so it must not contain secrets."""
+        self.failed_count += 1
+        if not self._keeps_dead_letters():
+            _log.error("giving up on task %s: %s", task.spec.url, reason)
+            self._submit(key, Commit((), completed_tasks=(key.decode(),)))
+            return
+        _log.error("giving up on task %s, which becomes dead letter %s: %s", task.spec.url, key.decode(), reason)
+        failure = TaskFailure(reason[:MAX_ERROR_CHARS], self._group.wall_ms(), is_permanent=True)
+        self._submit(key, Postpone(key.decode(), failure.time_ms, failure=failure))
+
+    def _keeps_dead_letters(self) -> bool:
+        return self._group.format() >= DEAD_LETTER_FORMAT
 
     def _submit(self, key: bytes, command: Commit | Postpone) -> None:
         waiter: _CommandWaiter = _CommandWaiter(lambda: self._release(key, waiter.was_applied))

@@ -415,7 +415,7 @@ class TransactionExecutor:
             tuple((object_key(write.target), write.state) for write in response.writes),
             () if txn.task_id else ((txn.result_key, msgspec.msgpack.encode(cached)),),
             tuple(Task(spec, object_key(spec.origin) if spec.origin else b"") for spec in response.tasks),
-            (txn.task_id.decode(),) if txn.task_id else (),
+            (txn.task_id.decode(),) if txn.task_id and response.problem is None else (),
             tuple(object_key(write.target) for write in response.writes if write.was_deleted),
             slot,
         )

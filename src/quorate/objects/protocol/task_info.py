@@ -1,0 +1,48 @@
+"""The description of a task that the HTTP API, the admin API and the clients share."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any, Final, Literal, TypeAlias
+
+import msgspec
+
+TaskState: TypeAlias = Literal["pending", "failed"]
+
+TASK_NOT_FOUND: Final = "TaskNotFound"
+"""The `Problem.name` for an id that names no pending task and no dead letter."""
+TASK_GONE: Final = "TaskGone"
+"""Replaces `TASK_NOT_FOUND` if an earlier attempt of the same request may be the reason. Retrying cannot tell."""
+
+
+class TaskInfo(msgspec.Struct, frozen=True):
+    """A scheduled call, transaction or HTTP request that is pending or has failed permanently."""
+
+    id: str
+    """Identifies the task in `retry_task` and `cancel_task`. It is also the `Idempotency-Key` of an HTTP request."""
+    state: TaskState
+    """`"pending"`, or `"failed"` for a dead letter."""
+    target: str
+    """`/CLASS/KEY/METHOD`, `/TRANSACTION`, or the URL of an HTTP request without its credentials and query."""
+    body: Any
+    """The arguments or the request body, or `None` if they are larger than 4 KiB."""
+    origin: str | None
+    """The object that scheduled the task, as `/CLASS/KEY`, or `None` if a transaction function did."""
+    name: str | None
+    """The name that was passed to `later`."""
+    due_at: datetime | None
+    """The time of the next attempt, or `None` for a dead letter."""
+    attempts: int
+    """The number of failed attempts. Retrying a dead letter resets it."""
+    error: str | None
+    """The error of the latest failed attempt."""
+    failed_at: datetime | None
+    """The time of the latest failed attempt."""
+
+
+class TaskPage(msgspec.Struct, frozen=True):
+    """One page of tasks in the order of their ids. It may be short or empty even if more follow."""
+
+    tasks: list[TaskInfo]
+    next: str | None
+    """The `after` parameter for the next page, or `None` if this is the last one."""
