@@ -49,6 +49,7 @@ if TYPE_CHECKING:
         StateMachineFailed,
         Unavailable,
     )
+    from quorate.objects.model.clock import now
     from quorate.objects.model.eventual_object import EventualObject
     from quorate.objects.model.object import Object
     from quorate.objects.model.transaction import Transaction, transaction
@@ -97,6 +98,7 @@ _MODULE_BY_NAME = MappingProxyType(
         "Transaction": "quorate.objects.model.transaction",
         "command": "quorate.statemachine.base",
         "embedded_cluster": "quorate.statemachine.embedded",
+        "now": "quorate.objects.model.clock",
         "transaction": "quorate.objects.model.transaction",
     }
 )
@@ -145,6 +147,7 @@ __all__ = [
     "Unavailable",
     "command",
     "embedded_cluster",
+    "now",
     "transaction",
 ]
 

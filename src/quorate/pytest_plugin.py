@@ -1,6 +1,6 @@
-"""A pytest plugin that provides the `simulate`, `quorate_server` and `quorate_cluster` fixtures.
+"""A pytest plugin that provides the `simulate`, `quorate_server`, `quorate_objects` and `quorate_cluster` fixtures.
 
-See docs/guides/simulate-your-code.md for `simulate`, and docs/guides/testing.md for the other two. pytest imports this
+See docs/guides/simulate-your-code.md for `simulate`, and docs/guides/testing.md for the others. pytest imports this
 module at startup wherever Quorate is installed, so the rest of Quorate is imported only when a test requests a fixture.
 """
 
@@ -10,11 +10,12 @@ import os
 import shlex
 import sys
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import pytest
 
 if TYPE_CHECKING:
+    from quorate.client.objects import Objects
     from quorate.simulation.user.runner import Simulate
     from quorate.testing.cluster import Cluster
     from quorate.testing.server import Server
@@ -26,6 +27,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--simulate-seed", type=int, metavar="N", help="run `simulate` with this seed, to reproduce a failure"
     )
     group.addoption("--simulate-seeds", type=int, metavar="N", help="run `simulate` with seeds 0 to N-1")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "quorate(**options): arguments of the `quorate_server` fixture's quorate.Server")
 
 
 @pytest.fixture
@@ -51,16 +56,31 @@ def simulate(request: pytest.FixtureRequest) -> Simulate:
 
 
 @pytest.fixture
-def quorate_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
+def quorate_server(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     """Provide an empty in-process `quorate.Server` that accepts etcd, ZooKeeper, Consul and DNS clients.
 
     During the test, `quorate.Client()` without an address connects to it, and `CONSUL_HTTP_ADDR` names it.
+
+    Pass arguments to the server with a marker on the test, its class or its module, such as
+    `@pytest.mark.quorate(objects=[Stock])`. If there are objects, `quorate.Objects()` connects to it too.
     """
     from quorate.testing.server import Server
 
-    with Server() as server:
-        _redirect_clients(monkeypatch, server.address, server.consul)
+    options = _server_options(request)
+    with Server(**options) as server:
+        _redirect_clients(monkeypatch, server.address, server.consul, server.objects if options.get("objects") else "")
         yield server
+
+
+@pytest.fixture
+def quorate_objects(request: pytest.FixtureRequest, quorate_server: Server) -> Iterator[Objects]:
+    """Provide a `quorate.Objects` client of `quorate_server`. The `quorate` marker must name the objects."""
+    from quorate.client.objects import Objects
+
+    if not _server_options(request).get("objects"):
+        pytest.fail("quorate_objects needs a marker such as @pytest.mark.quorate(objects=[Stock])", pytrace=False)
+    with Objects(quorate_server.objects) as objects:
+        yield objects
 
 
 @pytest.fixture
@@ -76,10 +96,22 @@ def quorate_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
         yield cluster
 
 
-def _redirect_clients(monkeypatch: pytest.MonkeyPatch, address: str, consul_address: str) -> None:
+def _server_options(request: pytest.FixtureRequest) -> dict[str, Any]:
+    """Merge the test's `quorate` markers. The closest one takes precedence."""
+    options: dict[str, Any] = {}
+    for marker in request.node.iter_markers("quorate"):
+        if marker.args:
+            pytest.fail("pytest.mark.quorate takes only keyword arguments, such as objects=[Stock]", pytrace=False)
+        options = {**marker.kwargs, **options}
+    return options
+
+
+def _redirect_clients(
+    monkeypatch: pytest.MonkeyPatch, address: str, consul_address: str, objects_url: str = ""
+) -> None:
     from quorate.testing.environment import client_environment
 
-    for name, value in client_environment(address, consul_address).items():
+    for name, value in client_environment(address, consul_address, objects_url).items():
         monkeypatch.setenv(name, value)
 
 

@@ -3,8 +3,11 @@
 `quorate.Server` (in `server`, the module to read first) runs one node in the current process.
 `quorate.testing.cluster.Cluster` runs three processes that a test can kill and partition. They are available as the
 pytest fixtures `quorate_server` and `quorate_cluster`, and for unittest through `ServerTestCase` and `ClusterTestCase`.
+`scheduled_tasks` inspects an object without a server.
 """
 
+from quorate.testing.outbound import CapturedRequest, Outbound
+from quorate.testing.scheduled import ScheduledTask, scheduled_tasks
 from quorate.testing.unittest_cases import ClusterTestCase, ServerTestCase
 
-__all__ = ["ClusterTestCase", "ServerTestCase"]
+__all__ = ["CapturedRequest", "ClusterTestCase", "Outbound", "ScheduledTask", "ServerTestCase", "scheduled_tasks"]

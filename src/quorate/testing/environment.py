@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-def client_environment(address: str, consul_address: str) -> dict[str, str]:
+def client_environment(address: str, consul_address: str, objects_url: str = "") -> dict[str, str]:
     """Return the variables under which `quorate.Client()` and Consul clients connect only to these addresses."""
     return {
         "QUORATE_URL": address,
@@ -13,7 +13,8 @@ def client_environment(address: str, consul_address: str) -> dict[str, str]:
         "QUORATE_KEY": "",
         "CONSUL_HTTP_ADDR": consul_address,
         # Without this variable, `quorate.Objects()` would use localhost:8000, which may be a real cluster too.
-        "QUORATE_OBJECTS_URL": invalid_address("this test's server has no objects; pass an address to Objects()"),
+        "QUORATE_OBJECTS_URL": objects_url
+        or invalid_address("this test's server has no objects; pass an address to Objects()"),
     }
 
 

@@ -7,6 +7,9 @@ import os
 import random
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import datetime, timedelta
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
@@ -22,6 +25,7 @@ from quorate.node.node import Node
 from quorate.node.rejoin import CORRUPTION_ERRORS, start_node
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.security.authorizer import Authorizer
+from quorate.objects.model.clock import to_datetime
 from quorate.objects.model.loader import UserCode
 from quorate.objects.worker.environment import real_environment
 from quorate.objects.worker.inline import InlineWorker
@@ -43,10 +47,13 @@ from quorate.storage.datadir.metadata import IdentityMismatchError
 from quorate.storage.disk.memory import MemoryDisk
 from quorate.storage.disk.posix import PosixDisk
 from quorate.storage.wal.errors import WalSyncError
+from quorate.testing.clock import POLL_INTERVAL_S, ServerClock, age_leases, run_tasks_for
+from quorate.testing.outbound import Outbound
 
 HOST: Final = "127.0.0.1"
 ALL_SERVICES: Final = (*DEFAULT_SERVICES, "consul")
-POLL_INTERVAL_S: Final = 0.001
+MAX_ADVANCE_S: Final = 100 * 365 * 86_400
+"""Request ids have room for timestamps until the year 2286."""
 _UNUSED_PEER_ADDRESS: Final = Address(HOST, 1)
 """Every member needs a peer address. This one is never used, because the only member has no peers."""
 _STARTUP_ERRORS: Final = (*CORRUPTION_ERRORS, IdentityMismatchError, UnknownFormatError, WalSyncError)
@@ -78,6 +85,7 @@ class Server:
         consul_port: int = 0,
         dns_port: int = 0,
         objects: Sequence[object] = (),
+        capture_outbound: bool = True,
         settings: Mapping[str, Any] | None = None,
     ) -> None:
         """Configure the server. Call `start`, or use `with` or `async with`, to run it.
@@ -91,6 +99,8 @@ class Server:
             dns_port: Port for DNS queries about Consul services. 0 picks a free port.
             objects: Object classes and transactions to serve, as with `quorate serve`. They run in this process, so a
                 method that never returns blocks the server.
+            capture_outbound: Whether the HTTP requests that objects schedule are recorded in `outbound` instead of
+                being sent.
             settings: Values for the `[etcd]`, `[zookeeper]` and `[consul]` sections by dotted name, such as
                 `{"zookeeper.max_session_timeout_ms": 90_000}`.
 
@@ -100,6 +110,9 @@ class Server:
         self._service_configs = _read_service_configs(settings or {})
         self._code = UserCode(objects) if objects else None
         self._objects_address = Address(HOST, 0)
+        self._clock = ServerClock()
+        self._is_advancing = False
+        self._outbound = Outbound(self.now) if capture_outbound else None
         self._data_dir = None if data_dir is None else Path(data_dir).absolute()
         self._disk: MemoryDisk | PosixDisk = MemoryDisk()
         self._ports = {"etcd": port, "zookeeper": zookeeper_port, "consul": consul_port, "dns": dns_port}
@@ -160,6 +173,17 @@ class Server:
         """
         return f"http://{_bound_address(self._objects_address.port)}"
 
+    @property
+    def outbound(self) -> Outbound:
+        """The HTTP requests that objects have tried to send, and the responses that they get.
+
+        Raises:
+            RuntimeError: The server was created with `capture_outbound=False`.
+        """
+        if self._outbound is None:
+            raise RuntimeError("the server sends its requests, because it was created with capture_outbound=False")
+        return self._outbound
+
     def start(self) -> None:
         """Start the server and wait until it serves clients. After `stop`, it restarts with the same data and ports.
 
@@ -199,6 +223,8 @@ class Server:
                 thread.call(self._stop())
             finally:
                 thread.close()
+            if self._outbound is not None:
+                self._outbound._raise_error()
 
     def expire_sessions(self) -> None:
         """Expire all etcd leases and ZooKeeper and Consul sessions, as if their clients had stopped responding.
@@ -213,6 +239,50 @@ class Server:
         if self._thread is None:
             raise NodeStopped("the server is not running")
         self._thread.call(self._expire())
+
+    def now(self) -> datetime:
+        """Return the server's time in UTC, which is also what `quorate.now` returns in its objects."""
+        return to_datetime(self._clock.now_ms())
+
+    def advance_time(self, duration: float | timedelta, *, timeout: float = 30) -> None:
+        """Move the server's clock forward, and wait until the tasks that become due have finished.
+
+        Tasks run in the order of their due times, including retries and the tasks that they schedule. Each one sees its
+        due time as `quorate.now()`. Afterwards the clock runs at normal speed again. `advance_time(0)` only waits for
+        the tasks that are already due.
+
+        After the tasks have run, etcd leases that no client keeps alive lose the same time. If they expire, their keys
+        are deleted before this returns. The expiry of idempotency keys, JWTs and Consul ACL tokens also follows the
+        server's clock.
+
+        These stay in real time:
+
+        - The leases of `quorate.Client`, which hold its locks, and leases that another etcd client has renewed on a
+          stream that is still open. End them with `expire_sessions`.
+        - ZooKeeper's sessions and TTL nodes, and Consul's sessions and health checks.
+        - Request timeouts, `time.time` and `datetime.now`.
+        - Delayed jobs and rate limiters, which use the client's `wall_clock` option.
+
+        Args:
+            duration: Seconds, or a `timedelta`. It is rounded to milliseconds.
+            timeout: Real seconds to wait for the tasks that are due at any one instant.
+
+        Raises:
+            ValueError: The duration is negative, or longer than 100 years.
+            TimeoutError: Tasks did not finish, for example because one schedules itself without a delay.
+            RuntimeError: Time is already being advanced, or the caller is an object's method.
+            NodeStopped: The server is not running or has failed.
+        """
+        duration_s = duration.total_seconds() if isinstance(duration, timedelta) else duration
+        if not 0 <= duration_s <= MAX_ADVANCE_S:
+            raise ValueError(f"advance_time({duration!r}): the duration must be between 0 and 100 years")
+        if self._thread is None:
+            raise NodeStopped("the server is not running")
+        if self._thread.is_current:
+            raise RuntimeError("advance_time cannot be called from a method or transaction")
+        self._thread.call(self._advance_time(round(duration_s * 1000), timeout))
+        if self._outbound is not None:
+            self._outbound._raise_error()
 
     def __enter__(self) -> Self:
         self.start()
@@ -249,7 +319,7 @@ class Server:
                 self._disk = PosixDisk(self._data_dir)
             environment = NodeEnvironment(
                 self._disk,
-                _wall_ms,
+                self._clock.now_ms,
                 time.monotonic,
                 random.SystemRandom(),
                 os.getpid(),
@@ -271,6 +341,7 @@ class Server:
             await _wait_until_serving(group, node)
             if isinstance(group.frontend, EtcdFrontend):
                 self._ports["etcd"] = group.frontend.port
+                group.frontend.lessor.keepalives.track_streams()
             elif isinstance(group.frontend, ZooKeeperFrontend):
                 self._ports["zookeeper"] = group.frontend.listener.port
             elif isinstance(group.frontend, ConsulFrontend):
@@ -283,7 +354,10 @@ class Server:
         code = self._code
         if code is None:
             return []
-        service = make_service(lambda: InlineWorker(code, real_environment()), HttpListener)
+        environment = replace(real_environment(), now_ms=self._clock.now_ms)
+        if self._outbound is not None:
+            environment = replace(environment, post=self._outbound._capture)
+        service = make_service(lambda: InlineWorker(code, environment), HttpListener)
         return [HostedService(SERVICES["objects"].group_id, service, *self._objects_address)]
 
     def _make_config(self) -> NodeConfig:
@@ -320,6 +394,23 @@ class Server:
                     mark_expired(expired)
             elif isinstance(frontend, ConsulFrontend):
                 await _destroy_sessions(frontend.backend)
+
+    async def _advance_time(self, duration_ms: int, timeout_s: float) -> None:
+        node = self._node
+        assert node is not None
+        if self._is_advancing:
+            raise RuntimeError("another call of advance_time has not returned yet")
+        raise_if_failed = partial(_raise_if_failed, node)
+        routers = [hosted.router for hosted in node.routers() if isinstance(hosted.router, ObjectsRouter)]
+        schedulers = [shard.task_scheduler for router in routers for shard in router.shards.values()]
+        self._is_advancing = True
+        try:
+            await run_tasks_for(duration_ms, self._clock, schedulers, timeout_s, raise_if_failed)
+            for group in node.groups():
+                if isinstance(group.frontend, EtcdFrontend) and isinstance(group.store, EtcdStore):
+                    await age_leases(duration_ms, group.store, group.frontend.lessor, raise_if_failed)
+        finally:
+            self._is_advancing = False
 
     def _close(self, node: Node) -> asyncio.Task[None]:
         if self._close_task is None:
@@ -386,7 +477,3 @@ def _raise_if_failed(node: Node) -> None:
 def _live_ids(store: Any) -> set[int]:
     """Return the IDs of an etcd store's leases or of a ZooKeeper store's sessions."""
     return {*(store.leases if isinstance(store, EtcdStore) else store.sessions)}
-
-
-def _wall_ms() -> int:
-    return time.time_ns() // 1_000_000

@@ -39,7 +39,7 @@ RENEWALS_PER_TTL: Final = 3
 RETRY_DELAY_S: Final = 0.05
 SESSIONS_PREFIX: Final = b"quorate/sessions/"
 _BY_LEASE: Final[WeakValueDictionary[int, Session]] = WeakValueDictionary()
-"""The sessions of this process, for `mark_expired` only. Servers choose lease IDs at random, so they do not collide."""
+"""The sessions of this process, for `quorate.Server`. Servers choose lease IDs at random, so they do not collide."""
 
 
 def mark_expired(leases: Iterable[int]) -> None:
@@ -51,6 +51,12 @@ def mark_expired(leases: Iterable[int]) -> None:
     for lease in leases:
         if (session := _BY_LEASE.get(lease)) is not None:
             session.is_expired = True
+
+
+def is_renewed_here(lease: int) -> bool:
+    """Return whether a session of this process keeps the lease alive. Thread-safe."""
+    session = _BY_LEASE.get(lease)
+    return session is not None and session.is_live
 
 
 class Session:

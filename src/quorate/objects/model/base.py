@@ -6,9 +6,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from quorate.objects.protocol.messages import TaskSpec
 
@@ -66,6 +67,8 @@ class PendingTask:
 
     delay_s: float
     spec: TaskSpec
+    function: Callable[..., Any] | None = None
+    """The method or transaction to run, for `quorate.testing.scheduled_tasks`."""
 
 
 class ObjectBase:
@@ -81,6 +84,18 @@ class ObjectBase:
     _quorate_version: ClassVar[int] = 1
     _quorate_disabled: ClassVar[frozenset[str]] = frozenset()
     """The built-in operations ("read", "list" and "delete") that callers may not use."""
+
+
+if TYPE_CHECKING:
+
+    @dataclass(kw_only=True, eq=False)
+    class KeyedBase(ObjectBase):
+        """Adds `key` to the constructors that type checkers derive from the fields of a user's class."""
+
+        key: str = ""
+
+else:
+    KeyedBase = ObjectBase
 
 
 def public_base(cls: type[ObjectBase]) -> type:

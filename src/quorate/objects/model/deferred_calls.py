@@ -163,7 +163,7 @@ class TaskBuilder:
             raise UnsupportedOperation(
                 f"{owner.__name__} is eventually consistent, so a task cannot call it: a retry would repeat the call"
             )
-        self._schedule(*encode_call(method, key, args, kwargs))
+        self._schedule(*encode_call(method, key, args, kwargs), function=method)
 
     def run(
         self,
@@ -189,7 +189,7 @@ class TaskBuilder:
             self.later(60).run(place_order, "ann", "apples", 3)
             ```
         """
-        self._schedule(*encode_transaction(function, args, kwargs))
+        self._schedule(*encode_transaction(function, args, kwargs), function=function)
 
     def post(self, url: str, body: Any = None, headers: Mapping[str, str] | None = None) -> None:
         """Schedule an HTTP POST request to an external server.
@@ -235,7 +235,13 @@ class TaskBuilder:
             raise ValueError("cancel() needs the name of a task: later(name=...).cancel()")
         self._schedule("", b"")
 
-    def _schedule(self, url: str, body: bytes, headers: tuple[tuple[str, str], ...] = ()) -> None:
+    def _schedule(
+        self,
+        url: str,
+        body: bytes,
+        headers: tuple[tuple[str, str], ...] = (),
+        function: Callable[..., Any] | None = None,
+    ) -> None:
         if len(self._tasks) >= MAX_TASKS_PER_COMMIT:
             raise ValueError(
                 f"later: a method or transaction can schedule at most {MAX_TASKS_PER_COMMIT} tasks; let one of them "
@@ -244,5 +250,7 @@ class TaskBuilder:
         for text in (url, self._name, *(part for header in headers for part in header)):
             text.encode()  # raise on invalid Unicode here, so that the traceback points to the user's code
         self._tasks.append(
-            PendingTask(self._delay_s, TaskSpec(0, url, body, headers, self._name, is_timer=self._delay_s > 0))
+            PendingTask(
+                self._delay_s, TaskSpec(0, url, body, headers, self._name, is_timer=self._delay_s > 0), function
+            )
         )

@@ -127,20 +127,21 @@ class EventualObject(ObjectBase):
         super().__init_subclass__(**kwargs)
         prepare_subclass(cls, {"read": allow_read, "list": allow_list, "delete": allow_delete})
 
-    def __init__(self, **fields: Any) -> None:
+    def __init__(self, *, key: str = "", **fields: Any) -> None:
         """Create a local, unreplicated instance, for example to unit test the class without a cluster.
 
         Args:
+            key: The value of `self.key`.
             **fields: Initial contents as plain values, as in `Cart(items=["tea"], views=3)`. Other fields are empty.
 
         Raises:
             TypeError: A field is unknown, a value has the wrong type, or the class definition is invalid.
         """
-        cast(EventualType, object_type_of(type(self))).fill(self, "", fields)
+        cast(EventualType, object_type_of(type(self))).fill(self, key, fields)
 
     @property
     def key(self) -> str:
-        """The key that identifies this object within its class. It is empty for a local instance."""
+        """The key that identifies this object within its class."""
         return self._key
 
     @property

@@ -11,6 +11,7 @@ from quorate.objects.model.base import (
     CALLER,
     OWNER_ATTR,
     RESERVED_NAMES,
+    KeyedBase,
     ObjectBase,
     PendingRevision,
     RevisionNotAssigned,
@@ -21,7 +22,7 @@ from quorate.objects.model.reflection import object_type_of
 
 
 @dataclass_transform(kw_only_default=True, eq_default=False)
-class Object(ObjectBase):
+class Object(KeyedBase):
     """Base class for objects whose methods run on the leader and whose resulting state is replicated.
 
     Annotated class attributes declare the state, as in a dataclass. Each object is identified by its class and a string
@@ -81,21 +82,22 @@ class Object(ObjectBase):
         cls._quorate_version = version
         prepare_subclass(cls, {"read": allow_read, "list": allow_list, "delete": allow_delete})
 
-    def __init__(self, **fields: Any) -> None:
+    def __init__(self, *, key: str = "", **fields: Any) -> None:
         """Create a local, unreplicated instance, for example to unit test the class without a cluster.
 
         Args:
+            key: The value of `self.key`.
             **fields: Initial field values. Omitted fields get their defaults.
 
         Raises:
             TypeError: A field is unknown, a field without a default is missing, or the class definition is invalid.
         """
-        init_metadata(self, "", 0)
+        init_metadata(self, key, 0)
         vars(self).update(object_type_of(type(self)).with_defaults(fields))
 
     @property
-    def key(self) -> str:
-        """The key that identifies this object within its class. It is empty for a local instance."""
+    def key(self) -> str:  # type: ignore[override]
+        """The key that identifies this object within its class."""
         return self._key
 
     @property

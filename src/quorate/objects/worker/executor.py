@@ -30,6 +30,7 @@ from quorate.crdt.entries import Entry
 from quorate.crdt.entry_store import EntryStore
 from quorate.errors import ObjectError, ObjectNotFound
 from quorate.objects.model.base import CALLER, PendingRevision, PendingTask, RevisionNotAssigned, take_pending_tasks
+from quorate.objects.model.clock import WORKER_CLOCK
 from quorate.objects.model.errors import (
     SEE_LOG,
     invalid_arguments,
@@ -130,6 +131,13 @@ class UserCodeExecutor:
 
     def handle(self, message: ToWorker) -> None:
         """Process a message from the node. Responses go to the `send` callback, either immediately or later."""
+        previous_clock = WORKER_CLOCK.set(self._environment.now_ms)  # The asyncio task of a transaction inherits it.
+        try:
+            self._dispatch(message)
+        finally:
+            WORKER_CLOCK.reset(previous_clock)
+
+    def _dispatch(self, message: ToWorker) -> None:
         if isinstance(message, CallBatch):
             self._send_to_node(self._execute_batch(message))
             # This is deliberately not in a `finally`. An exception ends the process, and the node must see which work

@@ -111,6 +111,12 @@ class ExpiryQueue:
                 self._deadline_ms[id_] = _DISTANT_PAST_MS
                 self._push(id_, _DISTANT_PAST_MS)
 
+    def shorten(self, id_: int, duration_ms: int) -> None:
+        """Move a deadline closer, as if `duration_ms` had passed without a keep-alive. Only test servers do this."""
+        if id_ in self._deadline_ms:
+            self._deadline_ms[id_] -= duration_ms
+            self._push(id_, self._deadline_ms[id_])
+
     def extend_all(self, pause_ms: int) -> None:
         """Postpone all deadlines by `pause_ms`, the duration of a stall in which no keep-alive could be received.
 

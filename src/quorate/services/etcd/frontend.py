@@ -115,7 +115,7 @@ class EtcdFrontend:
         self._watch_manager = WatchManager(
             store, self._header, self._authenticator, options, config.scheduler, config.memory
         )
-        self._lessor = Lessor(
+        self.lessor = Lessor(
             store,
             group,
             self._write_queue,
@@ -195,7 +195,7 @@ class EtcdFrontend:
             self._read_queue,
             self._header,
         )
-        lessor = self._lessor
+        lessor = self.lessor
         unary = {
             **kv.methods(),
             **self._maintenance.unary_methods(),
@@ -259,7 +259,7 @@ class EtcdFrontend:
         self._authenticator.tick(now_ms)
         self._write_queue.tick(now_ms)
         self._read_queue.tick(now_ms)
-        self._lessor.tick(now_ms)
+        self.lessor.tick(now_ms)
         self._watch_manager.tick(now_ms)
         self._require_leader.tick(now_ms)
         self._auto_compactor.tick(now_ms)
@@ -272,7 +272,7 @@ class EtcdFrontend:
             yield TURN_WORK
 
     def is_idle(self) -> bool:
-        return self._lessor.is_idle() and not (self._write_queue.pending_count() or self._read_queue.pending_count())
+        return self.lessor.is_idle() and not (self._write_queue.pending_count() or self._read_queue.pending_count())
 
     def stats(self) -> dict[str, int]:
         return {
@@ -280,7 +280,7 @@ class EtcdFrontend:
             "requests": self._write_queue.proposed_count + self._read_queue.completed_count,
             "in_flight": self._write_queue.pending_count() + self._read_queue.pending_count(),
             "watches": self._watch_manager.watcher_count(),
-            "tracked_leases": self._lessor.expiry.tracked_count(),
+            "tracked_leases": self.lessor.expiry.tracked_count(),
             "alarm": int(self._store.is_out_of_space(self._options.max_request_bytes) or bool(self._store.alarms)),
             "raised_alarms": len(self._store.alarms),
         }
@@ -290,7 +290,7 @@ class EtcdFrontend:
 
     def expire(self, leases: Iterable[int]) -> None:
         """Expire `leases` as if their TTL had elapsed without a keep-alive. Has no effect on a follower."""
-        self._lessor.expiry.expire(leases)
+        self.lessor.expiry.expire(leases)
 
     # --- batching ------------------------------------------------------------------------------
 
@@ -315,7 +315,7 @@ class EtcdFrontend:
         if waiters is not None:
             self._write_queue.on_applied(results, waiters)
         self._watch_manager.on_applied()
-        self._lessor.on_applied()
+        self.lessor.on_applied()
 
     def on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
         self._write_queue.on_rejected(waiters, reason)
@@ -325,13 +325,13 @@ class EtcdFrontend:
 
     def on_restored(self) -> None:
         self._watch_manager.on_restored()
-        self._lessor.on_restored()
+        self.lessor.on_restored()
 
     def on_leadership_change(self, leadership: Leadership) -> None:
         self._header.set_term(leadership.term)
         self._write_queue.on_leadership_change(leadership)
-        self._lessor.expiry.on_leadership_change(leadership)
+        self.lessor.expiry.on_leadership_change(leadership)
         self._read_queue.retry()
 
     def on_message(self, sender: NodeId, message: bytes) -> None:
-        self._lessor.on_message(sender, message)
+        self.lessor.on_message(sender, message)

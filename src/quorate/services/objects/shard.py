@@ -96,7 +96,7 @@ class ShardFrontend:
             self, worker, context.forwarder, context.locator, create_coordinator
         )
         self.task_delivery: Final = TaskDelivery(self, worker, context.client, context.locator, self.resolver)
-        self._scheduler: Final = TaskScheduler(
+        self.task_scheduler: Final = TaskScheduler(
             store, group, worker, self.call_queues, self._run_task, self.task_delivery
         )
         self._sweeper: Final = Sweeper(
@@ -278,7 +278,7 @@ class ShardFrontend:
         self.has_capacity.set()
         self.context.detach(self)
         self.read_only_calls.stop()
-        self._scheduler.reset()
+        self.task_scheduler.reset()
         self.mover.stop()
         self._tasks.cancel()
 
@@ -300,7 +300,7 @@ class ShardFrontend:
 
     def on_leadership_change(self, leadership: Leadership) -> None:
         self.call_queues.on_leadership_change(leadership)
-        self._scheduler.reset()
+        self.task_scheduler.reset()
         self._sweeper.tick()
         self.context.client.on_local_change(self.shard_id)
         # This resends the pending calls, so it must follow the change in the call queues.
@@ -317,7 +317,7 @@ class ShardFrontend:
         self.call_queues.tick()
         self.participant.tick()
         self.resolver.tick(now_ms)
-        self._scheduler.tick()
+        self.task_scheduler.tick()
         self._sweeper.tick()
         has_pending_calls = self.call_queues.pending_count() or self._forwarded
         if self.context.worker.catalogue is not None or not self.call_queues.is_leader() or not has_pending_calls:
@@ -330,7 +330,7 @@ class ShardFrontend:
 
     async def enable_outbound(self) -> bool:
         """Resume outbound requests after a restore."""
-        return await self._scheduler.enable_outbound()
+        return await self.task_scheduler.enable_outbound()
 
     def data_browser(self) -> None:
         """Return None, because the router's browser covers all shards."""

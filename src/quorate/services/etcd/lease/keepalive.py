@@ -157,6 +157,9 @@ class KeepAliveStream:
                 self._call.finish()
         return count
 
+    def is_open(self) -> bool:
+        return not self._half_closed and not self._call.is_done
+
     def has_timed_out(self, now_ms: int) -> bool:
         return bool(self._pending) and self._pending[0].deadline_ms <= now_ms
 
@@ -197,6 +200,17 @@ class KeepAliveManager:
         """The streams that have responses ready to send."""
         self._sender = Worker(scheduler, Priority.CONTROL, self._send_batches)
         self._read_index_in_flight = False
+        self._last_streams: dict[int, KeepAliveStream] | None = None
+        """By lease ID, the stream that sent the latest request. It is None unless `track_streams` was called."""
+
+    def track_streams(self) -> None:
+        """Start recording the data for `has_open_stream`. Only test servers do this, because it costs memory."""
+        self._last_streams = {}
+
+    def has_open_stream(self, lease_id: int) -> bool:
+        """Return whether the stream that last renewed the lease is still open."""
+        assert self._last_streams is not None
+        return lease_id in self._last_streams and self._last_streams[lease_id].is_open()
 
     def is_full(self, pending: int) -> bool:
         """Return whether a stream with `pending` pending requests has reached its limit, or the node has."""
@@ -244,6 +258,8 @@ class KeepAliveManager:
 
     def _request_renewal(self, request: KeepAliveRequest) -> None:
         lease_id = request.lease_id
+        if self._last_streams is not None:
+            self._last_streams[lease_id] = request.stream
         if lease_id in self._current_round:
             self._next_round.setdefault(lease_id, {}).setdefault(request.stream, []).append(request)
         else:
@@ -273,6 +289,8 @@ class KeepAliveManager:
 
     def on_lease_ended(self, lease_id: int) -> None:
         """Respond with TTL 0 to all requests for a lease that was revoked or expired through the log."""
+        if self._last_streams is not None:
+            self._last_streams.pop(lease_id, None)
         for table in (self._current_round, self._next_round):
             self._resolve(table.pop(lease_id, {}), 0)
         self._send_batch()

@@ -87,11 +87,11 @@ class Lessor:
         self._authenticator = authenticator
         batcher = KeepAliveBatcher()
         self.expiry = ExpiryManager(self, group, scheduler, batcher, margin_ms, MAX_EXPIRIES_PER_TICK)
-        self._keepalives = KeepAliveManager(
+        self.keepalives = KeepAliveManager(
             store, group, header, authenticator, timeout_ms, batcher, self.expiry.schedule_report, scheduler
         )
         self._ttl_handler = TimeToLiveHandler(
-            store, group, read_queue, authenticator, timeout_ms, self._local_remaining_ms
+            store, group, read_queue, authenticator, timeout_ms, self.local_remaining_ms
         )
         self._lease_list: LeaseListEncoder | None = None
         """Cached response to LeaseLeases. It is created on demand, and dropped when the set of leases changes."""
@@ -137,7 +137,7 @@ class Lessor:
         return (yield from self._lease_list.encode(permissions, parts))
 
     def open_keep_alive(self, call: Call) -> StreamHandler:
-        return KeepAliveStream(self._keepalives, call)
+        return KeepAliveStream(self.keepalives, call)
 
     # --- events from the frontend -------------
 
@@ -150,17 +150,17 @@ class Lessor:
                 self.expiry.add(lease.lease_id)
             else:
                 self.expiry.remove(lease.lease_id)
-                self._keepalives.on_lease_ended(lease.lease_id)
+                self.keepalives.on_lease_ended(lease.lease_id)
 
     def on_restored(self) -> None:
         self._lease_list = None
         self.expiry.on_restored()
-        self._keepalives.on_restored()
+        self.keepalives.on_restored()
 
     def tick(self, now_ms: int) -> None:
         """Report keep-alives, propose the expiries that are due, and time out pending requests."""
         self.expiry.tick(now_ms)
-        self._keepalives.tick(now_ms)
+        self.keepalives.tick(now_ms)
         self._ttl_handler.tick(now_ms)
 
     def is_idle(self) -> bool:
@@ -189,11 +189,11 @@ class Lessor:
         self._proposer.propose_as_leader(expiries, [ExpiryProposal(self.expiry, lease_id) for lease_id in ids], term)
 
     def on_confirmed(self, ids: list[int]) -> None:
-        self._keepalives.on_renewed(ids)
+        self.keepalives.on_renewed(ids)
 
     # --- remaining TTL -------------
 
-    def _local_remaining_ms(self, lease_id: int) -> int | None:
+    def local_remaining_ms(self, lease_id: int) -> int | None:
         """Return the lease's remaining time, or None if this node does not track deadlines or may have been deposed.
 
         The result is `ttl_messages.UNKNOWN` if this node tracks deadlines, but has none for this lease.
@@ -208,7 +208,7 @@ class Lessor:
         if isinstance(decoded, ttl_messages.TtlResponse):
             self._ttl_handler.on_response(decoded)
             return
-        remaining_ms = self._local_remaining_ms(decoded.lease_id)
+        remaining_ms = self.local_remaining_ms(decoded.lease_id)
         if remaining_ms is not None:
             self._group.send_message(sender, ttl_messages.encode_response(decoded.request_id, remaining_ms))
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -48,6 +49,7 @@ from quorate.services.objects.store.commands import (
     Task,
     TaskFailure,
     TaskRole,
+    key_timestamp_ms,
     object_key,
 )
 from quorate.services.objects.store.store import ApplyResult, Store
@@ -157,6 +159,16 @@ class TaskScheduler:
             limit = MAX_OUTBOUND_PER_QUEUE if queue else MAX_CONCURRENT_CALLS + self._count_stalled()
             if limit > in_flight[queue]:
                 self._start_due(queue, now_ms, limit, limit - in_flight[queue])
+
+    def has_running_tasks(self) -> bool:
+        return bool(self._running)
+
+    def next_due_ms(self) -> int | None:
+        """Return the earliest due time of the tasks that are not paused, or None if there are none."""
+        store = self._store
+        queues = range(1 if store.outbound_paused else QUEUE_COUNT)
+        first_keys = [key for queue in queues for key in store.due_tasks(sys.maxsize, 1, queue)]
+        return min([key_timestamp_ms(store.due_position(key)) for key in first_keys], default=None)
 
     def _count_stalled(self) -> int:
         """Return how many scheduled transactions seem to wait for an unreachable shard. They need no capacity."""

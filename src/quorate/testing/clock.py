@@ -1,0 +1,113 @@
+"""The clock of a test server, and the steps of `Server.advance_time`.
+
+Only the node's wall clock moves. Its monotonic clock drives elections, request timeouts and sessions, whose clients
+keep running in real time, so a jump would disconnect them. The objects client needs no help: its next request id is
+rejected as too old, and it corrects its offset and retries, as it does on any machine with a wrong clock.
+
+The clock moves from one due task to the next, and stands still while tasks run. A task that schedules itself every
+minute therefore runs exactly 60 times in an hour, however slow the machine is.
+
+Lease deadlines use the monotonic clock, so they are shortened instead. A client that keeps its lease alive would have
+renewed it during the skipped time, so its lease is left alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+from quorate.client.shared.session import SESSIONS_PREFIX, is_renewed_here
+from quorate.runtime.steps import run_to_completion
+from quorate.services.etcd.lease import Lessor
+from quorate.services.etcd.store.store import Store as EtcdStore
+from quorate.services.objects.tasks.task_scheduler import TaskScheduler
+
+POLL_INTERVAL_S: Final = 0.001
+
+
+class ServerClock:
+    """The system's wall clock plus an offset. Any thread can read it."""
+
+    def __init__(self) -> None:
+        self._offset_ms = 0
+        self._stopped_at_ms: int | None = None
+
+    def now_ms(self) -> int:
+        stopped_at_ms = self._stopped_at_ms
+        return _system_ms() + self._offset_ms if stopped_at_ms is None else stopped_at_ms
+
+    @contextmanager
+    def stopped(self) -> Iterator[None]:
+        """Stop the clock, so that only `move_to` changes it. Afterwards it continues from the time that it shows."""
+        self._stopped_at_ms = self.now_ms()
+        try:
+            yield
+        finally:
+            self._offset_ms = self.now_ms() - _system_ms()
+            self._stopped_at_ms = None
+
+    def move_to(self, time_ms: int) -> None:
+        assert self._stopped_at_ms is not None and time_ms >= self._stopped_at_ms
+        self._stopped_at_ms = time_ms
+
+
+async def run_tasks_for(
+    duration_ms: int,
+    clock: ServerClock,
+    schedulers: Sequence[TaskScheduler],
+    timeout_s: float,
+    raise_if_failed: Callable[[], None],
+) -> None:
+    """Move the clock forward, and run each task at its due time. Raises `TimeoutError` if it cannot move on."""
+    with clock.stopped():
+        end_ms, deadline_s = clock.now_ms() + duration_ms, time.monotonic() + timeout_s
+        while True:
+            raise_if_failed()
+            for scheduler in schedulers:
+                scheduler.tick()
+            due_times_ms = [due_ms for scheduler in schedulers if (due_ms := scheduler.next_due_ms()) is not None]
+            next_ms = min(due_times_ms, default=end_ms + 1)
+            if next_ms <= clock.now_ms() or any(scheduler.has_running_tasks() for scheduler in schedulers):
+                if time.monotonic() > deadline_s:
+                    raise TimeoutError(
+                        f"advance_time: the due tasks did not finish within {timeout_s:g} s; "
+                        "check for a task that schedules itself without a delay, or pass a longer timeout"
+                    )
+                await asyncio.sleep(POLL_INTERVAL_S)
+            elif clock.now_ms() < end_ms:
+                clock.move_to(min(next_ms, end_ms))
+                deadline_s = time.monotonic() + timeout_s
+            else:
+                return
+
+
+async def age_leases(duration_ms: int, store: EtcdStore, lessor: Lessor, raise_if_failed: Callable[[], None]) -> None:
+    """Shorten the leases that no client keeps alive, and wait until those with no time left have been revoked."""
+    while (deadlines := lessor.expiry.confirmed_deadlines()) is None:
+        if not store.leases:
+            return
+        raise_if_failed()
+        await asyncio.sleep(POLL_INTERVAL_S)
+    for lease_id in store.leases:
+        if not _is_kept_alive(lease_id, store, lessor):
+            deadlines.shorten(lease_id, duration_ms)
+    expired = [lease_id for lease_id in store.leases if lessor.local_remaining_ms(lease_id) == 0]
+    while expired := [lease_id for lease_id in expired if lessor.local_remaining_ms(lease_id) == 0]:
+        raise_if_failed()
+        lessor.expiry.expire(expired)
+        await asyncio.sleep(POLL_INTERVAL_S)
+
+
+def _is_kept_alive(lease_id: int, store: EtcdStore, lessor: Lessor) -> bool:
+    """Return whether the lease is the session of a `quorate.Client`, or is renewed through a stream that is open."""
+    if is_renewed_here(lease_id) or lessor.keepalives.has_open_stream(lease_id):
+        return True
+    # The client of another process sends its first keep-alive only after a third of the TTL.
+    return any(key.startswith(SESSIONS_PREFIX) for key in run_to_completion(store.lease_keys(store.leases[lease_id])))
+
+
+def _system_ms() -> int:
+    return time.time_ns() // 1_000_000

@@ -1,0 +1,95 @@
+"""Shows the tasks that a local object has scheduled as plain values, for unit tests without a server.
+
+Arguments and bodies are decoded from the JSON that would be committed, so a test sees what the receiver would see.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Callable
+from dataclasses import dataclass, field, fields
+from typing import Any
+from urllib.parse import unquote
+
+from quorate.objects.model.base import PendingTask, is_transaction
+from quorate.objects.model.object import Object
+from quorate.objects.model.reflection import RemoteFunction
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)
+class ScheduledTask:
+    """One use of `later`: a call, a transaction, an HTTP request or a cancellation.
+
+    Attributes that do not apply keep their defaults, so a test can compare a task with one that it constructs.
+    """
+
+    delay: float = 0
+    """Seconds until the task is due."""
+    name: str = ""
+    """The name that was passed to `later`."""
+    method: Callable[..., Any] | None = None
+    """The method or transaction to run, such as `Stock.add`."""
+    key: str = ""
+    """The key of the object whose method is called."""
+    arguments: dict[str, Any] = field(default_factory=dict)
+    """The arguments that were passed, by parameter name and with their declared types."""
+    url: str = ""
+    """The URL of an HTTP request."""
+    body: Any = None
+    """The decoded JSON body of an HTTP request."""
+    headers: dict[str, Any] = field(default_factory=dict)
+    """The headers that were passed to `post`."""
+    cancel: bool = False
+    """Whether this entry cancels the pending task that has the same name."""
+
+    def __repr__(self) -> str:
+        default = ScheduledTask()
+        values = {each.name: getattr(self, each.name) for each in fields(self)}
+        shown = [
+            f"{name}={value.__qualname__ if name == 'method' else repr(value)}"
+            for name, value in values.items()
+            if value != getattr(default, name)
+        ]
+        return f"ScheduledTask({', '.join(shown)})"
+
+
+def scheduled_tasks(instance: Object) -> list[ScheduledTask]:
+    """Return everything that a local object has scheduled or cancelled since it was constructed, oldest first.
+
+    The list is a history, so it includes tasks that were replaced or cancelled afterwards. Without a server, an
+    exception discards neither a method's tasks nor its changes.
+
+    Raises:
+        TypeError: The arguments of a task do not have the declared types, so a server could not run it.
+
+    Example:
+        ```python
+        cart = Cart(key="ann")
+        cart.add("tea")
+        assert scheduled_tasks(cart) == [ScheduledTask(delay=3600, name="expiry", method=Cart.clear, key="ann")]
+        ```
+    """
+    return [_describe(task) for task in instance._quorate_tasks]
+
+
+def _describe(task: PendingTask) -> ScheduledTask:
+    spec, function = task.spec, task.function
+    if not spec.url:
+        return ScheduledTask(name=spec.name, cancel=True)
+    if function is None:
+        body = json.loads(spec.body) if spec.body else None
+        return ScheduledTask(delay=task.delay_s, name=spec.name, url=spec.url, body=body, headers=dict(spec.headers))
+    key = "" if is_transaction(function) else unquote(spec.url.split("/")[2])
+    arguments = _decode_arguments(function, spec.body)
+    return ScheduledTask(delay=task.delay_s, name=spec.name, method=function, key=key, arguments=arguments)
+
+
+def _decode_arguments(function: Callable[..., Any], encoded: bytes) -> dict[str, Any]:
+    remote = RemoteFunction(function, function.__name__)
+    try:
+        args, kwargs = remote.decode_arguments(encoded)
+    except ValueError as error:
+        raise TypeError(f"the task that calls {function.__qualname__} has invalid arguments: {error}") from error
+    values = inspect.signature(function).bind(None, *args, **kwargs).arguments
+    return {name: values[name] for name in json.loads(encoded)}

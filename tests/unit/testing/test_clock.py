@@ -1,0 +1,124 @@
+"""Tests for `Server.advance_time` and captured outbound requests."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import datetime, timedelta
+from random import Random
+
+import pytest
+
+import quorate
+from quorate.client.etcd.client import EtcdClient
+from quorate.testing import CapturedRequest
+from quorate.wire.etcd import etcd_pb2 as pb
+
+URL = "https://example.com/hook"
+
+
+class Log(quorate.Object):
+    entries: list[tuple[str, datetime]] = []  # noqa: RUF012
+
+    def write(self, text: str) -> int:
+        self.entries.append((text, quorate.now()))
+        return len(self.entries)
+
+    def repeat(self, text: str, interval_s: float) -> None:
+        self.write(text)
+        self.later(interval_s).call(Log.repeat, self.key, text, interval_s)
+
+    def schedule(self) -> None:
+        self.later(150).run(write_in_transaction, self.key)
+        self.later(30).call(Log.repeat, self.key, "minute", 60)
+        self.later(100, name="cancelled").call(Log.write, self.key, "cancelled")
+        self.later(name="cancelled").cancel()
+
+    def notify(self) -> None:
+        self.later().post(URL, {"log": self.key}, {"X-Trace": "7"})
+
+
+@quorate.transaction
+async def write_in_transaction(t: quorate.Transaction, key: str) -> None:
+    await asyncio.sleep(0.01)
+    (await t.get(Log, key)).write("transaction")
+
+
+pytestmark = pytest.mark.quorate(objects=[Log, write_in_transaction])
+
+
+def test_tasks_run_in_order_at_their_due_times(
+    quorate_server: quorate.Server, quorate_objects: quorate.Objects
+) -> None:
+    quorate_objects.call(Log.schedule, "a")
+    quorate_server.advance_time(timedelta(minutes=3))
+    entries = quorate_objects.get(Log, "a").entries
+    timeline = [((at - entries[0][1]).total_seconds(), text) for text, at in entries]
+    assert sorted(timeline) == [(0, "minute"), (60, "minute"), (120, "minute"), (120, "transaction")]
+    assert [at for _, at in entries] == sorted(at for _, at in entries)
+
+
+def test_clients_keep_working_after_long_jumps(quorate_server: quorate.Server) -> None:
+    with quorate.Objects() as logs, quorate.Client() as client, client.lock("printer") as lock:
+        for count, days in enumerate([0, 0.01, 2, 3650], 1):
+            before = quorate_server.now()
+            quorate_server.advance_time(timedelta(days=days))
+            assert logs.call(Log.write, "a", "") == count
+            assert logs.get(Log, "a").entries[-1][1] >= before + timedelta(days=days)
+            logs.run(write_in_transaction, "b")
+        with quorate.Client() as other, pytest.raises(quorate.NotAcquired), other.lock("printer", timeout=0):
+            pass
+        assert lock.held
+
+
+def test_only_leases_that_are_not_kept_alive_expire(quorate_server: quorate.Server) -> None:
+    async def scenario() -> None:
+        etcd = EtcdClient([quorate_server.address], Random(1))
+        try:
+            for lease, key in enumerate([b"plain", b"renewed", b"quorate/sessions/3/0"], 1):
+                await etcd.lease_grant(pb.LeaseGrantRequest(ID=lease, TTL=600))
+                await etcd.put(pb.PutRequest(key=key, lease=lease))
+            await etcd.keep_alive(2)
+            quorate_server.advance_time(400)
+            assert 150 < (await etcd.lease_time_to_live(pb.LeaseTimeToLiveRequest(ID=1))).TTL <= 200
+            quorate_server.advance_time(200)
+            remaining = await etcd.range(pb.RangeRequest(key=b"\0", range_end=b"\0"))
+            assert [item.key for item in remaining.kvs] == [b"quorate/sessions/3/0", b"renewed"]
+        finally:
+            await etcd.close()
+
+    asyncio.run(scenario())
+
+
+def test_requests_are_retried_with_backoff(quorate_server: quorate.Server, quorate_objects: quorate.Objects) -> None:
+    quorate_server.outbound.respond(500, 0, 401)
+    quorate_objects.call(Log.notify, "a")
+    quorate_server.advance_time(timedelta(days=2))
+    first, second, third = quorate_server.outbound.requests
+    assert (first.url, first.body, first.headers["X-Trace"]) == (URL, {"log": "a"}, "7")
+    assert first.headers["Idempotency-Key"] == third.headers["Idempotency-Key"]
+    assert third.time - second.time == timedelta(seconds=2)
+
+
+def test_response_function_can_call_objects_and_fail_the_test(
+    quorate_server: quorate.Server, quorate_objects: quorate.Objects
+) -> None:
+    def respond(request: CapturedRequest) -> int:
+        quorate_objects.call(Log.write, request.body["log"], "received")
+        raise LookupError("from the test")
+
+    quorate_server.outbound.respond(respond, 200)
+    quorate_objects.call(Log.notify, "a")
+    with pytest.raises(LookupError, match="from the test"):
+        quorate_server.advance_time(0)
+    assert len(quorate_objects.get(Log, "a").entries) == 1
+
+
+def test_endless_tasks_and_invalid_durations_are_reported(
+    quorate_server: quorate.Server, quorate_objects: quorate.Objects
+) -> None:
+    for duration in (-1, float("nan"), float("inf")):
+        with pytest.raises(ValueError, match="between 0 and 100 years"):
+            quorate_server.advance_time(duration)
+    quorate_objects.call(Log.repeat, "a", "", 0)
+    with pytest.raises(TimeoutError, match="schedules itself"):
+        quorate_server.advance_time(1, timeout=0.02)
