@@ -3,11 +3,19 @@
 `quorate.Server` (in `server`, the module to read first) runs one node in the current process.
 `quorate.testing.cluster.Cluster` runs three processes that a test can kill and partition. They are available as the
 pytest fixtures `quorate_server` and `quorate_cluster`, and for unittest through `ServerTestCase` and `ClusterTestCase`.
-`scheduled_tasks` inspects an object without a server.
+`local_objects` has the helpers for testing an object without a server.
 """
 
+from quorate.testing.local_objects import ScheduledTask, as_caller, scheduled_tasks
 from quorate.testing.outbound import CapturedRequest, Outbound
-from quorate.testing.scheduled import ScheduledTask, scheduled_tasks
 from quorate.testing.unittest_cases import ClusterTestCase, ServerTestCase
 
-__all__ = ["CapturedRequest", "ClusterTestCase", "Outbound", "ScheduledTask", "ServerTestCase", "scheduled_tasks"]
+__all__ = [
+    "CapturedRequest",
+    "ClusterTestCase",
+    "Outbound",
+    "ScheduledTask",
+    "ServerTestCase",
+    "as_caller",
+    "scheduled_tasks",
+]

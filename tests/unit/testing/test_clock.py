@@ -72,8 +72,7 @@ def test_clients_keep_working_after_long_jumps(quorate_server: quorate.Server) -
 
 def test_only_leases_that_are_not_kept_alive_expire(quorate_server: quorate.Server) -> None:
     async def scenario() -> None:
-        etcd = EtcdClient([quorate_server.address], Random(1))
-        try:
+        async with EtcdClient([quorate_server.address], Random(1)) as etcd:
             for lease, key in enumerate([b"plain", b"renewed", b"quorate/sessions/3/0"], 1):
                 await etcd.lease_grant(pb.LeaseGrantRequest(ID=lease, TTL=600))
                 await etcd.put(pb.PutRequest(key=key, lease=lease))
@@ -83,8 +82,6 @@ def test_only_leases_that_are_not_kept_alive_expire(quorate_server: quorate.Serv
             quorate_server.advance_time(200)
             remaining = await etcd.range(pb.RangeRequest(key=b"\0", range_end=b"\0"))
             assert [item.key for item in remaining.kvs] == [b"quorate/sessions/3/0", b"renewed"]
-        finally:
-            await etcd.close()
 
     asyncio.run(scenario())
 

@@ -1,4 +1,4 @@
-"""Shows the tasks that a local object has scheduled as plain values, for unit tests without a server.
+"""Helpers for unit tests without a server: they set the caller, and show an object's tasks as plain values.
 
 Arguments and bodies are decoded from the JSON that would be committed, so a test sees what the receiver would see.
 """
@@ -7,14 +7,32 @@ from __future__ import annotations
 
 import inspect
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
 from typing import Any
 from urllib.parse import unquote
 
-from quorate.objects.model.base import PendingTask, is_transaction
+from quorate.objects.model.base import CALLER, PendingTask, is_transaction
 from quorate.objects.model.object import Object
 from quorate.objects.model.reflection import RemoteFunction
+
+
+@contextmanager
+def as_caller(name: str | None) -> Iterator[None]:
+    """Make `self.caller` return `name` in the methods of local objects. Calls through a server are not affected.
+
+    Example:
+        ```python
+        with as_caller("ann"):
+            Account(key="savings", owner="ann").set_pin("1234")
+        ```
+    """
+    previous = CALLER.set(name)
+    try:
+        yield
+    finally:
+        CALLER.reset(previous)
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import quorate
-from quorate.testing import ScheduledTask, scheduled_tasks
+from quorate.testing import ScheduledTask, as_caller, scheduled_tasks
 
 
 @dataclass
@@ -51,6 +51,13 @@ def test_arguments_that_a_server_would_reject_are_reported() -> None:
     diary.later().run(archive, year)
     with pytest.raises(TypeError, match="archive has invalid arguments"):
         scheduled_tasks(diary)
+
+
+def test_caller_is_set_inside_the_block() -> None:
+    diary = Diary(key="ann")
+    with as_caller("bob"):
+        inside = diary.caller
+    assert (inside, diary.caller) == ("bob", None)
 
 
 def test_now_is_the_system_clock_without_a_server() -> None:
