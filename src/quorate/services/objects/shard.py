@@ -345,7 +345,7 @@ class ShardFrontend:
             "reexecutions": self.transactions.retry_count,
             "cross_shard_transactions": self.resolver.committed_count,
             "recovered_transactions": self.resolver.recovered_count,
-            "failed_tasks": self._scheduler.failed_count,
+            "failed_tasks": self.task_scheduler.failed_count,
             "alarm": int(self.quota.is_exhausted()),
             "calls": self.call_queues.executed_count + self._forwarded_count,
             "size_bytes": self.quota.used_bytes(),
