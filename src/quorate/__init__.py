@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from quorate.objects.model.clock import now
     from quorate.objects.model.eventual_object import EventualObject
     from quorate.objects.model.object import Object
+    from quorate.objects.model.outbound import Secret
     from quorate.objects.model.transaction import Transaction, transaction
     from quorate.statemachine.base import StateMachine, command
     from quorate.statemachine.embedded import embedded_cluster
@@ -93,6 +94,7 @@ _MODULE_BY_NAME = MappingProxyType(
         "Objects": "quorate.client.objects",
         "QueueEmpty": "quorate.client.recipes.queue",
         "AsyncReplicated": "quorate.statemachine.replicated",
+        "Secret": "quorate.objects.model.outbound",
         "Server": "quorate.testing.server",
         "StateMachine": "quorate.statemachine.base",
         "Transaction": "quorate.objects.model.transaction",
@@ -139,6 +141,7 @@ __all__ = [
     "QuorateError",
     "Refused",
     "Replicated",
+    "Secret",
     "Server",
     "SessionLost",
     "StateMachine",

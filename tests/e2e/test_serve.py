@@ -8,12 +8,14 @@ import os
 import re
 import shutil
 import signal
+import ssl
 import subprocess
 import sys
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -21,9 +23,11 @@ from typing import Any
 import pytest
 
 import quorate
+from quorate.security.ca import CertificateAuthority
 from tests.support.e2e.cluster import PortReservation, eventually
 from tests.support.e2e.up_command import NODES, UpCommand, find_port_block
 from tests.support.paths import ROOT
+from tests.unit.objects.test_outbound_requests import receiver  # noqa: F401
 
 pytestmark = pytest.mark.processes
 
@@ -168,3 +172,114 @@ def test_shop_demo_totals_are_consistent_only_with_transactions() -> None:
     assert with_transactions == "the sums add up"
     assert "goods are missing" in second_verdict
     assert "goods are missing" in third_verdict
+
+
+RELOADED_CODE = """
+import quorate
+from rules import step
+
+class Counter(quorate.Object):
+    n: int = 0
+
+    def add(self) -> int:
+        self.n += step.STEP
+        return self.n
+"""
+
+
+@pytest.mark.thorough
+def test_reload_follows_imports_keeps_data_and_survives_errors(serve: UpCommand, tmp_path: Path) -> None:
+    file, step = tmp_path / "shop.py", tmp_path / "rules/step.py"
+    url = f"http://localhost:{serve.ports['objects']}/counter/a/add"
+
+    def edit(path: Path, text: str, expected: str) -> None:
+        start = len(serve.output())
+        path.write_text(text)
+        eventually(lambda: expected in serve.output()[start:], f"the output has {expected!r}")
+
+    step.parent.mkdir()
+    file.write_text(RELOADED_CODE)
+    step.write_text("STEP = (")
+    serve.start("--reload", "--nodes", "1", "--fresh", "--cors-origin", "http://localhost:5173")
+    eventually(lambda: "step.py:1: " in serve.output(), "the syntax error is reported")
+    edit(step, "STEP = 1", "Serving Counter")
+    assert request_json(url, {}) == 1
+    edit(step, "STEP = (", "step.py:1: ")
+    assert request_json(url, {}) == 2
+    edit(step, "while True: pass", "changed")
+    edit(step, "STEP = 5", "Serving Counter")
+    assert request_json(url, {}) == 7
+    edit(file, RELOADED_CODE.replace("n: int = 0", "n: str = ''"), "The nodes are stopped")
+    edit(file, RELOADED_CODE, "Serving Counter")
+    assert request_json(url, {}) == 12
+    preflight = {"origin": "http://localhost:5173", "access-control-request-method": "POST"}
+    with urllib.request.urlopen(urllib.request.Request(url, None, preflight, method="OPTIONS")) as response:
+        assert response.headers["access-control-allow-origin"] == preflight["origin"]
+    assert serve.stop(signal.SIGINT) == 0
+
+
+CALLER_CODE = """
+import quorate
+
+class Door(quorate.Object):
+    def who(self) -> str | None:
+        return self.caller
+
+    def ring(self, url: str) -> None:
+        self.later().post(url, None, {"authorization": quorate.Secret("bell", prefix="Bearer ")})
+
+@quorate.transaction
+async def who(t: quorate.Transaction) -> str | None:
+    return t.caller
+"""
+
+
+@pytest.mark.thorough
+def test_caller_comes_from_token_or_certificate_and_secret_is_not_stored(
+    tmp_path: Path,
+    receiver: tuple[int, list[str | None]],  # noqa: F811
+) -> None:
+    ports = PortReservation()
+    peer, admin, port = ports.take(3)
+    ports.release()
+    authority = CertificateAuthority.create(tmp_path / "certs", "shop", 1)
+    authority.issue("node", "0", ["127.0.0.1"], 1)
+    named, unnamed = "1" * 16, "2" * 16
+    for name, text in (("tokens", f"eve {named}\n{unnamed}\n"), ("bell", "hunter2\n"), ("door.py", CALLER_CODE)):
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o600)
+    (tmp_path / "node.toml").write_text(
+        f"""
+        cluster = "shop"
+        node = 0
+        data = "data"
+        members = {{0 = "127.0.0.1:{peer}"}}
+        listen = {{admin = "127.0.0.1:{admin}", objects = "127.0.0.1:{port}"}}
+        objects = {{token_file = "tokens", secrets_dir = ".", outbound_allow_list = ["localhost", "127.0.0.1"]}}
+        tls = {{cert = "certs/node-0.pem", key = "certs/node-0.key", ca = "certs/ca.pem", client_ca = "certs/ca.pem"}}
+        """
+    )
+
+    def post(client: str, token: str, path: str, **arguments: str) -> Any:
+        context = ssl.create_default_context(cafile=tmp_path / "certs/ca.pem")
+        certificate = authority.issue("client", client, [], 1)
+        context.load_cert_chain(certificate, certificate.with_suffix(".key"))
+        headers = {"content-type": "application/json", "authorization": f"Bearer {token}", "quorate-caller": "root"}
+        request = urllib.request.Request(f"https://127.0.0.1:{port}{path}", json.dumps(arguments).encode(), headers)
+        with suppress(urllib.error.URLError), urllib.request.urlopen(request, timeout=60, context=context) as response:
+            return json.load(response)
+
+    command = [sys.executable, "-m", "quorate", "serve", "door.py", "--config", "node.toml"]
+    with (tmp_path / "log").open("w") as log, subprocess.Popen(command, cwd=tmp_path, stderr=log) as node:
+        try:
+            eventually(lambda: post("ann", unnamed, "/who"), "the node responds")
+            for path in ("/door/a/who", "/who"):
+                callers = [post("ann", unnamed, path), post("bob", unnamed, path), post("bob", named, path)]
+                assert callers == ["ann", "bob", "eve"]
+            post("ann", named, "/door/a/ring", url=f"http://localhost:{receiver[0]}/")
+            assert eventually(lambda: receiver[1], "the request arrives") == ["Bearer hunter2"]
+        finally:
+            node.terminate()
+    stored = b"".join(path.read_bytes() for path in [tmp_path / "log", *tmp_path.glob("data/**/*")] if path.is_file())
+    assert b"authorization:bell" in stored
+    assert b"hunter2" not in stored

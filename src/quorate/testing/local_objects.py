@@ -15,6 +15,7 @@ from urllib.parse import unquote
 
 from quorate.objects.model.base import CALLER, PendingTask, is_transaction
 from quorate.objects.model.object import Object
+from quorate.objects.model.outbound import decode_headers
 from quorate.objects.model.reflection import RemoteFunction
 
 
@@ -97,7 +98,9 @@ def _describe(task: PendingTask) -> ScheduledTask:
         return ScheduledTask(name=spec.name, cancel=True)
     if function is None:
         body = json.loads(spec.body) if spec.body else None
-        return ScheduledTask(delay=task.delay_s, name=spec.name, url=spec.url, body=body, headers=dict(spec.headers))
+        return ScheduledTask(
+            delay=task.delay_s, name=spec.name, url=spec.url, body=body, headers=decode_headers(spec.headers)
+        )
     key = "" if is_transaction(function) else unquote(spec.url.split("/")[2])
     arguments = _decode_arguments(function, spec.body)
     return ScheduledTask(delay=task.delay_s, name=spec.name, method=function, key=key, arguments=arguments)

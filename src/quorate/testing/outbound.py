@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
+from quorate.objects.model.outbound import Secret, decode_headers
 from quorate.objects.protocol.messages import OutboundRequest
 
 
@@ -20,8 +21,8 @@ class CapturedRequest:
     """The URL that was passed to `post`."""
     body: Any
     """The decoded JSON body, or `None` if the body is empty."""
-    headers: dict[str, str]
-    """The headers that were passed to `post`, and `Idempotency-Key`."""
+    headers: dict[str, str | Secret]
+    """The headers that were passed to `post`, and `Idempotency-Key`. Secrets are not read."""
     time: datetime
     """The server's time at the attempt."""
 
@@ -64,7 +65,7 @@ class Outbound:
 
     async def _capture(self, outbound: OutboundRequest) -> int:
         body = json.loads(outbound.body) if outbound.body else None
-        request = CapturedRequest(outbound.url, body, dict(outbound.headers), self._now())
+        request = CapturedRequest(outbound.url, body, decode_headers(outbound.headers), self._now())
         responses = self._responses
         response = responses.pop(0) if len(responses) > 1 else responses[0]
         self.requests.append(request)

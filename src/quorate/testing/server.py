@@ -38,6 +38,7 @@ from quorate.services.consul.frontend import ConsulFrontend
 from quorate.services.consul.store.sessions import SESSIONS, DestroySession, decode_session
 from quorate.services.etcd.frontend import EtcdFrontend
 from quorate.services.etcd.store.store import Store as EtcdStore
+from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.http import HttpListener
 from quorate.services.objects.router import ObjectsRouter
 from quorate.services.objects.service import make_service
@@ -101,7 +102,7 @@ class Server:
                 method that never returns blocks the server.
             capture_outbound: Whether the HTTP requests that objects schedule are recorded in `outbound` instead of
                 being sent.
-            settings: Values for the `[etcd]`, `[zookeeper]` and `[consul]` sections by dotted name, such as
+            settings: Values for the `[etcd]`, `[zookeeper]`, `[consul]` and `[objects]` sections by name, such as
                 `{"zookeeper.max_session_timeout_ms": 90_000}`.
 
         Raises:
@@ -357,7 +358,9 @@ class Server:
         environment = replace(real_environment(), now_ms=self._clock.now_ms)
         if self._outbound is not None:
             environment = replace(environment, post=self._outbound._capture)
-        service = make_service(lambda: InlineWorker(code, environment), HttpListener)
+        settings = self._service_configs["objects"]
+        assert isinstance(settings, ObjectsConfig)
+        service = make_service(lambda: InlineWorker(code, environment), HttpListener, settings)
         return [HostedService(SERVICES["objects"].group_id, service, *self._objects_address)]
 
     def _make_config(self) -> NodeConfig:
@@ -434,8 +437,10 @@ class Server:
 def _read_service_configs(settings: Mapping[str, Any]) -> Mapping[str, ServiceConfig]:
     """Validate `settings` as a node would, and return the section of each service. Raises ValueError."""
     for name in settings:
-        if not name.startswith(tuple(f"{service}." for service in ALL_SERVICES)):
-            raise ValueError(f"{name} cannot be set here: expected a setting of [etcd], [zookeeper] or [consul]")
+        if name in ("objects.code", "objects.token_file", "objects.call_timeout_ms", "objects.max_memory_bytes"):
+            raise ValueError(f"{name} cannot be set here: this server needs no tokens, and has no worker process")
+        if not name.startswith(tuple(f"{service}." for service in (*ALL_SERVICES, "objects"))):
+            raise ValueError(f"{name} cannot be set here: expected [etcd], [zookeeper], [consul] or [objects]")
     required = {"cluster": "quorate", "node": 0, "data": ".", "members": {"0": str(_UNUSED_PEER_ADDRESS)}}
     try:
         return make_config(required, settings, source="settings").service_configs

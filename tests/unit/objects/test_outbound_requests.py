@@ -3,11 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import threading
+import urllib.request
+from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any
 
-from quorate.objects.protocol.messages import OutboundRequest
+import msgspec
+import pytest
+
+import quorate
+from quorate.objects.model.deferred_calls import TaskBuilder
+from quorate.objects.model.outbound import Secret, decode_headers, encode_headers
+from quorate.objects.protocol.messages import ObjectName, OutboundRequest
 from quorate.objects.worker.environment import real_environment
+from quorate.objects.worker.outbound import OutboundError, OutboundRefused, send_request
+from quorate.services.objects.config import ObjectsConfig
+from quorate.services.objects.store.commands import StoredTask
+from tests.support.objects_cluster import Cluster
 
 
 def test_outbound_request_is_not_resent_with_a_new_key_after_too_old() -> None:
@@ -40,3 +55,128 @@ def test_outbound_request_is_not_resent_with_a_new_key_after_too_old() -> None:
 
 async def _post(request: OutboundRequest) -> int:
     return await real_environment().post(request)
+
+
+@pytest.fixture
+def receiver() -> Iterator[tuple[int, list[str | None]]]:
+    """Yield the port of a server, and the `authorization` header of each request that it has received."""
+    received: list[str | None] = []
+
+    class Receiver(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            received.append(self.headers["authorization"])
+            if self.path == "/echo":
+                self.wfile.write(f"{received[-1]}\r\n".encode())
+            else:
+                self.send_response(204)
+                self.end_headers()
+
+        def log_message(self, *arguments: object) -> None: ...
+
+    with HTTPServer(("127.0.0.1", 0), Receiver) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield server.server_port, received
+        server.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("url", "headers"),
+    [
+        ("https://a.example", {"x": "hunter2\r\nadmin: 1"}),
+        ("https://a.example", {"authorization:payments": ""}),
+        ("https://a.example", {"Host": "b.example"}),
+        ("https://a.example", {"x": "1", "X": "2"}),
+        ("https://a.example", {"x": None}),
+        ("https://a.example", {"x": "a" * 20_000}),
+        ("https://a.example", {"x": Secret("a", prefix="\n")}),
+        ("https://a.example:hunter2@b.example", {}),
+        ("https://a.example\\.b.example", {}),
+        ("https://a.example:99999", {}),
+        ("https:///hunter2", {}),
+    ],
+)
+def test_invalid_request_is_rejected_when_it_is_scheduled(url: str, headers: dict[str, Any]) -> None:
+    with pytest.raises((ValueError, TypeError)) as raised:
+        TaskBuilder([], 0, "").post(url, None, headers)
+    assert "hunter2" not in str(raised.value)
+
+
+def test_secret_cannot_name_another_directory_or_be_formatted() -> None:
+    for name in ("../key", "/etc/passwd", "..", ""):
+        with pytest.raises(ValueError, match="file name"):
+            Secret(name)
+    assert decode_headers([("x:../key", "")]) == {"x:../key": ""}
+    with pytest.raises(TypeError, match="prefix"):
+        _ = f"Bearer {Secret('key')}"
+
+
+def test_secret_is_read_for_each_attempt_and_appears_in_no_error(
+    receiver: tuple[int, list[str | None]], tmp_path: Path
+) -> None:
+    port, received = receiver
+
+    def send(path: str = "/") -> int:
+        headers = encode_headers({"Authorization": Secret("key", prefix="Bearer ")})
+        return send_request(OutboundRequest(1, f"http://127.0.0.1:{port}{path}", b"", headers, (), str(tmp_path)))
+
+    with pytest.raises(OutboundError, match="key cannot be read"):
+        send()
+    for value in ("old", "new"):
+        (tmp_path / "key").write_text(f"{value}\n")
+        assert send() == 204
+    assert received == ["Bearer old", "Bearer new"]
+    for value, path in (("hunter2\nsecond line", "/"), ("hunter2", "/echo")):
+        (tmp_path / "key").write_text(value)
+        with pytest.raises(OutboundError) as raised:
+            send(path)
+        assert "hunter2" not in str(raised.value)
+
+
+def test_listed_name_cannot_lead_to_an_unlisted_internal_address(
+    receiver: tuple[int, list[str | None]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    port, received = receiver
+    look_up, answers = socket.getaddrinfo, ["127.0.0.1", "::ffff:127.0.0.1", "127.0.0.1", "127.0.0.2"]
+    monkeypatch.setattr(urllib.request, "getproxies", dict)
+    monkeypatch.setattr(
+        socket, "getaddrinfo", lambda host, *a, **k: look_up(answers.pop(0) if host == "a.example" else host, *a, **k)
+    )
+    for scheme in ("http", "https"):
+        with pytest.raises(OutboundRefused, match="internal address"):
+            send_request(OutboundRequest(1, f"{scheme}://a.example:{port}/", b"", (), ("*.example",)))
+    assert not received
+    assert send_request(OutboundRequest(1, f"http://a.example:{port}/", b"", (), ("*.example", "127.0.0.1"))) == 204
+    assert answers == ["127.0.0.2"], "the name is resolved only once"
+
+
+class Hook(quorate.Object):
+    def send(self, url: str) -> None:
+        self.later().post(url, None, {"Authorization": Secret("key"), "idempotency-key": "mine"})
+
+
+def test_request_to_an_unlisted_host_becomes_a_dead_letter() -> None:
+    cluster = Cluster(served=[Hook], settings=ObjectsConfig(outbound_allow_list=("a.example",)))
+    cluster.statuses = [200]
+    cluster.sleep(1.5)
+    for url in (b"https://a.example/", b"https://b.example/"):
+        cluster.run(0, cluster.frontend(0).call(ObjectName("hook", "h"), "send", b'{"url":"%b"}' % url))
+    cluster.sleep(5)
+    [request] = cluster.requests
+    assert decode_headers(request.headers) == {"Authorization": Secret("key"), "idempotency-key": "mine"}
+    table = cluster.shard(0).store.tasks
+    [row] = [table.get(key) for key in table.keys(b"", None, 9)]
+    assert row is not None
+    failure = msgspec.msgpack.decode(row[1], type=StoredTask).failure
+    assert failure is not None
+    assert (failure.is_permanent, failure.error) == (True, "the host b.example is not in objects.outbound_allow_list")
+
+
+@pytest.mark.thorough
+def test_test_server_applies_the_allow_list_and_captures_secrets_by_name() -> None:
+    settings = {"objects.outbound_allow_list": ["a.example"]}
+    with quorate.Server(objects=[Hook], settings=settings) as server, quorate.Objects(server.objects) as hooks:
+        for url in ("https://a.example/", "https://b.example/"):
+            hooks.call(Hook.send, "h", url)
+        server.advance_time(1)
+        [request] = server.outbound.requests
+        assert (request.url, request.headers["Authorization"]) == ("https://a.example/", Secret("key"))

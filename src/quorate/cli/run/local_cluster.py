@@ -9,7 +9,7 @@ import shlex
 import shutil
 import signal
 import sys
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -63,6 +63,10 @@ NextStepsFormatter = Callable[[Sequence[NodeConfig], int | None, Path], str]
 """Builds the suggestions printed after startup, from the node configurations, the leader's PID and the cluster
 directory.
 """
+
+
+class ReloadRequested(Exception):
+    """Raised by `run_cluster` after it has stopped the nodes, so that its caller starts them with new code."""
 
 
 def build_node_config(
@@ -127,10 +131,14 @@ async def run_cluster(
     settings: Mapping[str, SettingValue] = NO_OVERRIDES,
     restart: bool = True,
     shards: int | None = None,
+    wait_for_reload: Callable[[], Awaitable[None]] | None = None,
 ) -> bool:
     """Start and supervise the nodes until they stop. Return whether all of them stopped cleanly on request.
 
     If `shards` is given, the cluster is resharded to that number before the startup summary is printed.
+
+    Raises:
+        ReloadRequested: `wait_for_reload` has returned, and the nodes were stopped for that reason.
     """
     write_secrets(cluster_dir)
     configs = [build_node_config(cluster_dir, metadata, ports, node, settings) for node in range(metadata.nodes)]
@@ -140,7 +148,19 @@ async def run_cluster(
     )
     loop = asyncio.get_running_loop()
 
+    is_reloading = False
+
+    async def stop_for_reload(wait: Callable[[], Awaitable[None]]) -> None:
+        nonlocal is_reloading
+        await wait()
+        if not supervisor.is_stopping:
+            is_reloading = True
+            supervisor.stop()
+            monitor_task.cancel()
+
     def stop(signum: signal.Signals) -> None:
+        nonlocal is_reloading
+        is_reloading = False
         supervisor.stop()
         # The monitor ends first, because its progress bar would overwrite the line.
         monitor_task.cancel()
@@ -158,11 +178,17 @@ async def run_cluster(
         _monitor_cluster(cluster_dir, formation, configs, supervisor, format_next_steps, shards)
     )
     supervisor_task = asyncio.create_task(supervisor.run())
-    await asyncio.wait({monitor_task, supervisor_task}, return_when=asyncio.FIRST_COMPLETED)
-    if monitor_task.done() and not monitor_task.cancelled():
-        monitor_task.result()  # The monitor never returns, so this re-raises its exception.
-    monitor_task.cancel()
+    helpers = [monitor_task]
+    if wait_for_reload is not None:
+        helpers.append(asyncio.create_task(stop_for_reload(wait_for_reload)))
+    await asyncio.wait([*helpers, supervisor_task], return_when=asyncio.FIRST_COMPLETED)
+    for task in helpers:
+        if task.done() and not task.cancelled():
+            task.result()  # Re-raise its exception.
+        task.cancel()
     stopped_cleanly = await supervisor_task
+    if is_reloading:
+        raise ReloadRequested
     if stopped_cleanly:
         print_line("All nodes are stopped.")
     else:

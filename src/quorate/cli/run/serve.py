@@ -9,8 +9,9 @@ import subprocess
 import sys
 import tempfile
 import tomllib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing
+from functools import partial
 from itertools import chain
 from pathlib import Path
 
@@ -20,8 +21,9 @@ from click.core import ParameterSource
 from quorate.cli.common.cluster_dir import load_classes, locked_directory, open_cluster, remove_cluster, save_classes
 from quorate.cli.common.errors import EXIT_FAILURE, CommandError, InvalidConfigError
 from quorate.cli.common.ports import BasePorts, check_ports
-from quorate.cli.run.local_cluster import program_name, run_cluster, token_flag
+from quorate.cli.run.local_cluster import ReloadRequested, print_line, program_name, run_cluster, token_flag
 from quorate.cli.run.node import load_node_config, node_variables, run_and_exit, watch_supervisor
+from quorate.cli.run.reload import CodeWatcher
 from quorate.node.config.config import MAX_MEMBERS, NodeConfig, SettingValue
 from quorate.node.config.variables import variable_for
 from quorate.objects.model.schema import Schema, has_type_changes, incompatible_changes, parse_schema
@@ -29,6 +31,7 @@ from quorate.objects.protocol.messages import ObjectName
 from quorate.objects.worker.compatibility import write_objects
 from quorate.services import registry
 from quorate.services.common.shard_map import MAX_SHARDS
+from quorate.services.objects.config import ObjectsConfig
 
 DEFAULT_NODES = 3
 PEER_PORT_OFFSET = 1000
@@ -43,10 +46,11 @@ Examples:
   quorate serve shop.py --port 8100          use other ports
   quorate serve shop.py --nodes 6 --shards 16
                                              divide the objects over six nodes
+  quorate serve shop.py --reload             restart the nodes after each edit
   quorate serve shop.py --fresh              delete the data of earlier runs
   quorate serve shop.py --config node.toml   run one node of a multi-machine cluster
 
-After editing FILE, press Ctrl-C and run the command again. The data is kept. If a class has changed so that it
+After editing FILE, run the command again or use --reload. The data is kept. If a class has changed so that it
 cannot read its stored objects, the command does not start and explains what to add.
 
 See docs/guides/objects.md for how to write FILE.
@@ -98,6 +102,13 @@ See docs/guides/objects.md for how to write FILE.
     help="Data directory.  [default: NAME-data for the file NAME.py]",
 )
 @click.option("--fresh", is_flag=True, help="Delete the data of earlier runs before starting.")
+@click.option("--reload", is_flag=True, help="Restart the nodes when FILE or a local module that it imports changes.")
+@click.option(
+    "--cors-origin",
+    multiple=True,
+    metavar="ORIGIN",
+    help="Let web pages from this origin, such as http://localhost:5173, call the objects. Can be repeated.",
+)
 @click.option("--stop-with-fd", type=int, hidden=True, help="Stop when the other end of this pipe is closed.")
 def serve(
     file: Path,
@@ -109,6 +120,8 @@ def serve(
     admin_port: int | None,
     data: Path | None,
     fresh: bool,
+    reload: bool,
+    cors_origin: tuple[str, ...],
     stop_with_fd: int | None,
 ) -> None:
     """Serve the classes in FILE as replicated objects."""
@@ -117,6 +130,15 @@ def serve(
         if stop_with_fd is not None:
             watch_supervisor(stop_with_fd)
         run_and_exit(_load_single_node_config(file, config, node_variables(stop_with_fd)))
+
+    settings: dict[str, SettingValue] = {"objects.code": str(file.absolute())}
+    if cors_origin:
+        for _, _, requirement in ObjectsConfig(cors_origins=cors_origin).problems(0):
+            raise click.BadParameter(requirement, param_hint="--cors-origin")
+        settings["objects.cors_origins"] = ",".join(cors_origin)
+    watcher = CodeWatcher(file) if reload else None
+    if watcher is not None and file.exists():
+        asyncio.run(watcher.wait_for_new_code())
     schema = _load_schema(file)
     data = data or Path(f"{file.stem}-data")
     ports = BasePorts(
@@ -129,23 +151,46 @@ def serve(
             # Check the ports first, so that the data of nodes that are still running is not deleted.
             check_ports(ports, nodes or DEFAULT_NODES)
             remove_cluster(data)
-        metadata = open_cluster(
-            data,
-            nodes,
-            None,
-            SERVICES,
-            default_nodes=DEFAULT_NODES,
-            validate=lambda metadata: check_ports(ports, metadata.nodes),
-        )
-        _check_schema_compatibility(file, data, schema, "Or start over with --fresh, which deletes all stored objects.")
 
-        def next_steps(configs: Sequence[NodeConfig], leader_pid: int | None, directory: Path) -> str:
-            return format_next_steps(schema, configs, leader_pid, directory)
+        def run(schema: Schema) -> bool:
+            metadata = open_cluster(
+                data,
+                nodes,
+                None,
+                SERVICES,
+                default_nodes=DEFAULT_NODES,
+                validate=lambda metadata: check_ports(ports, metadata.nodes),
+            )
+            advice = "Or start over with --fresh, which deletes all stored objects."
+            _check_schema_compatibility(file, data, schema, advice)
+            next_steps, wait = partial(format_next_steps, schema), watcher.wait_for_new_code if watcher else None
+            return asyncio.run(
+                run_cluster(data, metadata, ports, next_steps, settings=settings, shards=shards, wait_for_reload=wait)
+            )
 
-        settings = {"objects.code": str(file.absolute())}
-        stopped_cleanly = asyncio.run(run_cluster(data, metadata, ports, next_steps, settings=settings, shards=shards))
+        try:
+            stopped_cleanly = run(schema)
+        except ReloadRequested:
+            assert watcher is not None
+            stopped_cleanly = _run_reloaded(lambda: run(_load_schema(file)), watcher)
     if not stopped_cleanly:
         sys.exit(EXIT_FAILURE)
+
+
+def _run_reloaded(run: Callable[[], bool], watcher: CodeWatcher) -> bool:
+    """Run each new version of the code, and return whether the last cluster stopped cleanly.
+
+    Only stopped nodes can be checked for compatibility, so incompatible code leaves them stopped until the next edit.
+    """
+    while True:
+        print_line("Reloading ...")
+        try:
+            return run()
+        except ReloadRequested:
+            continue
+        except CommandError as error:
+            print_line(f"{error.message}\nThe nodes are stopped. Waiting for the next change.")
+        asyncio.run(watcher.wait_for_new_code())
 
 
 def _reject_local_cluster_options(context: click.Context, config: Path) -> None:
@@ -154,7 +199,7 @@ def _reject_local_cluster_options(context: click.Context, config: Path) -> None:
         raise click.UsageError(
             "--shards only applies to a local cluster. Start the nodes, then run `quorate shard reshard`."
         )
-    for name in ("nodes", "port", "peer_port", "admin_port", "data", "fresh"):
+    for name in ("nodes", "port", "peer_port", "admin_port", "data", "fresh", "reload", "cors_origin"):
         if context.get_parameter_source(name) is not ParameterSource.DEFAULT:
             option = f"--{name.replace('_', '-')}"
             raise click.UsageError(

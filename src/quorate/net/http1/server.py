@@ -73,6 +73,8 @@ class HttpOptions:
     """Lowers `max_connections` while file descriptors are scarce."""
     max_body_bytes_by_path: Mapping[str, int] = field(default_factory=dict)
     """Higher limits for the paths that accept uploads."""
+    response_headers: Callable[[Request], tuple[tuple[str, str], ...]] | None = None
+    """Returns header fields for any complete response to a request, even if the server itself rejects its body."""
 
 
 class HttpServer:
@@ -245,6 +247,8 @@ class HttpConnection(asyncio.Protocol):
         self._simple_parser = SimpleRequestParser(MAX_HEAD_BYTES)
         self._simple_request = b""
         """The raw bytes of the current request if it took the fast path and h11 has not seen it."""
+        self._response_headers: tuple[tuple[str, str], ...] = ()
+        """The result of `HttpOptions.response_headers` for the current request."""
         self._pipelined_data = bytearray()
         """Data received after the current request."""
         self._is_h11_empty = True
@@ -348,9 +352,12 @@ class HttpConnection(asyncio.Protocol):
             self._body_bytes = len(body)
             self._report_memory()
         path, _, query = target.partition("?")
-        self._respond(
-            Request(method, path, query, headers, body, self._principal, self._host, self._port, self.set_held_bytes)
+        request = Request(
+            method, path, query, headers, body, self._principal, self._host, self._port, self.set_held_bytes
         )
+        if self._options.response_headers is not None:
+            self._response_headers = self._options.response_headers(request)
+        self._respond(request)
         return True
 
     def update_reading(self) -> None:
@@ -423,6 +430,8 @@ class HttpConnection(asyncio.Protocol):
                 return
             if isinstance(event, h11.Request):
                 self._request = event  # A rejection needs this too, because a response to HEAD has no body.
+                if self._options.response_headers is not None:
+                    self._response_headers = self._options.response_headers(self._make_request(event))
                 if event.http_version not in (b"1.0", b"1.1"):
                     self._send(text_response("only HTTP/1.0 and HTTP/1.1 are supported\n", HTTPStatus.BAD_REQUEST))
                     return
@@ -560,6 +569,9 @@ class HttpConnection(asyncio.Protocol):
     def _send(self, response: Response) -> None:
         """Send a complete response, without h11 if the request took the fast path."""
         assert self._transport is not None
+        if self._response_headers:
+            headers, self._response_headers = (*response.headers, *self._response_headers), ()
+            response = Response(response.status, response.content_type, response.body, headers)
         if self._simple_request and not self._server.is_stopping:
             self._write(encode_simple_response(response))
             if CONNECTION_CLOSE in response.headers:

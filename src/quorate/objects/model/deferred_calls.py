@@ -12,6 +12,7 @@ import msgspec
 
 from quorate.errors import InvalidCommand
 from quorate.objects.model.base import OWNER_ATTR, PendingTask, UnsupportedOperation, is_transaction
+from quorate.objects.model.outbound import Secret, encode_headers, host_of
 from quorate.objects.model.pydantic_json import encode_input, encode_output
 from quorate.objects.model.reflection import object_type_of
 from quorate.objects.protocol.messages import TaskSpec
@@ -191,7 +192,7 @@ class TaskBuilder:
         """
         self._schedule(*encode_transaction(function, args, kwargs), function=function)
 
-    def post(self, url: str, body: Any = None, headers: Mapping[str, str] | None = None) -> None:
+    def post(self, url: str, body: Any = None, headers: Mapping[str, str | Secret] | None = None) -> None:
         """Schedule an HTTP POST request to an external server.
 
         The request is retried with exponential backoff for about a day if no response arrives or the status is 5xx,
@@ -201,23 +202,23 @@ class TaskBuilder:
         Args:
             url: A URL that starts with `http://` or `https://`.
             body: A value to send as JSON. `None` sends an empty body.
-            headers: Additional request headers.
+            headers: Additional request headers. They are stored with the task, so pass credentials as a
+                `quorate.Secret`. An `Idempotency-Key` replaces the generated one.
 
         Raises:
-            ValueError: The URL has another scheme, or too many tasks have been scheduled.
-            TypeError: The body cannot be encoded as JSON.
+            ValueError: The URL or a header is invalid, or too many tasks have been scheduled.
+            TypeError: The body cannot be encoded as JSON, or a header value has another type.
 
         Example:
             ```python
             self.later().post("https://example.com/hooks/sold-out", {"item": self.key})
             ```
         """
-        if not url.startswith(("http://", "https://")):
-            raise ValueError(f"post({url!r}): the URL must start with http:// or https://")
+        host_of(url)  # validates the URL
         self._schedule(
             url,
             b"" if body is None else msgspec.json.encode(body, enc_hook=encode_output),
-            tuple((str(name), str(value)) for name, value in (headers or {}).items()),
+            encode_headers(headers or {}),
         )
 
     def cancel(self) -> None:

@@ -259,6 +259,9 @@ class OutboundRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
     url: str
     body: bytes
     headers: tuple[tuple[str, str], ...] = ()
+    """The headers as the task stores them. See `quorate.objects.model.outbound`."""
+    allow_list: tuple[str, ...] = ()
+    secrets_dir: str = ""
 
 
 class OutboundResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="sent"):
@@ -267,6 +270,10 @@ class OutboundResult(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     work_id: int
     status: int = 0
     """The HTTP status of the response, or 0 if none arrived."""
+    error: str = ""
+    """Why no response arrived, if that is known."""
+    is_refused: bool = False
+    """Whether the allow-list forbids the request."""
 
 
 class Catalogue(msgspec.Struct, frozen=True, array_like=True, gc=False, tag="catalogue"):

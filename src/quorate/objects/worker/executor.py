@@ -63,6 +63,7 @@ from quorate.objects.protocol.messages import (
     TransactionResult,
 )
 from quorate.objects.protocol.slots import extend_to_slot
+from quorate.objects.worker.outbound import OutboundError, OutboundRefused, check_host
 from quorate.serialization.type_codecs import SerializationError
 
 _log = logging.getLogger(__name__)
@@ -82,7 +83,9 @@ class WorkerEnvironment:
     now_ms: Callable[[], int]
     random_bits: Callable[[int], int]
     post: Callable[[OutboundRequest], Awaitable[int]]
-    """Sends an HTTP request and returns the response status, or 0 if no response arrived."""
+    """Sends an HTTP request and returns the response status. Without a response, it returns 0 or raises
+    `OutboundError`.
+    """
     on_progress: Callable[[int, int], None] = lambda work_id, call: None
     """Called with the work id and the call index before user code runs, and with zeros afterwards."""
     clock_s: Callable[[], float] = time.perf_counter
@@ -169,12 +172,15 @@ class UserCodeExecutor:
 
     async def _send_outbound(self, request: OutboundRequest) -> None:
         try:
-            status = await self._environment.post(request)
+            check_host(request)
+            result = OutboundResult(request.work_id, await self._environment.post(request))
+        except OutboundError as error:
+            result = OutboundResult(request.work_id, 0, str(error), isinstance(error, OutboundRefused))
         except (MemoryError, RuntimeError) as error:
             # User code has left no memory for another thread.
             _log.error("%s: cannot send the request: %s", request.url, error)
-            status = 0
-        self._send_to_node(OutboundResult(request.work_id, status))
+            result = OutboundResult(request.work_id)
+        self._send_to_node(result)
 
     # --- method calls ----------------------------------------------------------------------------------
 

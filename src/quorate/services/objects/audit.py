@@ -21,7 +21,7 @@ def with_audit_log(
 
     def audited_handler(request: Request) -> HandlerResult:
         response = handler(request)
-        is_read = request.method in ("GET", "HEAD")
+        is_read = request.method in ("GET", "HEAD", "OPTIONS")
         is_page = request.path in ("/", "/openapi.json") or request.path.startswith("/-")
         should_log = log.logs_reads and not is_page if is_read else log.logs_writes
         return _await_and_record(log, request, principal_of(request), response) if should_log else response

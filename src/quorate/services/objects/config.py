@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
+from quorate.security.allow_list import AllowList
 from quorate.services.config import ServiceConfig
 from quorate.services.settings import int_setting, path_setting
+
+_ORIGIN: Final = re.compile(r"\*|[a-z][a-z0-9+.-]*://([\w.-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?", re.ASCII | re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,7 +23,7 @@ class ObjectsConfig(ServiceConfig):
     """The path of the Python file that defines the object classes. The service cannot run without it."""
     token_file: Path | None = path_setting("file with one token per line")
     """The path of a file of bearer tokens, with `TOKEN` or `NAME TOKEN` on each line. If set, callers must present one
-    of the tokens. If unset, any client that can connect may call objects.
+    of the tokens. If unset, any client that can connect may call objects. Methods see NAME as `self.caller`.
     """
     call_timeout_ms: int = int_setting(5_000, 100, 600_000)
     """Milliseconds that a method call may run. A call that takes longer is aborted, and its worker process is
@@ -33,6 +39,32 @@ class ObjectsConfig(ServiceConfig):
     """The memory budget, in bytes, for the stored results of opaque idempotency keys. While it is used up, requests
     with new opaque keys are rejected.
     """
+    cors_origins: tuple[str, ...] = ()
+    """The origins of the web pages that may call objects, such as `https://shop.example.com`, or `*` for all. An empty
+    list turns CORS off.
+    """
+    cors_allow_credentials: bool = False
+    """Whether those pages may send the browser's client certificate and cookies. Bearer tokens do not need this."""
+    cors_max_age_s: int = int_setting(600, 0, 86_400)
+    """Seconds for which a browser may cache the response to a CORS preflight request."""
+    outbound_allow_list: tuple[str, ...] = ()
+    """The hosts that outbound requests may go to: names, `*.domain` patterns, addresses and CIDR networks. If a name
+    has a private or loopback address, list that too. An empty list allows every host.
+    """
+    secrets_dir: Path | None = path_setting("directory with one file per secret")
+    """The path of the directory in which `quorate.Secret` names a file."""
+
+    def problems(self, max_command_bytes: int) -> Iterator[tuple[str, object, str]]:
+        if not all(_ORIGIN.fullmatch(origin) for origin in self.cors_origins):
+            requirement = 'must list "*" or origins such as "https://shop.example.com", without a path or final slash'
+            yield "objects.cors_origins", list(self.cors_origins), requirement
+        if self.cors_allow_credentials and "*" in self.cors_origins:
+            yield "objects.cors_allow_credentials", True, 'must be false if objects.cors_origins has "*"'
+        try:
+            AllowList(self.outbound_allow_list)
+        except ValueError:
+            requirement = "must list addresses, networks or host names, without a scheme or port"
+            yield "objects.outbound_allow_list", list(self.outbound_allow_list), requirement
 
     def caller_token_file(self) -> Path | None:
         return self.token_file

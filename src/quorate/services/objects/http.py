@@ -62,6 +62,8 @@ from quorate.security.principal import OBSERVER_DENIED_MESSAGE, AuthMethod, Prin
 from quorate.services.api import ConsistencyLevel, FrontendConfig
 from quorate.services.common.shard_map import FIRST_SHARD, ShardId
 from quorate.services.objects.audit import with_audit_log
+from quorate.services.objects.config import ObjectsConfig
+from quorate.services.objects.cors import CorsPolicy, is_preflight
 from quorate.services.objects.execution.result import (
     KeyPage,
     ObjectReadOptions,
@@ -96,6 +98,9 @@ DRAIN_TIMEOUT_S: Final = 1.0
 
 class RequestExecutor(EventualHost, Protocol):
     """The operations on replicated objects that the HTTP listener needs from `ObjectsRouter`."""
+
+    @property
+    def settings(self) -> ObjectsConfig: ...
 
     @property
     def catalogue(self) -> Catalogue | None:
@@ -156,12 +161,14 @@ class HttpListener:
         self._eventual = EventualRoutes(executor)
         self._authenticate = authenticate
         self._config = config
+        self._cors = CorsPolicy(executor.settings) if executor.settings.cors_origins else None
         options = HttpOptions(
             config.limits.max_connections,
             config.limits.max_request_bytes,
             KEEP_ALIVE_S,
             response_timeout_s=None,
             connections=config.connections,
+            response_headers=None if self._cors is None else self._cors.response_headers,
         )
         self._server = HttpServer(
             with_audit_log(self._handle_request, config.audit, self._principal_of),
@@ -232,6 +239,8 @@ class HttpListener:
                     self._check_headers(request)
                     options = self._last_options = CallOptions(request)
                 return self._reject_if_leaderless(request) or self._post(request, options)
+            if self._cors is not None and is_preflight(request):
+                return self._cors.preflight_response(request)
             self._check_headers(request)
             if rejection := self._reject_if_leaderless(request):
                 return rejection

@@ -105,6 +105,7 @@ class ObjectsRouter:
     ) -> None:
         self.shards: Final[dict[ShardId, ShardFrontend]] = {}
         """The replicas on this node."""
+        self.settings: Final = settings
         self._worker: Final = WorkerClient(worker, host.format)
         self._messenger: Final = PeerMessenger(host)
         self.locator: Final = ShardLocator(host, self._messenger)

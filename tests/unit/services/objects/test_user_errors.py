@@ -165,7 +165,7 @@ def test_reading_a_deleted_object_does_not_recreate_it(hotel: quorate.Objects) -
             "can schedule at most 1000 tasks",
         ),
         (lambda hotel: hotel.run(schedule_in_rooms, 2, 501), "a transaction can schedule at most 1000 tasks"),
-        (lambda hotel: hotel.call(Room.post_oddly, "a"), "surrogates not allowed"),
+        (lambda hotel: hotel.call(Room.post_oddly, "a"), "printable ASCII"),
         (lambda hotel: hotel.call(Room.name_wrongly, "a"), "the name must be a string"),
     ],
 )

@@ -25,10 +25,10 @@ from quorate.consensus.api.replica import Leadership
 from quorate.runtime.scheduler import Priority
 from quorate.runtime.steps import Steps
 from quorate.runtime.token_bucket import TokenBucket
+from quorate.security.allow_list import AllowList
 from quorate.services.consul.agent.prober import Prober
 from quorate.services.consul.agent.probes import MAX_OUTPUT_BYTES, Outcome
 from quorate.services.consul.agent.timers import Timer, Timers
-from quorate.services.consul.allow_list import AllowList
 from quorate.services.consul.backend import Backend, Component
 from quorate.services.consul.errors import ConsulError
 from quorate.services.consul.store import catalog_rows as rows

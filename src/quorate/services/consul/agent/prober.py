@@ -14,9 +14,9 @@ from weakref import WeakValueDictionary
 
 from quorate.runtime.random_source import RandomSource
 from quorate.runtime.scheduler import Priority, Scheduler
+from quorate.security.allow_list import AllowList
 from quorate.services.consul.agent.probes import HttpProbe, Outcome, TcpProbe, run_probe
 from quorate.services.consul.agent.resolver import Resolver
-from quorate.services.consul.allow_list import AllowList
 from quorate.services.consul.store.catalog_rows import CRITICAL, WARNING, CheckDefinition
 
 MIN_INTERVAL_MS: Final = 1_000

@@ -15,7 +15,7 @@ import socket
 import threading
 from typing import Final
 
-from quorate.services.consul.allow_list import AllowList
+from quorate.security.allow_list import AllowList
 
 MAX_THREADS: Final = 128
 

@@ -37,6 +37,7 @@ from quorate.objects.protocol.messages import (
 from quorate.objects.protocol.slots import key_slot
 from quorate.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.services.api import Group, RejectReason
+from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.execution.background import BackgroundTasks
 from quorate.services.objects.execution.call_queues import CallQueues, QueuedCall
 from quorate.services.objects.execution.result import OVER_QUOTA, RequestResult, is_rejection, is_retryable
@@ -122,6 +123,7 @@ class TaskScheduler:
         call_queues: CallQueues,
         run_transaction: Callable[[str, bytes, bytes, Callable[[RequestResult], None]], None],
         delivery: TaskDelivery,
+        settings: ObjectsConfig,
     ) -> None:
         """`run_transaction` receives a transaction's name, its arguments, the task id and a callback for the result.
 
@@ -133,6 +135,7 @@ class TaskScheduler:
         self._call_queues: Final = call_queues
         self._run_transaction: Final = run_transaction
         self._delivery: Final = delivery
+        self._settings: Final = settings
         self._deliveries: Final = BackgroundTasks()
         self._transaction_start_ms: dict[bytes, int] = {}
         self._cursors: dict[int, bytes] = {}
@@ -224,8 +227,10 @@ class TaskScheduler:
             return
         if spec.url.startswith(OUTBOUND_SCHEMES):
             work_id = self._worker.register(partial(self._on_outbound_result, key, task))
-            headers = (*spec.headers, ("Idempotency-Key", task_id))
-            self._worker.send(OutboundRequest(work_id, spec.url, spec.body, headers))
+            has_key = any(name.lower() == "idempotency-key" for name, _ in spec.headers)
+            headers = spec.headers if has_key else (*spec.headers, ("Idempotency-Key", task_id))
+            allow_list, secrets_dir = self._settings.outbound_allow_list, str(self._settings.secrets_dir or "")
+            self._worker.send(OutboundRequest(work_id, spec.url, spec.body, headers, allow_list, secrets_dir))
             return
         on_result = partial(self._on_call_result, key, task)
         match [unquote(part) for part in spec.url.split("/")]:
@@ -311,6 +316,8 @@ class TaskScheduler:
         status = response.status if isinstance(response, OutboundResult) else 0
         if response is None:
             self._running.pop(key, None)
+        elif isinstance(response, OutboundResult) and response.error:
+            (self._abandon if response.is_refused else self._retry_or_abandon)(key, task, response.error)
         elif 200 <= status < 300:
             self._submit(key, Commit((), completed_tasks=(key.decode(),)))
         elif status in _REJECTED_STATUSES and status not in _RETRYABLE_STATUSES:

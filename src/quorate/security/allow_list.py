@@ -1,4 +1,4 @@
-"""The hosts that health checks may connect to, from `consul.check_allow_list`."""
+"""The hosts that a node may connect to, from `consul.check_allow_list` or `objects.outbound_allow_list`."""
 
 from __future__ import annotations
 
