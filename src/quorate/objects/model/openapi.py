@@ -1,15 +1,24 @@
-"""Generates an OpenAPI 3.1 document from the annotations and docstrings of user classes and transactions."""
+"""Generates an OpenAPI 3.1 document from the annotations and docstrings of user classes and transactions.
+
+A function declares its errors in the `Raises:` section of its docstring. Nothing enforces that list, because the
+methods that it calls may raise others, so every 409 response also allows a general `Problem`.
+"""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+import re
+import textwrap
+from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Annotated, Any, Final
 
 import msgspec
 
 from quorate.crdt.datatypes import is_crdt
+from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
+from quorate.objects.model.base import OWNER_ATTR
+from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
 from quorate.objects.model.pydantic_json import json_schemas, needs_pydantic
 from quorate.objects.model.reflection import DICT_SUBCLASSES, ObjectType, RemoteFunction, walk_types
 
@@ -18,13 +27,45 @@ _RESPONSE_HEADERS: Final = (
     ("quorate-shard", "In a sharded cluster, where to send requests for this key: `SHARD; leader=NODE; map=VERSION`"),
 )
 
-_EVENTUAL_ERRORS: Final = MappingProxyType(
+_ERRORS: Final = MappingProxyType(
     {
+        "400": "`invalid`, `too_old`: the arguments, the key or a header are invalid",
+        "401": "`unauthorized`: the token or certificate is missing or unknown",
+        "404": "`not_found`: an object does not exist",
+        "409": "`object_error`, `exists`: the code raised an `ObjectError`, and nothing was changed",
         "410": "`session_lost`: no replica has the writes that the token names. Start a new session",
-        "503": "`unavailable`: too few replicas were reachable, or a quota is exhausted. Nothing was changed",
-        "504": "`unknown`: a write may be stored, and will then reach all replicas. A retry could apply it twice",
+        "413": "`too_large`: a size limit was exceeded",
+        "415": "`unsupported`: the content type is not JSON",
+        "500": "`failed`, `too_long`: the code failed or timed out, and nothing was changed",
+        "503": "`unavailable`, `conflict`: the request was not executed, and can be retried",
+        "504": "`unknown`: the request may have taken effect. Retry it with the same `idempotency-key`",
     }
 )
+_COMMON_STATUSES: Final = ("400", "401", "500", "503")
+_PLAIN_TEXT_STATUSES: Final = ("400", "413", "503")
+"""The HTTP server sends these itself for a malformed or oversized request, and when it has too many connections."""
+
+_KEY: Final[Mapping[str, Any]] = MappingProxyType(
+    {
+        "name": "key",
+        "in": "path",
+        "required": True,
+        "schema": {"type": "string", "minLength": 1, "maxLength": MAX_KEY_BYTES},
+        "description": f"The object's key, of at most {MAX_KEY_BYTES} bytes in UTF-8",
+    }
+)
+_IDEMPOTENCY_KEY: Final[Mapping[str, Any]] = MappingProxyType(
+    {
+        "name": "idempotency-key",
+        "in": "header",
+        "schema": {"type": "string", "format": "idempotency-key"},
+        "description": "Up to 255 printable ASCII characters, such as a UUID, that no other request uses. "
+        "A retry with the same key receives the first response",
+    }
+)
+
+_RAISES_SECTION: Final = re.compile(r"^Raises:\n((?:[ \t]+.*\n?|\n)+)", re.MULTILINE)
+_RAISES_ENTRY: Final = re.compile(r"^([\w.]+)(?::(.*(?:\n[ \t]+.*)*))?$", re.MULTILINE)
 
 
 class Problem(msgspec.Struct):
@@ -39,22 +80,8 @@ class Problem(msgspec.Struct):
     shard: Annotated[int, msgspec.Meta(description="The shard that did not serve the request")] | msgspec.UnsetType = (
         msgspec.UNSET
     )
-
-
-class Listed(msgspec.Struct):
-    """The key, revision and state of one replicated object in the HTTP API's list response."""
-
-    key: str
-    revision: int
-    state: Any
-
-
-class Page(msgspec.Struct):
-    """One page of the HTTP API's response that lists the objects of a class, in key order."""
-
-    objects: list[Listed]
-    next: str | None
-    """The path of the next page, or None on the last page."""
+    arguments: Annotated[list[Any], msgspec.Meta(description="The arguments of an `ObjectError`")] = []
+    attributes: Annotated[dict[str, Any], msgspec.Meta(description="The attributes of an `ObjectError`")] = {}
 
 
 def build_openapi(
@@ -62,61 +89,75 @@ def build_openapi(
 ) -> bytes:
     """Return the OpenAPI document as JSON. Raises `TypeError` if a declared type cannot be represented in JSON."""
     state_structs = {name: object_type.state_struct for name, object_type in object_types.items()}
-    schemas = _SchemaRegistry([Problem, Page, *state_structs.values()])
+    schemas = _SchemaRegistry([Problem, *state_structs.values()])
     for object_type in object_types.values():
         for method, function in object_type.methods.items():
             schemas.add(function, f"{object_type.cls.__name__}.{method}")
     for name, function in transactions.items():
         schemas.add(function, name)
     schemas.build(object_types, state_structs)
-    key_parameter = {"name": "key", "in": "path", "required": True, "schema": {"type": "string"}}
-    page_parameters = [
-        {
-            "name": "after",
-            "in": "query",
-            "schema": {"type": "string"},
-            "description": "List only objects whose keys sort after this key",
-        },
-        {"name": "limit", "in": "query", "schema": {"type": "integer", "minimum": 1, "maximum": 1000, "default": 100}},
-    ]
     paths: dict[str, Any] = {}
-    for name, object_type in object_types.items():
-        tag = object_type.cls.__name__
-        if "read" in object_type.disabled:
-            # The defaults would reveal the state of every object that was never written.
-            for field in schemas.resolve(state_structs[name]).get("properties", {}).values():
-                field.pop("default", None)
-        if "list" not in object_type.disabled:
-            paths[f"/{name}"] = {
-                "get": {**_operation(tag, f"List {tag}", schemas.get(Page)), "parameters": page_parameters}
-            }
-        operations = {}
-        if "read" not in object_type.disabled:
-            operations["get"] = _operation(tag, "Read", schemas.get(state_structs[name]))
-        if "delete" not in object_type.disabled:
-            existed_schema = {"type": "boolean", "description": "Whether the object existed"}
-            operations["delete"] = _operation(tag, "Delete", existed_schema)
-        if operations:
-            paths[f"/{name}/{{key}}"] = {"parameters": [key_parameter], **operations}
-        for method, function in object_type.methods.items():
-            paths[f"/{name}/{{key}}/{method}"] = {
-                "parameters": [key_parameter],
-                "post": _call_operation(tag, method, function, schemas),
-            }
-    for path, item in paths.items():
-        if object_types[path.split("/")[1]].is_eventual:
-            for http_method in item.keys() - {"parameters"}:
-                _describe_eventual_consistency(item[http_method])
+    for object_type in object_types.values():
+        paths.update(_class_paths(object_type, schemas))
     for name, function in transactions.items():
-        paths[f"/{name}"] = {"post": _call_operation("Transactions", name, function, schemas)}
+        operation = _call_operation("Transactions", name, name, function, schemas)
+        paths[f"/{name}"] = {"post": {**operation, "parameters": [{**_IDEMPOTENCY_KEY}]}}
+    _make_operation_ids_unique(paths)
     headers = {name: {"description": text, "schema": {"type": "string"}} for name, text in _RESPONSE_HEADERS}
     document = {
         "openapi": "3.1.0",
         "info": {"title": title, "version": "1"},
         "paths": paths,
-        "components": {"schemas": schemas.components, "headers": headers},
+        "security": [{}, {"token": []}],  # only nodes that have `objects.token_file` require one
+        "components": {
+            "schemas": schemas.components,
+            "headers": headers,
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+        },
     }
     return msgspec.json.encode(document)
+
+
+def _class_paths(object_type: ObjectType[Any], schemas: _SchemaRegistry) -> dict[str, Any]:
+    name, tag, state = object_type.name, object_type.cls.__name__, schemas.get(object_type.state_struct)
+    paths: dict[str, Any] = {}
+    if "list" not in object_type.disabled:
+        paths[f"/{name}"] = {"get": _list_operation(name, tag, state, schemas)}
+    operations = {}
+    if "read" in object_type.disabled:
+        # The defaults would reveal the state of every object that was never written.
+        for field in schemas.resolve(object_type.state_struct).get("properties", {}).values():
+            field.pop("default", None)
+    else:
+        statuses = () if object_type.has_defaults else ("404",)
+        operations["get"] = _operation(tag, "Read", f"get_{name}", state, statuses, schemas)
+    if "delete" not in object_type.disabled:
+        existed = {"type": "boolean", "description": "Whether the object existed"}
+        operations["delete"] = _operation(tag, "Delete", f"delete_{name}", existed, ("504",), schemas)
+    if operations:
+        paths[f"/{name}/{{key}}"] = {"parameters": [{**_KEY}], **operations}
+    for method, function in object_type.methods.items():
+        operation = _call_operation(tag, method, f"{name}_{method}", function, schemas)
+        paths[f"/{name}/{{key}}/{method}"] = {"parameters": [{**_KEY}], "post": operation}
+    for http_method, operation in _operations(paths):
+        if object_type.is_eventual:
+            _describe_eventual_consistency(operation, schemas)
+        elif http_method != "get":
+            operation["parameters"] = [{**_IDEMPOTENCY_KEY}]
+    return paths
+
+
+def _operations(paths: Mapping[str, Any]) -> list[tuple[str, dict[str, Any]]]:
+    return [(method, value) for item in paths.values() for method, value in item.items() if method != "parameters"]
+
+
+def _make_operation_ids_unique(paths: Mapping[str, Any]) -> None:
+    """Add underscores to an id that is taken, as that of a transaction `stock_add` is by `Stock.add`."""
+    taken: set[str] = set()
+    for _, operation in _operations(paths):
+        while operation["operationId"] in taken:
+            operation["operationId"] += "_"
+        taken.add(operation["operationId"])
 
 
 class _SchemaRegistry:
@@ -184,16 +225,78 @@ class _SchemaRegistry:
         component: dict[str, Any] = self.components[self.get(hint)["$ref"].rpartition("/")[2]]
         return component
 
+    def define(self, name: str, schema: dict[str, Any]) -> dict[str, Any]:
+        """Add a component, under a longer name if another schema has this one, and return a reference to it."""
+        while self.components.setdefault(name, schema) != schema:
+            name += "_"
+        return {"$ref": f"#/components/schemas/{name}"}
 
-def _call_operation(tag: str, name: str, function: RemoteFunction, schemas: _SchemaRegistry) -> dict[str, Any]:
-    operation = _operation(tag, name, schemas.get(function.return_type))
+
+def _list_operation(name: str, tag: str, state: dict[str, Any], schemas: _SchemaRegistry) -> dict[str, Any]:
+    def define(suffix: str, **properties: Any) -> dict[str, Any]:
+        return schemas.define(tag + suffix, {"type": "object", "properties": properties, "required": [*properties]})
+
+    entry = define("Entry", key={"type": "string"}, revision={"type": "integer"}, state=state)
+    next_path = {"type": ["string", "null"], "description": "The path of the next page, or null on the last page"}
+    page = define("Page", objects={"type": "array", "items": entry}, next=next_path)
+    parameters = [
+        {
+            "name": "after",
+            "in": "query",
+            "schema": {"type": "string"},
+            "description": "List only objects whose keys sort after this key",
+        },
+        {"name": "limit", "in": "query", "schema": {"type": "integer", "minimum": 1, "maximum": 1000, "default": 100}},
+    ]
+    return {**_operation(tag, f"List {tag}", f"list_{name}", page, (), schemas), "parameters": parameters}
+
+
+def _call_operation(
+    tag: str, name: str, operation_id: str, function: RemoteFunction, schemas: _SchemaRegistry
+) -> dict[str, Any]:
+    statuses = ("404", "409", "413", "415", "504")
+    operation = _operation(tag, name, operation_id, schemas.get(function.return_type), statuses, schemas)
     if doc := inspect.getdoc(function.run):
         operation["description"] = doc
-    operation["requestBody"] = {"content": {"application/json": {"schema": schemas.get(function.arguments_struct)}}}
+    operation["requestBody"] = {
+        "required": bool(schemas.resolve(function.arguments_struct).get("required")),
+        "content": {"application/json": {"schema": schemas.get(function.arguments_struct)}},
+    }
+    errors = _declared_errors(function)
+    for status in ("404", "409"):
+        matching = [error for error in errors if (error is ObjectNotFound) == (status == "404")]
+        if matching:
+            response = operation["responses"][status]
+            response["description"] += "\n" + "".join(f"\n- `{error.__name__}`: {errors[error]}" for error in matching)
+            choices = [*(_error_schema(error, schemas) for error in matching), schemas.get(Problem)]
+            response["content"]["application/problem+json"]["schema"] = {"anyOf": choices}
     return operation
 
 
-def _describe_eventual_consistency(operation: dict[str, Any]) -> None:
+def _declared_errors(function: RemoteFunction) -> dict[type[ObjectError], str]:
+    """Return the `ObjectError` classes that the docstring lists under `Raises:`, each with its explanation."""
+    section = _RAISES_SECTION.search(inspect.getdoc(function.run) or "")
+    errors: dict[type[ObjectError], str] = {}
+    names = {"ObjectNotFound": ObjectNotFound, "ObjectExists": ObjectExists, **inspect.unwrap(function.run).__globals__}
+    for name, text in _RAISES_ENTRY.findall(textwrap.dedent(section[1]) if section else ""):
+        first, *attributes = name.split(".")
+        error = getattr(getattr(function.run, OWNER_ATTR, None), first, names.get(first))
+        for attribute in attributes:
+            error = getattr(error, attribute, None)
+        if isinstance(error, type) and issubclass(error, ObjectError):
+            errors[error] = " ".join(text.split())
+    return errors
+
+
+def _error_schema(error: type[ObjectError], schemas: _SchemaRegistry) -> dict[str, Any]:
+    name = {"type": "object", "properties": {"error": {"type": "string", "const": error.__name__}}}
+    schema: dict[str, Any] = {"allOf": [schemas.get(Problem), name]}
+    if doc := vars(error).get("__doc__"):
+        schema["description"] = doc.strip().partition("\n")[0]
+    return schemas.define(error.__name__, schema)
+
+
+def _describe_eventual_consistency(operation: dict[str, Any], schemas: _SchemaRegistry) -> None:
     """Add the headers and errors of an eventually consistent class to one of its operations."""
     level = {
         "name": "quorate-consistency",
@@ -205,27 +308,28 @@ def _describe_eventual_consistency(operation: dict[str, Any]) -> None:
     token = {
         "name": "quorate-token",
         "in": "header",
-        "schema": {"type": "string"},
+        "schema": {"type": "string", "format": "quorate-token"},
         "description": "The token of the latest response. Except at level `one`, the request sees what it names",
     }
     operation["parameters"] = [*operation.get("parameters", ()), level, token]
-    responses = operation["responses"]
-    for status, description in _EVENTUAL_ERRORS.items():
-        responses[status] = {**responses["default"], "description": description}
+    unknown = "`unknown`: a write may be stored, and will then reach all replicas. A retry could apply it twice"
+    operation["responses"].update(
+        {"410": _error_response("410", schemas), "504": {**_error_response("504", schemas), "description": unknown}}
+    )
 
 
-def _operation(tag: str, summary: str, response_schema: dict[str, Any]) -> dict[str, Any]:
-    problem = {"application/problem+json": {"schema": {"$ref": "#/components/schemas/Problem"}}}
+def _error_response(status: str, schemas: _SchemaRegistry) -> dict[str, Any]:
+    content: dict[str, Any] = {"application/problem+json": {"schema": schemas.get(Problem)}}
+    if status in _PLAIN_TEXT_STATUSES:
+        content["text/plain"] = {"schema": {"type": "string"}}
+    return {"description": _ERRORS.get(status, "Nothing was changed, unless `code` is `unknown`"), "content": content}
+
+
+def _operation(
+    tag: str, summary: str, operation_id: str, result: dict[str, Any], statuses: Iterable[str], schemas: _SchemaRegistry
+) -> dict[str, Any]:
+    """Describe an operation that returns `result`, and can fail with `statuses` besides the common ones."""
     headers = {name: {"$ref": f"#/components/headers/{name}"} for name, _ in _RESPONSE_HEADERS}
-    return {
-        "tags": [tag],
-        "summary": summary,
-        "responses": {
-            "200": {
-                "description": "Done",
-                "headers": headers,
-                "content": {"application/json": {"schema": response_schema}},
-            },
-            "default": {"description": "Nothing was changed, unless `code` is `unknown`", "content": problem},
-        },
-    }
+    done = {"description": "Done", "headers": headers, "content": {"application/json": {"schema": result}}}
+    errors = {status: _error_response(status, schemas) for status in sorted({*_COMMON_STATUSES, *statuses, "default"})}
+    return {"tags": [tag], "summary": summary, "operationId": operation_id, "responses": {"200": done, **errors}}

@@ -253,6 +253,8 @@ class HttpListener:
             if error.problem.code == "unauthorized" and (audit := self._config.audit) is not None:
                 call, origin = f"{request.method} {request.path}", f"{request.client_host}:{request.client_port}"
                 audit.record_denial("objects", request.principal, origin, call, "unauthorized")
+            if error.problem.code in ("not_found", "method_not_allowed"):
+                return _route_error(request, error.problem, self._executor.catalogue)
             return problem_response(error.problem)
 
     def _token_owner(self, request: Request) -> str | None:
@@ -521,6 +523,28 @@ class HttpListener:
         if catalogue is None:
             raise RequestError("unavailable", "this node has not loaded its classes yet; if this persists, see its log")
         return catalogue
+
+
+def _route_error(request: Request, problem: Problem, catalogue: Catalogue | None) -> Response:
+    """Return 405 with an `allow` header if the path exists for other HTTP methods, and otherwise the problem."""
+    allowed = () if catalogue is None else _allowed_methods(catalogue, request.path.split("/")[1:])
+    if problem.code == "not_found" and (not allowed or request.method in allowed):
+        return problem_response(problem)
+    message = f"{request.method} {request.path} is not supported: use {' or '.join(allowed)}"
+    response = problem_response(Problem("method_not_allowed", problem.name, message) if allowed else problem)
+    return replace(response, headers=(("allow", ", ".join(allowed)),))
+
+
+def _allowed_methods(catalogue: Catalogue, parts: list[str]) -> tuple[str, ...]:
+    if not parts or not all(parts):
+        return ()
+    name = unquote(parts[0])
+    if (len(parts) == 1 and name in catalogue.transactions) or (len(parts) == 3 and name in catalogue.type_names):
+        return ("POST",)
+    if name not in catalogue.type_names or len(parts) > 3:
+        return ()
+    routes = {"list": ("GET", "HEAD")} if len(parts) == 1 else {"read": ("GET", "HEAD"), "delete": ("DELETE",)}
+    return tuple(method for route in routes if (name, route) not in catalogue.disabled for method in routes[route])
 
 
 def _check_allowed(catalogue: Catalogue, type_name: str, operation: str) -> None:

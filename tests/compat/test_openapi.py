@@ -1,0 +1,147 @@
+"""Runs schemathesis, which generates requests from the OpenAPI description and checks the server's responses."""
+
+from __future__ import annotations
+
+import enum
+import importlib.util
+import json
+import os
+import subprocess
+import sys
+import urllib.request
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Literal
+
+import msgspec
+import pytest
+from pydantic import BaseModel, Field, SecretStr, computed_field
+
+import quorate
+from quorate import crdt
+
+pytestmark = [
+    pytest.mark.thorough,
+    pytest.mark.skipif(not importlib.util.find_spec("schemathesis"), reason="needs schemathesis: run `make thorough`"),
+]
+
+HOOKS = """
+import uuid
+
+import schemathesis
+from hypothesis import strategies
+
+# No schema can say that a token comes from a response, or that an idempotency key is used only once.
+schemathesis.openapi.format("quorate-token", strategies.just("0"))
+schemathesis.openapi.format("idempotency-key", strategies.just("unique"))
+
+
+@schemathesis.hook
+def before_call(context, case, kwargs):
+    if case.headers and case.headers.get("idempotency-key") == "unique":
+        case.headers["idempotency-key"] = str(uuid.uuid4())
+"""
+
+
+class SoldOut(quorate.ObjectError):
+    """Too few items are left."""
+
+
+class Size(enum.Enum):
+    SMALL = "small"
+    LARGE = "large"
+
+
+@dataclass
+class Delivery:
+    count: Annotated[int, msgspec.Meta(ge=0, le=1000)]
+    size: Size = Size.SMALL
+
+
+class Stock(quorate.Object):
+    items: int = 0
+    last: Delivery | None = None
+
+    def add(self, delivery: Delivery) -> Stock:
+        self.items, self.last = self.items + delivery.count, delivery
+        return self
+
+    def take(self, count: int = 1) -> int:
+        """Remove items.
+
+        Raises:
+            SoldOut: The count is too high.
+        """
+        if not 0 <= count <= self.items:
+            raise SoldOut(self.key)
+        self.items -= count
+        return self.items
+
+
+class Strict(BaseModel, strict=True):
+    """By default, pydantic accepts more than its schemas say, such as "3" for an integer."""
+
+
+class Card(Strict):
+    kind: Literal["card"]
+    number: SecretStr
+
+
+class Cash(Strict):
+    kind: Literal["cash"]
+
+
+class Line(Strict):
+    item_name: str = Field(alias="itemName", min_length=1, max_length=20)
+    count: int = Field(1, gt=0, le=100)
+    note: str = Field("", exclude=True)
+
+    @computed_field
+    def is_bulk(self) -> bool:
+        return self.count > 10
+
+
+class Order(quorate.Object):
+    lines: list[Line]
+    payment: Card | Cash | None = None
+
+    def pay(self, payment: Annotated[Card | Cash, Field(discriminator="kind")]) -> list[Line]:
+        self.payment = payment
+        return self.lines
+
+
+@quorate.transaction
+async def place_order(t: quorate.Transaction, lines: Annotated[list[Line], Field(max_length=3)]) -> Order:
+    return await t.create(Order, lines=lines)
+
+
+class Cart(quorate.EventualObject):
+    items: crdt.Set[str]
+    views: crdt.Counter
+
+    def add(self, item: str) -> list[str]:
+        self.items.add(item)
+        self.views += 1
+        return sorted(self.items)
+
+
+def test_schemathesis_finds_no_mismatch(tmp_path: Path) -> None:
+    with quorate.Server(objects=[Stock, Order, Cart, place_order]) as server:
+        with urllib.request.urlopen(f"{server.objects}/openapi.json") as response:
+            document = json.load(response)
+        for item in document["paths"].values():
+            for method in item.keys() - {"parameters"}:
+                del item[method]["responses"]["default"]  # it would match every status
+        (tmp_path / "openapi.json").write_text(json.dumps(document))
+        (tmp_path / "hooks.py").write_text(HOOKS)
+        options = ["--url", server.objects, "--checks", "all", "--max-examples", "20", "--seed", "1", "--no-shrink"]
+        result = subprocess.run(
+            [sys.executable, "-m", "schemathesis.cli", "run", "openapi.json", *options],
+            cwd=tmp_path,
+            env={**os.environ, "SCHEMATHESIS_HOOKS": "hooks.py"},
+            capture_output=True,
+            text=True,
+        )
+    print(result.stdout, result.stderr)
+    assert result.returncode == 0
+    assert "Stateful" in result.stdout
