@@ -129,9 +129,9 @@ def test_schemathesis_finds_no_mismatch(tmp_path: Path) -> None:
     with quorate.Server(objects=[Stock, Order, Cart, place_order]) as server:
         with urllib.request.urlopen(f"{server.objects}/openapi.json") as response:
             document = json.load(response)
-        for item in document["paths"].values():
-            for method in item.keys() - {"parameters"}:
-                del item[method]["responses"]["default"]  # it would match every status
+        operations = [item[method] for item in document["paths"].values() for method in item.keys() - {"parameters"}]
+        for operation in operations:
+            del operation["responses"]["default"]  # it would match every status
         (tmp_path / "openapi.json").write_text(json.dumps(document))
         (tmp_path / "hooks.py").write_text(HOOKS)
         options = ["--url", server.objects, "--checks", "all", "--max-examples", "20", "--seed", "1", "--no-shrink"]
@@ -144,4 +144,4 @@ def test_schemathesis_finds_no_mismatch(tmp_path: Path) -> None:
         )
     print(result.stdout, result.stderr)
     assert result.returncode == 0
-    assert "Stateful" in result.stdout
+    assert f"Tested: {len(operations)}" in result.stdout

@@ -41,10 +41,12 @@ def to_json_value(value: object) -> Any:
     """Convert a value that JSON has no type for. This is the `default` hook of `json.dumps`.
 
     Dates, times and durations become ISO 8601 strings, and UUIDs and decimals their usual text. They carry no type
-    marker, so programs in other languages can read them, and stored data never chooses a class.
+    marker, so programs in other languages can read them, and stored data never chooses a class. A pydantic model
+    becomes the JSON that validates to an equal model, which includes its secrets and excluded fields.
 
     Raises:
         TypeError: The type is not supported.
+        ValueError: A model is invalid, or validating it again would change it.
     """
     # Imported here, like msgspec below, to keep the start of the command line short.
     from datetime import date, time, timedelta
@@ -55,6 +57,10 @@ def to_json_value(value: object) -> Any:
 
     if isinstance(value, date | time | timedelta | UUID | Decimal):
         return msgspec.to_builtins(value)
+    from quorate.objects.model import pydantic_json
+
+    if pydantic_json.needs_pydantic(type(value)):
+        return json.loads(bytes(pydantic_json.encode_input(value, omit_unset=False)))
     raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
 
 
@@ -62,10 +68,17 @@ def from_json_value(value: Any, as_type: Any) -> Any:
     """Convert a decoded JSON value to `as_type`. Raises `ValueError` if it does not match the type."""
     import msgspec
 
+    from quorate.objects.model import pydantic_json
+
+    def validate(hint: Any, item: Any) -> Any:
+        if not pydantic_json.needs_pydantic(hint):
+            raise TypeError(f"{hint!r} is not a supported type")
+        return pydantic_json.decode(hint, item, "input")
+
     try:
-        return msgspec.convert(value, as_type, str_keys=True)
+        return msgspec.convert(value, pydantic_json.json_type(as_type), str_keys=True, dec_hook=validate)
     except msgspec.ValidationError as error:
-        raise ValueError(f"the value does not match {as_type!r}: {error}") from error
+        raise ValueError(f"the value does not match {as_type!r}: {pydantic_json.with_full_path(error)}") from error
 
 
 def prefix_range_end(prefix: bytes) -> bytes:
@@ -124,8 +137,8 @@ class Entry:
         """Return the value decoded as JSON.
 
         Args:
-            as_type: The type to convert the value to, such as `datetime`, `list[UUID]` or a dataclass. Without it,
-                datetimes and UUIDs are returned as strings.
+            as_type: The type to convert the value to, such as `datetime`, `list[UUID]`, a dataclass or a pydantic
+                model. Without it, datetimes and UUIDs are returned as strings.
 
         Raises:
             ValueError: The value is not valid JSON, or does not match `as_type`.

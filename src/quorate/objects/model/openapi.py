@@ -259,7 +259,7 @@ def _call_operation(
     if doc := inspect.getdoc(function.run):
         operation["description"] = doc
     operation["requestBody"] = {
-        "required": bool(schemas.resolve(function.arguments_struct).get("required")),
+        "required": True,  # without a body, a client would omit the content type too
         "content": {"application/json": {"schema": schemas.get(function.arguments_struct)}},
     }
     errors = _declared_errors(function)

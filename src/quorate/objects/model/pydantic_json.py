@@ -174,8 +174,10 @@ def encode_output(value: Any) -> msgspec.Raw:
     return msgspec.Raw(adapter(type(value)).dump_json(value, by_alias=True))
 
 
-def encode_input(value: Any) -> Any:
+def encode_input(value: Any, omit_unset: bool = True) -> msgspec.Raw:
     """Encode an argument so that validation restores it. This is an `enc_hook` for msgspec.
+
+    With `omit_unset`, a field that was left at its default remains unset, which a partial update relies on.
 
     Raises:
         TypeError: The value does not belong to pydantic.
@@ -186,7 +188,7 @@ def encode_input(value: Any) -> Any:
     import pydantic_core
 
     cls = type(value)
-    plain = _as_input(value)
+    plain = _as_input(value, omit_unset)
     problem = "validating it again gives a different value; its validators must accept their own results unchanged"
     # The second form suits a model whose validators accept only what its serializers produce.
     for encode in (
@@ -201,39 +203,40 @@ def encode_input(value: Any) -> Any:
     raise ValueError(f"the {cls.__name__} cannot be sent: {problem}")
 
 
-def _as_input(value: Any) -> Any:
+def _as_input(value: Any, omit_unset: bool) -> Any:
     """Replace the models in a value with dicts of all their fields, and the secrets with their contents."""
+    convert = partial(_as_input, omit_unset=omit_unset)
     if is_model(type(value)):
-        return _as_input(value.root) if value.__pydantic_root_model__ else _input_fields(value)
+        return convert(value.root) if value.__pydantic_root_model__ else _input_fields(value, omit_unset)
     if derives_from(type(value), "Secret", "SecretStr", "SecretBytes"):
         if (secret := value.get_secret_value()) in (_SECRET_MASK, _SECRET_MASK.encode()):
             raise ValueError("a secret that was read from an object is masked, and would overwrite the real one")
-        return _as_input(secret)
+        return convert(secret)
     if isinstance(value, Mapping):
-        return {key: _as_input(item) for key, item in value.items()}
+        return {key: convert(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
-        return [*map(_as_input, value)]
+        return [*map(convert, value)]
     if dataclasses.is_dataclass(value):
-        return {field.name: _as_input(getattr(value, field.name)) for field in dataclasses.fields(value)}
+        return {field.name: convert(getattr(value, field.name)) for field in dataclasses.fields(value)}
     return value
 
 
-def _input_fields(instance: Any) -> dict[str, Any]:
-    fields = _as_input(instance.model_extra or {})
+def _input_fields(instance: Any, omit_unset: bool) -> dict[str, Any]:
+    fields = _as_input(instance.model_extra or {}, omit_unset)
     for name, info in type(instance).model_fields.items():
         if name not in vars(instance):
             continue
         value = vars(instance)[name]
         default = info.default_factory() if info.default_factory in (list, dict, set) else info.default
-        if name not in instance.model_fields_set and value == default:
-            continue  # the field remains unset, which matters to a method that applies a partial update
+        if omit_unset and name not in instance.model_fields_set and value == default:
+            continue
         alias = info.validation_alias if instance.model_config.get("validate_by_alias", True) else None
         alias = getattr(alias, "choices", [alias])[0] or name
         *parents, key = getattr(alias, "path", [alias])
         target = fields
         for parent in parents:
             target = target.setdefault(parent, {})
-        target[key] = _as_input(value)
+        target[key] = _as_input(value, omit_unset)
     return dict(fields)
 
 
@@ -251,13 +254,21 @@ def json_schemas(
         TypeError: pydantic cannot describe a type.
     """
     import pydantic
+    from pydantic.json_schema import GenerateJsonSchema
+
+    class Generator(GenerateJsonSchema):
+        def generate_inner(self, schema: Any) -> Any:
+            result = super().generate_inner(schema)
+            if result.get("format") == "password":
+                result.pop("writeOnly", None)  # responses do contain a secret's field, with a masked value
+            return result
 
     requests: list[Any] = [(cls, "validation", adapter(cls)) for cls in classes if cls in inputs]
     requests += [(cls, "serialization", adapter(cls)) for cls in classes if cls in outputs or cls not in inputs]
     for prefix in ("", "pydantic."):
         template = f"#/components/schemas/{prefix}{{model}}"
         try:
-            schemas, shared = pydantic.TypeAdapter.json_schemas(requests, ref_template=template)
+            schemas, shared = pydantic.TypeAdapter.json_schemas(requests, ref_template=template, schema_generator=Generator)
         except pydantic.PydanticUserError as error:
             raise TypeError(f"a pydantic type cannot be represented in JSON: {error.message}") from error
         components = {prefix + name: schema for name, schema in shared.get("$defs", {}).items()}

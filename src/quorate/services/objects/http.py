@@ -253,7 +253,7 @@ class HttpListener:
             if error.problem.code == "unauthorized" and (audit := self._config.audit) is not None:
                 call, origin = f"{request.method} {request.path}", f"{request.client_host}:{request.client_port}"
                 audit.record_denial("objects", request.principal, origin, call, "unauthorized")
-            if error.problem.code in ("not_found", "method_not_allowed"):
+            if error.problem.code in ("not_found", "unsupported", "method_not_allowed"):
                 return _route_error(request, error.problem, self._executor.catalogue)
             return problem_response(error.problem)
 
@@ -528,7 +528,7 @@ class HttpListener:
 def _route_error(request: Request, problem: Problem, catalogue: Catalogue | None) -> Response:
     """Return 405 with an `allow` header if the path exists for other HTTP methods, and otherwise the problem."""
     allowed = () if catalogue is None else _allowed_methods(catalogue, request.path.split("/")[1:])
-    if problem.code == "not_found" and (not allowed or request.method in allowed):
+    if problem.code != "method_not_allowed" and (not allowed or request.method in allowed):
         return problem_response(problem)
     message = f"{request.method} {request.path} is not supported: use {' or '.join(allowed)}"
     response = problem_response(Problem("method_not_allowed", problem.name, message) if allowed else problem)
