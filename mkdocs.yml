@@ -104,6 +104,7 @@ nav:
           - guides/objects.md
           - guides/object-transactions.md
           - guides/object-tasks.md
+          - guides/pydantic.md
           - guides/object-testing.md
           - guides/object-http.md
           - guides/object-upgrades.md

@@ -18,6 +18,7 @@ from pydantic import AfterValidator, AliasPath, AwareDatetime, BaseModel, Config
 
 import quorate
 from quorate import crdt
+from quorate.client.shared.values import encode_value, from_json_value
 from quorate.objects.model.deferred_calls import encode_arguments
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.reflection import RemoteFunction, decode_custom_type, object_type_of
@@ -137,6 +138,18 @@ def test_state_and_arguments_keep_every_field(hint: Any, value: Any) -> None:
 @pytest.mark.parametrize(("hint", "value"), [pair for pair in VALUES if pair[0] not in (Login, Mixed, SecretStr)])
 def test_client_decodes_results(hint: Any, value: Any) -> None:
     assert receive(hint, value) == value
+
+
+@pytest.mark.parametrize(("hint", "value"), [(list[Login], [LOGIN]), *VALUES[:7]])
+def test_keys_and_jobs_keep_every_field(hint: Any, value: Any) -> None:
+    assert from_json_value(json.loads(encode_value(value)), hint) == value
+
+
+def test_whole_float_is_accepted_as_an_integer() -> None:
+    [value], _ = echo(tuple[int, Decimal]).decode_arguments(b'{"value": [3.0, 0.10000000000000000001]}')
+    assert value == (3, Decimal("0.10000000000000000001"))
+    with pytest.raises(msgspec.ValidationError):
+        echo(list[int]).decode_arguments(b'{"value": [3.0, 3.05]}')
 
 
 def test_output_uses_aliases_and_hides_secrets() -> None:

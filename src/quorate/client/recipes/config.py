@@ -37,7 +37,7 @@ from quorate.client.etcd.errors import EtcdClientError, Unavailable
 from quorate.client.recipes.wait_queue import recipe_prefix
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.prefix_cache import watch_prefix
-from quorate.client.shared.values import decode_key
+from quorate.client.shared.values import decode_key, to_json_value
 from quorate.errors import QuorateError
 from quorate.wire.etcd.etcd_pb2 import KeyValue, PutRequest, RequestOp
 
@@ -273,12 +273,13 @@ class AsyncConfig(_SettingsMapping):
         """
         if self._settings is None:
             await self.open()
-        changes = {**changes, **more}
+        encoded = {
+            name: json.dumps(value, ensure_ascii=False, default=to_json_value)
+            for name, value in {**changes, **more}.items()
+        }
+        changes = {name: json.loads(text) for name, text in encoded.items()}  # as every client will see them
         self._validate(MappingProxyType({**self.current, **changes}))
-        puts = [
-            PutRequest(key=self._prefix + name.encode(), value=json.dumps(value, ensure_ascii=False).encode())
-            for name, value in changes.items()
-        ]
+        puts = [PutRequest(key=self._prefix + name.encode(), value=text.encode()) for name, text in encoded.items()]
         if not puts:
             return
         commit = await self._context.commit(RequestOp(request_put=put) for put in puts)

@@ -268,7 +268,9 @@ def json_schemas(
     for prefix in ("", "pydantic."):
         template = f"#/components/schemas/{prefix}{{model}}"
         try:
-            schemas, shared = pydantic.TypeAdapter.json_schemas(requests, ref_template=template, schema_generator=Generator)
+            schemas, shared = pydantic.TypeAdapter.json_schemas(
+                requests, ref_template=template, schema_generator=Generator
+            )
         except pydantic.PydanticUserError as error:
             raise TypeError(f"a pydantic type cannot be represented in JSON: {error.message}") from error
         components = {prefix + name: schema for name, schema in shared.get("$defs", {}).items()}

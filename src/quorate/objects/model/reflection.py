@@ -40,6 +40,10 @@ _FLOAT_MARKER: Final = 0xCB
 """The byte that starts a 64-bit float in MessagePack."""
 _NON_FINITE_PATTERN: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 
+_WHOLE_FLOAT_PATTERN: Final = re.compile(rb"\d\.0(?![\deE])")
+_WHOLE_FLOAT_DECODER: Final = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text.removesuffix(".0")))
+"""Drops the fraction of numbers such as 3.0, and keeps the exact text of all others."""
+
 _OBJECT_TYPE_ATTR: Final = "_quorate_kind"
 
 
@@ -106,12 +110,21 @@ class RemoteFunction:
             msgspec.DecodeError: The JSON is malformed or does not match the parameters. The message gives the location.
         """
         try:
-            values = msgspec.structs.astuple(self._decoder.decode(arguments or b"{}"))
+            values = msgspec.structs.astuple(self._decode(arguments or b"{}"))
         except msgspec.ValidationError as error:
             raise pydantic_json.with_full_path(error) from None
         return values[: self._positional_count], dict(
             zip(self._parameter_names[self._positional_count :], values[self._positional_count :], strict=True)
         )
+
+    def _decode(self, arguments: bytes) -> Any:
+        try:
+            return self._decoder.decode(arguments)
+        except msgspec.ValidationError:
+            # JSON Schema counts 3.0 as an integer, so the OpenAPI description allows it, but msgspec does not.
+            if not _WHOLE_FLOAT_PATTERN.search(arguments):
+                raise
+        return self._decoder.decode(msgspec.json.encode(_WHOLE_FLOAT_DECODER.decode(arguments)))
 
     @cached_property
     def _result_decoder(self) -> msgspec.json.Decoder[Any]:

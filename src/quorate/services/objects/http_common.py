@@ -88,7 +88,7 @@ class ListQuery:
 
     def __init__(self, type_name: str, query: str) -> None:
         """Parse the query string. Raises `RequestError` if it is invalid."""
-        parameters = dict(parse_qsl(query))
+        parameters = dict(parse_qsl(query, keep_blank_values=True))
         limit = parameters.get("limit", "100")
         if not limit.isascii() or not limit.isdigit() or len(limit) > 9 or not 1 <= int(limit) <= MAX_PAGE_SIZE:
             raise RequestError("invalid", f"limit={limit}: must be from 1 to {MAX_PAGE_SIZE}")

@@ -1,0 +1,79 @@
+"""Tests for the operation ids, errors and schemas of the OpenAPI description."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pydantic
+
+import quorate
+from quorate.objects.model.loader import UserCode
+
+
+class SoldOut(quorate.ObjectError):
+    """Too few items are left."""
+
+
+class Problem(pydantic.BaseModel):
+    """Has the name of one of Quorate's own schemas."""
+
+    text: str = pydantic.Field(serialization_alias="message")
+
+
+class Stock(quorate.Object):
+    items: int = 0
+
+    def take(self, count: int) -> None:
+        """Remove items.
+
+        Raises:
+            SoldOut: The count
+                is too high.
+            ValueError: Callers never see this one.
+            quorate.ObjectNotFound: There is no such item.
+
+        Example:
+            ObjectExists: This is another section.
+        """
+
+
+@quorate.transaction
+async def stock_take(t: quorate.Transaction, problem: Problem) -> Problem:
+    return problem
+
+
+API = json.loads(UserCode([Stock, stock_take]).catalogue.openapi)
+
+
+def resolve(schema: Any) -> Any:
+    return API["components"]["schemas"][schema["$ref"].rpartition("/")[2]]
+
+
+def body(message: Any) -> Any:
+    return resolve(message["content"]["application/json"]["schema"])
+
+
+def test_operation_ids_are_unique() -> None:
+    ids = [item[method]["operationId"] for item in API["paths"].values() for method in item if method != "parameters"]
+    assert ids[:5] == ["list_stock", "get_stock", "delete_stock", "stock_take", "stock_take_"]
+
+
+def test_list_has_the_type_of_its_class() -> None:
+    page = body(API["paths"]["/stock"]["get"]["responses"]["200"])
+    assert resolve(page["properties"]["objects"]["items"])["properties"]["state"]["$ref"].endswith("/Stock")
+
+
+def test_docstring_declares_errors() -> None:
+    responses = API["paths"]["/stock/{key}/take"]["post"]["responses"]
+    for status, names in [("409", ["SoldOut", "Problem"]), ("404", ["ObjectNotFound", "Problem"])]:
+        choices = responses[status]["content"]["application/problem+json"]["schema"]["anyOf"]
+        assert [choice["$ref"].rpartition("/")[2] for choice in choices] == names
+    assert responses["409"]["description"].endswith("- `SoldOut`: The count is too high.")
+
+
+def test_model_has_separate_input_and_output_schemas() -> None:
+    operation = API["paths"]["/stock_take"]["post"]
+    assert [*resolve(body(operation["requestBody"])["properties"]["problem"])["properties"]] == ["text"]
+    assert [*body(operation["responses"]["200"])["properties"]] == ["message"]
+    assert "detail" in API["components"]["schemas"]["Problem"]["properties"]
