@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from quorate.client.objects import AsyncObjects, Objects
     from quorate.client.recipes.job import AsyncJob, Job
     from quorate.client.recipes.lock import AsyncLock, Lock
-    from quorate.client.recipes.queue import QueueEmpty
+    from quorate.client.recipes.queue import PartiallyEnqueued, QueueEmpty
     from quorate.client.shared.values import Change, Entry
     from quorate.client.sync_client import Client
     from quorate.errors import (
@@ -92,6 +92,7 @@ _MODULE_BY_NAME = MappingProxyType(
         "Lock": "quorate.client.recipes.lock",
         "Object": "quorate.objects.model.object",
         "Objects": "quorate.client.objects",
+        "PartiallyEnqueued": "quorate.client.recipes.queue",
         "QueueEmpty": "quorate.client.recipes.queue",
         "AsyncReplicated": "quorate.statemachine.replicated",
         "Secret": "quorate.objects.model.outbound",
@@ -137,6 +138,7 @@ __all__ = [
     "ObjectNotFound",
     "Objects",
     "OutcomeUnknown",
+    "PartiallyEnqueued",
     "QueueEmpty",
     "QuorateError",
     "Refused",

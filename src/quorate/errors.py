@@ -11,6 +11,7 @@ QuorateError
     Conflict            a precondition failed: the key exists, is missing or has changed
     ClientClosed        the client is closed
   OutcomeUnknown        the request may have taken effect, or may still do so
+    PartiallyEnqueued   `put_many` failed after it had added some of its jobs
   LockLost              a lock, permit or job is no longer held
     LeadershipLost      this client is no longer the elected leader
   Compacted             the requested revision is no longer available

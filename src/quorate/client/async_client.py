@@ -12,6 +12,7 @@ from quorate.client.recipes.counter import AsyncCounter
 from quorate.client.recipes.discovery import AsyncRegistration, AsyncService
 from quorate.client.recipes.double_barrier import AsyncDoubleBarrier
 from quorate.client.recipes.election import AsyncElection
+from quorate.client.recipes.job import RetryPolicy
 from quorate.client.recipes.lock import AsyncLock
 from quorate.client.recipes.queue import AsyncQueue
 from quorate.client.recipes.rate_limiter import AsyncLimiter
@@ -47,7 +48,7 @@ class AsyncClient(AsyncKVClient):
     # --- recipes -----------------------------------------------------------------------------
 
     def lock(self, name: str, *, ttl: float = DEFAULT_TTL_S, timeout: float | None = None) -> AsyncLock:
-        """Return a distributed lock. Use it as a context manager, or call `acquire` and `release`.
+        """Return a distributed lock. Use it as a context manager or a decorator, or call `acquire` and `release`.
 
         Waiters acquire the lock in FIFO order, and each holder gets a fencing token.
 
@@ -162,22 +163,35 @@ class AsyncClient(AsyncKVClient):
         return AsyncService(self._context, name)
 
     def queue(
-        self, name: str, *, ttl: float = DEFAULT_TTL_S, attempts: int = 5, retry_after: float = 0.0
+        self,
+        name: str,
+        *,
+        ttl: float = DEFAULT_TTL_S,
+        attempts: int = 5,
+        retry_after: float = 0.0,
+        retry_backoff: float = 0.0,
+        retry_backoff_max: float = 600.0,
+        retry_jitter: bool = True,
     ) -> AsyncQueue:
         """Return a distributed job queue with at-least-once delivery.
 
-        `ttl`, `attempts` and `retry_after` matter only to clients that take jobs.
+        The options matter only to clients that take jobs. After a crash, those of the worker that finds the job apply.
 
         Args:
             name: Identifies the queue across all clients of the cluster.
             ttl: Seconds until a job is redelivered if its worker stops responding.
             attempts: The number of failed attempts after which a job becomes a dead letter.
             retry_after: Seconds before a failed job is retried.
+            retry_backoff: Use exponential backoff instead of `retry_after`: the seconds before the first retry, which
+                double with each further failure.
+            retry_backoff_max: The longest backoff, in seconds.
+            retry_jitter: Shorten each backoff randomly by up to half, so that jobs that failed together spread out.
 
         Raises:
-            ValueError: `attempts` is less than 1.
+            ValueError: `attempts` is less than 1, a delay is negative, or both kinds of delay are given.
         """
-        return AsyncQueue(self._context, name, ttl, attempts, retry_after)
+        retries = RetryPolicy(attempts, retry_after, retry_backoff, retry_backoff_max, retry_jitter)
+        return AsyncQueue(self._context, name, ttl, retries)
 
     def limiter(self, name: str, *, limit: int, per: float) -> AsyncLimiter:
         """Return a sliding-window rate limiter that is shared by all clients.

@@ -46,6 +46,7 @@ from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, block
 from quorate.client.shared.causal_session import CausalSession
 from quorate.client.shared.config import ClientOptions, tls_context, validate_timeout
 from quorate.client.shared.slot_cache import SlotCache
+from quorate.client.shared.tls import require_picklable
 from quorate.errors import (
     CallFailed,
     ClientClosed,
@@ -208,6 +209,8 @@ class AsyncObjects:
         self._responsive = [*self._nodes]
         """The nodes over which reads are spread. One that is new or has failed must first respond to a probe."""
         self._tls = tls
+        self._urls = urls
+        self._options = options
         # A token from a file may end in a newline.
         self._auth_headers = {"authorization": f"Bearer {token.strip()}"} if token else {}
         self._discovery_task: asyncio.Task[None] | None = None
@@ -233,6 +236,14 @@ class AsyncObjects:
         self._probes: dict[tuple[HttpClient, bool], asyncio.Task[bool]] = {}
         self._decoders: dict[Any, msgspec.json.Decoder[Any]] = {}
         self._closed = False
+
+    def __getstate__(self) -> tuple[list[str], ObjectsOptions]:
+        # The resolved address and TLS paths do not depend on the other process's environment or working directory.
+        require_picklable(self._tls)
+        return self._urls, self._options if self._tls is None else {**self._options, "tls": self._tls}
+
+    def __setstate__(self, state: tuple[list[str], ObjectsOptions]) -> None:
+        AsyncObjects.__init__(self, state[0], **state[1])
 
     async def __aenter__(self) -> Self:
         return self
@@ -740,6 +751,9 @@ class Objects(SyncWrapper[AsyncObjects]):
     effect at most once. A write to an `EventualObject` is not resent, and raises `OutcomeUnknown`. For asyncio code,
     use `AsyncObjects`.
 
+    A pickled copy, for example in a spawned process, has its own connections and its own causal session. The pickle
+    contains the token and the paths of the TLS files.
+
     Example:
         ```python
         with quorate.Objects("http://localhost:8000") as shop:
@@ -769,6 +783,12 @@ class Objects(SyncWrapper[AsyncObjects]):
         """
         self._make_client = partial(AsyncObjects, address, **options)
         super().__init__(*self._recreate())
+
+    def __getstate__(self) -> tuple[list[str], ObjectsOptions]:
+        return self._wrapped.__getstate__()
+
+    def __setstate__(self, state: tuple[list[str], ObjectsOptions]) -> None:
+        Objects.__init__(self, state[0], **state[1])
 
     def _recreate(self) -> tuple[AsyncObjects, Portal]:
         client, portal = self._make_client(), Portal()

@@ -23,7 +23,7 @@ from quorate.client.recipes.queue import Queue
 from quorate.client.recipes.rate_limiter import Limiter
 from quorate.client.recipes.rwlock import ReadWriteLock
 from quorate.client.recipes.semaphore import Semaphore
-from quorate.client.shared.config import ClientOptions, make_settings
+from quorate.client.shared.config import ClientOptions, ClientSettings, make_settings
 
 
 class Client(SyncWrapper[AsyncClient]):
@@ -34,7 +34,8 @@ class Client(SyncWrapper[AsyncClient]):
     may have had one.
 
     The client is thread-safe. After a fork, the client and its recipes open their own connections in the child process.
-    Locks and leases that the parent holds stay with the parent.
+    Locks and leases that the parent holds stay with the parent. The same holds for a pickled copy, which can be passed
+    to a spawned process. The pickle contains the password and the paths of the TLS files.
 
     Example:
         ```python
@@ -60,6 +61,13 @@ class Client(SyncWrapper[AsyncClient]):
             OSError: A certificate file cannot be read.
         """
         self._settings = make_settings(address, options)
+        super().__init__(*self._recreate())
+
+    def __getstate__(self) -> ClientSettings:
+        return self._settings
+
+    def __setstate__(self, settings: ClientSettings) -> None:
+        self._settings = settings
         super().__init__(*self._recreate())
 
     def _recreate(self) -> tuple[AsyncClient, Portal]:

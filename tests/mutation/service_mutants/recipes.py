@@ -160,6 +160,16 @@ MUTANTS: Final = (
         Change(_JOB, "compare=[compare_unchanged(job)],", "compare=[],"),
     ),
     _recipe(
+        "duplicate_job_enqueued",
+        "A deduplication ID adds one job within its window: the producer does not check that the ID is unused",
+        Change(_JOB_TRANSITIONS, "puts, are_unused, reads)", "puts, [], reads)"),
+    ),
+    _recipe(
+        "new_job_dropped_with_duplicate",
+        "No job is lost: when one job of a batch is a duplicate, the producer drops the others too",
+        Change(_JOB_TRANSITIONS, "if not puts:", "if not puts or existing:"),
+    ),
+    _recipe(
         "partial_change_published",
         "Atomic changes are observed atomically: the cache publishes a view after each key",
         Change(

@@ -50,6 +50,9 @@ class SyncWrapper(Generic[A_co]):
             self._wrapped, self._portal = wrapped, portal
         return self._portal
 
+    def __getstate__(self) -> object:
+        raise TypeError(f"cannot pickle a {type(self).__name__}: pass the client, and create it in the other process")
+
     def _recreate(self) -> tuple[A_co, Portal]:
         return (self._wrapped, self._portal) if self._factory is None else self._factory()
 

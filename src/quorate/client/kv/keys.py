@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final, Self, Unpack
 
 from quorate.client.etcd.errors import NotExecuted
+from quorate.client.kv.expiry import Duration, expiry_leases, whole_seconds
 from quorate.client.kv.lease import AsyncLease, LeaseLike
 from quorate.client.kv.transaction import AsyncKVTransaction
 from quorate.client.kv.watch import AsyncWatch
@@ -13,6 +15,7 @@ from quorate.client.shared.config import ClientOptions, ClientSettings, make_set
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import Entry, Key, Value, encode_key, encode_value, prefix_range_end
 from quorate.errors import Compacted, Conflict
+from quorate.wire.etcd import copying
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.etcd_pb2 import (
     Compare,
@@ -56,6 +59,12 @@ class AsyncKVClient:
         client._context = ClientContext(settings)
         return client
 
+    def __getstate__(self) -> ClientSettings:
+        return self._context.settings
+
+    def __setstate__(self, settings: ClientSettings) -> None:
+        self._context = ClientContext(settings)
+
     async def __aenter__(self) -> Self:
         return self
 
@@ -98,30 +107,66 @@ class AsyncKVClient:
                 raise Compacted(f"revision {request.revision} has been compacted") from error
             raise
 
-    async def put(self, key: Key, value: Value, *, lease: LeaseLike | None = None) -> int:
+    async def put(self, key: Key, value: Value, *, ttl: Duration | None = None, lease: LeaseLike | None = None) -> int:
         """Write a key, whether or not it exists.
 
         Args:
             key: The key to write.
             value: Bytes are stored unchanged, text as UTF-8, and anything else as JSON.
-            lease: Delete the key when this lease ends. With `None`, the key is detached from any previous lease.
+            ttl: Delete the key after this many seconds, or this `timedelta`, even if the client has exited. It is
+                rounded up to whole seconds, and to at least 2. The key may last 5% longer, at most a minute, and a
+                leader election restarts the countdown.
+            lease: Delete the key when this lease ends. Without `ttl` or `lease`, the key becomes permanent.
 
         Returns:
             The revision of the write.
 
         Raises:
+            ValueError: `ttl` is not positive, or is combined with `lease`.
             Refused: The key was not written.
             OutcomeUnknown: The response was lost, so the key may have been written.
         """
-        response = await self._context.etcd.put(_put_request(key, value, lease))
-        return response.header.revision
+        return await self._write(key, value, ttl, lease, self._put)
 
-    async def create(self, key: Key, value: Value, *, lease: LeaseLike | None = None) -> int:
+    async def _put(self, request: PutRequest) -> int:
+        return (await self._context.etcd.put(request)).header.revision
+
+    async def _put_if(self, condition: Compare, conflict_message: str, request: PutRequest) -> int:
+        return await self._write_if(condition, RequestOp(request_put=request), conflict_message)
+
+    async def _write(
+        self,
+        key: Key,
+        value: Value,
+        ttl: Duration | None,
+        lease: LeaseLike | None,
+        send: Callable[[PutRequest], Awaitable[int]],
+    ) -> int:
+        """Build a put with the lease that `ttl` or `lease` asks for, and pass it to `send`."""
+        request = PutRequest(key=encode_key(key), value=encode_value(value), lease=0 if lease is None else lease.id)
+        if ttl is None:
+            return await send(request)
+        if lease is not None:
+            raise ValueError("pass either ttl or lease, not both")
+        leases = expiry_leases(self._context, whole_seconds("ttl", ttl))
+        try:
+            return await send(copying.replace(request, lease=await leases.get_lease()))
+        except NotExecuted as error:
+            if error.error is not EtcdError.LEASE_NOT_FOUND:
+                raise
+        # The lease was revoked, or has expired during an outage.
+        leases.invalidate()
+        return await send(copying.replace(request, lease=await leases.get_lease()))
+
+    async def create(
+        self, key: Key, value: Value, *, ttl: Duration | None = None, lease: LeaseLike | None = None
+    ) -> int:
         """Write a key only if it does not exist.
 
         Args:
             key: The key to create.
             value: Bytes are stored unchanged, text as UTF-8, and anything else as JSON.
+            ttl: Delete the key after this time, as in `put`.
             lease: Delete the key when this lease ends.
 
         Returns:
@@ -133,17 +178,18 @@ class AsyncKVClient:
             OutcomeUnknown: The response was lost, so the key may have been written.
         """
         is_missing = Compare(key=encode_key(key), target=Compare.CREATE, result=Compare.EQUAL, create_revision=0)
-        return await self._write_if(
-            is_missing, RequestOp(request_put=_put_request(key, value, lease)), f"{key!r} already exists"
-        )
+        return await self._write(key, value, ttl, lease, partial(self._put_if, is_missing, f"{key!r} already exists"))
 
-    async def replace(self, entry: Entry, value: Value, *, lease: LeaseLike | None = None) -> int:
+    async def replace(
+        self, entry: Entry, value: Value, *, ttl: Duration | None = None, lease: LeaseLike | None = None
+    ) -> int:
         """Write a key only if it has not changed since `entry` was read (compare-and-swap).
 
         Args:
             entry: The entry that an earlier read returned.
             value: Bytes are stored unchanged, text as UTF-8, and anything else as JSON.
-            lease: Delete the key when this lease ends. With `None`, the key is detached from any previous lease.
+            ttl: Delete the key after this time, as in `put`.
+            lease: Delete the key when this lease ends. Without `ttl` or `lease`, the key becomes permanent.
 
         Returns:
             The revision of the write.
@@ -158,8 +204,8 @@ class AsyncKVClient:
             raise TypeError(
                 f"replace() takes an entry returned by get(), not {entry!r}; use create() to write a new key"
             )
-        put = RequestOp(request_put=_put_request(entry.key, value, lease))
-        return await self._write_if(_compare_unchanged(entry), put, f"{entry.key!r} has changed since it was read")
+        send = partial(self._put_if, _compare_unchanged(entry), f"{entry.key!r} has changed since it was read")
+        return await self._write(entry.key, value, ttl, lease, send)
 
     async def delete(self, key: Key | Entry) -> bool:
         """Delete a key.
@@ -295,10 +341,6 @@ class AsyncKVClient:
             ttl: Seconds until the keys are deleted if this process stops responding.
         """
         return AsyncLease(self._context, ttl)
-
-
-def _put_request(key: Key, value: Value, lease: LeaseLike | None) -> PutRequest:
-    return PutRequest(key=encode_key(key), value=encode_value(value), lease=0 if lease is None else lease.id)
 
 
 def _compare_unchanged(entry: Entry) -> Compare:

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from typing import Final, NamedTuple, TypeAlias
 
 from quorate.client.etcd.errors import EtcdClientError
+from quorate.client.kv.expiry import ExpiryLeases, commit_expiring, expiry_leases
 from quorate.client.recipes.job import AsyncJob, JobRecord, QueuePolicy, job_id_of, move_job_op
 from quorate.client.shared.batcher import Batcher
 from quorate.client.shared.context import ClientContext
@@ -34,6 +35,8 @@ MAX_TXN_BYTES: Final = 1 << 20
 """The maximum size of the jobs in one transaction. etcd accepts requests of up to 1.5 MiB."""
 JOB_OVERHEAD_BYTES: Final = 16 << 10
 """Added to each job's size, so that a transaction has at most 64 jobs. etcd's limit is 128 operations."""
+MAX_GROUP_KEYS: Final = 100
+"""The maximum number of keys that one atomic group of new jobs writes. A job's ID has two digits for its position."""
 TAKE_BATCH_SIZE: Final = 16
 MAX_CANDIDATES: Final = 16
 RETRY_DELAY_S: Final = 0.1
@@ -50,32 +53,85 @@ class NewJob(NamedTuple):
     prefix: bytes
     rank: bytes
     value: bytes
+    dedup_key: bytes
+    """The key that marks the job's deduplication ID as used, or empty if the job has none."""
+    dedup_window_s: int
+
+    @property
+    def key_count(self) -> int:
+        return 2 if self.dedup_key else 1
+
+
+def atomic_groups(jobs: Sequence[NewJob]) -> Iterator[list[NewJob]]:
+    """Split jobs, in order, into the longest groups that one transaction can add."""
+    group: list[NewJob] = []
+    keys = size = 0
+    for job in jobs:
+        if keys + job.key_count > MAX_GROUP_KEYS or size + len(job.value) > MAX_TXN_BYTES:
+            yield group
+            group, keys, size = [], 0, 0
+        group.append(job)
+        keys += job.key_count
+        size += len(job.value)
+    if group:
+        yield group
+
+
+def _group_weight(group: Sequence[NewJob]) -> int:
+    return sum(len(job.value) + job.key_count * JOB_OVERHEAD_BYTES for job in group)
 
 
 class JobProducer:
-    """Adds jobs to one queue, batching the concurrent puts of a client into one transaction."""
+    """Adds jobs to one queue, batching the concurrent puts of a client into one transaction.
+
+    A job with a deduplication ID is written together with a marker key, on the condition that the marker is missing. If
+    the condition fails, the producer drops the duplicates and commits the other jobs. A transaction thus adds all its
+    jobs or none, and their IDs are known even if its response is lost.
+    """
 
     def __init__(self, context: ClientContext, root: bytes) -> None:
         self._context = context
         self._root = root
-        self._batcher: Batcher[NewJob, bytes] = Batcher(
-            context.tasks, self._put_batch, MAX_TXN_BYTES, weight=lambda job: len(job.value) + JOB_OVERHEAD_BYTES
+        self._batcher: Batcher[Sequence[NewJob], list[bytes]] = Batcher(
+            context.tasks, self._put_batch, MAX_TXN_BYTES, weight=_group_weight
         )
 
-    async def put(self, job: NewJob) -> bytes:
-        """Add a job and return its ID. Raises `Refused` or `OutcomeUnknown`."""
-        return await self._batcher.submit(job)
+    async def put(self, group: Sequence[NewJob]) -> list[bytes]:
+        """Add one of the `atomic_groups` and return its IDs. Raises `Refused` or `OutcomeUnknown`."""
+        return await self._batcher.submit(group)
 
-    async def _put_batch(self, jobs: Sequence[NewJob]) -> Sequence[bytes]:
+    async def _put_batch(self, groups: Sequence[Sequence[NewJob]]) -> Sequence[list[bytes]]:
         # A put that starts after this one has completed reads a higher revision, so IDs sort in insertion order.
         revision = await self._read_revision()
         batch_id = self._context.random.randrange(0, 1 << 32)
+        jobs = [job for group in groups for job in group]
         job_ids = [b"%s/%015d-%08x-%02d" % (job.rank, revision, batch_id, number) for number, job in enumerate(jobs)]
-        await self._context.commit(
-            RequestOp(request_put=PutRequest(key=job.prefix + job_id, value=job.value))
-            for job_id, job in zip(job_ids, jobs, strict=True)
-        )
-        return job_ids
+        originals = await self._commit(dict(zip(job_ids, jobs, strict=True)))
+        results = (originals.get(job.dedup_key, job_id) for job_id, job in zip(job_ids, jobs, strict=True))
+        return [[next(results) for _ in group] for group in groups]
+
+    async def _commit(self, jobs: dict[bytes, NewJob]) -> dict[bytes, bytes]:
+        """Add the jobs that are not duplicates, and return the job ID that each of the marker keys holds."""
+        existing: dict[bytes, bytes] = {}
+        while True:
+            markers: dict[bytes, bytes] = {}
+            puts: list[tuple[PutRequest, ExpiryLeases | None]] = []
+            for job_id, job in jobs.items():
+                if job.dedup_key in existing or job.dedup_key in markers:
+                    continue
+                puts.append((PutRequest(key=job.prefix + job_id, value=job.value), None))
+                if job.dedup_key:
+                    markers[job.dedup_key] = job_id
+                    leases = expiry_leases(self._context, job.dedup_window_s)
+                    puts.append((PutRequest(key=job.dedup_key, value=job_id), leases))
+            if not puts:
+                return existing
+            are_unused = [Compare(key=key, target=Compare.VERSION, version=0, result=Compare.EQUAL) for key in markers]
+            reads = [RequestOp(request_range=RangeRequest(key=key)) for key in markers]
+            commit = await commit_expiring(self._context, puts, are_unused, reads)
+            if commit.succeeded:
+                return existing | markers
+            existing |= {item.key: item.value for read in commit.responses for item in read.response_range.kvs}
 
     async def _read_revision(self) -> int:
         """Return the store's current revision. Raises `Refused` if it cannot be read within the client's timeout."""

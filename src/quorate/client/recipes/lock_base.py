@@ -12,12 +12,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Coroutine
+from copy import copy
 from functools import partial
 from types import TracebackType
-from typing import ClassVar, Final, Self, TypeVar
+from typing import Any, ClassVar, Final, ParamSpec, Self, TypeVar
 
 from quorate.client.concurrency.cancel_scope import CancelScope
+from quorate.client.concurrency.decorator import decorate_async, decorate_blocking
 from quorate.client.concurrency.handoff import (
     AcquisitionHandoff,
     Release,
@@ -36,6 +38,8 @@ from quorate.client.shared.wait_timeout import wait_deadline
 from quorate.errors import ClientClosed, LockLost, NotAcquired, Refused
 from quorate.wire.etcd.etcd_pb2 import KeyValue
 
+P = ParamSpec("P")
+R = TypeVar("R")
 RELEASE_TIMEOUT_S: Final = 2.0
 """How long a release waits for the cluster. After that, the release continues in the background."""
 MAX_REPLACED_CLAIMS: Final = 8
@@ -79,6 +83,10 @@ class AsyncBaseLock:
         self._claim_tag = claim_tag
         self._conflict_tag = conflict_tag
         self._value = value or context.owner
+        self._callbacks: list[Callable[[], object]] = []
+        self._init_acquisition()
+
+    def _init_acquisition(self) -> None:
         self._local_lock = asyncio.Lock()
         self._claim: Claim | None = None
         self._subscriptions: list[Callable[[], object]] = []
@@ -86,7 +94,20 @@ class AsyncBaseLock:
         self._cancel_scope = CancelScope(self.lost_error)
         self.interrupt_block: Callable[[], None] = self._cancel_scope.interrupt
         """Aborts the running `with` block when the lock is lost. It is called before the `on_lost` callbacks."""
-        self._callbacks: list[Callable[[], object]] = []
+
+    def new_handle(self) -> Self:
+        """Return an unacquired object for the same lock, which shares the `on_lost` callbacks of this one."""
+        handle = copy(self)
+        handle._init_acquisition()
+        return handle
+
+    def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+        """Decorate an `async def` function, so that each call acquires the lock independently.
+
+        Raises:
+            TypeError: `function` is a generator, or is not asynchronous.
+        """
+        return decorate_async(function, self.new_handle)
 
     # --- state, readable from any thread -----------------------------------------------------------------
 
@@ -453,6 +474,20 @@ class BaseLock(SyncWrapper[H]):
         except BaseException:
             portal.call_soon(release)  # a signal handler may have raised before the call was submitted
             raise
+
+    def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
+        """Decorate a function, so that each call acquires the lock independently.
+
+        Raises:
+            TypeError: `function` is a generator, or is asynchronous.
+        """
+        return decorate_blocking(function, self._new_handle)
+
+    def _new_handle(self) -> Self:
+        portal = self.portal
+        handle = type(self)(self._wrapped.new_handle(), portal)
+        handle._factory = self._factory
+        return handle
 
     def __enter__(self) -> Self:
         return self.enter_block(current_statement(self))

@@ -10,6 +10,8 @@ Guarantees:
   original position. Only jobs that are taken concurrently may be reordered.
 - After `attempts` failures, including crashes, a job becomes a dead letter. It is kept with its last error until a
   client retries or discards it.
+- Of the puts with the same `dedup_id`, only the first adds a job until its `dedup_window` has passed, even if that job
+  is done by then. The cluster then deletes the ID, so the IDs use memory only in proportion to the window.
 
 Not guaranteed: a job may be processed more than once, because a worker can crash after it has done the work but before
 the job is removed. `job.id` is the same for all attempts, and `job.token` increases with each one.
@@ -26,42 +28,71 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from queue import Empty
 from types import TracebackType
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self, TypeAlias
+from uuid import UUID
 
 from quorate.client.concurrency.handoff import AcquisitionHandoff
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.etcd.errors import EtcdClientError
+from quorate.client.kv.expiry import Duration, whole_seconds
 from quorate.client.recipes.job import (
     AsyncJob,
     Job,
     JobRecord,
     QueuePolicy,
+    RetryPolicy,
     compare_unchanged,
     delete_job_op,
     job_id_of,
     move_job_op,
 )
-from quorate.client.recipes.job_transitions import POLL_INTERVAL_S, JobConsumer, JobProducer, NewJob, TakeResult
+from quorate.client.recipes.job_transitions import (
+    POLL_INTERVAL_S,
+    JobConsumer,
+    JobProducer,
+    NewJob,
+    TakeResult,
+    atomic_groups,
+)
 from quorate.client.recipes.lock_base import AsyncBaseLock
 from quorate.client.shared.context import ClientContext
-from quorate.client.shared.values import decode_key, prefix_range_end
+from quorate.client.shared.values import decode_key, encode_key, prefix_range_end
 from quorate.client.shared.wait_timeout import has_passed, wait_deadline
-from quorate.errors import Conflict, Refused
+from quorate.errors import Conflict, OutcomeUnknown, QuorateError, Refused
 from quorate.wire.etcd.etcd_pb2 import KeyValue, RangeRequest, RequestOp, TxnRequest
 
 LOG: Final = logging.getLogger("quorate.client.queue")
 MAX_PRIORITY: Final = 99
 MAX_JOB_BYTES: Final = 256 << 10
+MAX_DEDUP_ID_BYTES: Final = 512
+DEDUP_WINDOW_S: Final = 300.0
+ENCODE_BATCH_SIZE: Final = 100
+"""`put_many` lets other tasks, such as lease renewals, run after it has encoded this many jobs."""
+
+DedupId: TypeAlias = str | int | UUID
 
 
 class QueueEmpty(Refused, TimeoutError, Empty):
     """The cluster confirmed that no job was waiting when the timeout expired."""
+
+
+class PartiallyEnqueued(OutcomeUnknown):
+    """`put_many` failed after it had added some of its jobs.
+
+    Attributes:
+        ids: The IDs of the first jobs, which were added. If `__cause__` is a `Refused`, no other job was. Otherwise,
+            the next atomic group may have been added too.
+    """
+
+    def __init__(self, message: str, ids: Iterable[str] = ()) -> None:
+        super().__init__(message)
+        self.ids = [*ids]
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,41 +146,113 @@ class AsyncQueue:
         ```
     """
 
-    def __init__(self, context: ClientContext, name: str, ttl: float, attempts: int, retry_after: float) -> None:
-        if attempts < 1:
-            raise ValueError(f"queue {name!r}: expected at least 1 attempt")
+    def __init__(self, context: ClientContext, name: str, ttl: float, retries: RetryPolicy) -> None:
         self._context = context
         self._name = name
-        self._policy = QueuePolicy(name, attempts, retry_after, context.settings.wall_clock)
+        self._policy = QueuePolicy(name, retries, context.settings.wall_clock, context.random)
         self._consumer = JobConsumer(context, self._policy, ttl)
         self._waiter_lock = AsyncBaseLock(
             context, f"the waiter lock of queue {name!r}", self._policy.root + b"line/", ttl, None
         )
 
-    async def put(self, value: Any, *, priority: int = 0, delay: float = 0.0) -> str:
+    async def put(
+        self,
+        value: Any,
+        *,
+        priority: int = 0,
+        delay: float = 0.0,
+        dedup_id: DedupId | None = None,
+        dedup_window: Duration = DEDUP_WINDOW_S,
+    ) -> str:
         """Add a job to the queue.
 
         Args:
             value: The payload: bytes, text or any JSON-serializable value, up to 256 KiB when encoded.
             priority: A number from -99 to 99. Jobs with a higher priority are delivered first.
             delay: Seconds before a worker can take the job.
+            dedup_id: If a job was added to this queue with the same ID within its window, add nothing. This makes it
+                safe to call `put` again after `OutcomeUnknown`. IDs are compared as text.
+            dedup_window: For how many seconds, or which `timedelta`, the cluster remembers `dedup_id`. Duplicates do
+                not extend the window. Like the `ttl` of a key, it can last longer.
 
         Returns:
-            The job's ID.
+            The job's ID. For a duplicate, this is the ID of the original job.
 
         Raises:
             TypeError: `value` is neither bytes nor JSON-serializable.
-            ValueError: `value` is too large, or `priority` is out of range.
+            ValueError: `value` is too large, or another argument is out of range.
             Refused: The job was not added.
             OutcomeUnknown: No response arrived in time, so the job may have been added.
         """
+        job_ids = await self.put_many(
+            [value], priority=priority, delay=delay, dedup_ids=[dedup_id], dedup_window=dedup_window
+        )
+        return job_ids[0]
+
+    async def put_many(
+        self,
+        values: Iterable[Any],
+        *,
+        priority: int = 0,
+        delay: float = 0.0,
+        dedup_ids: Iterable[DedupId | None] | None = None,
+        dedup_window: Duration = DEDUP_WINDOW_S,
+    ) -> list[str]:
+        """Add several jobs, which are delivered in the given order.
+
+        Up to 100 jobs with a total of 1 MiB are added atomically; a job with a deduplication ID counts twice. A longer
+        list is split into such groups, which are added one after another, so a failure leaves a prefix of the list in
+        the queue. All jobs are validated first.
+
+        Args:
+            values: The payloads, as in `put`.
+            priority: The priority of all the jobs.
+            delay: Seconds before a worker can take the jobs.
+            dedup_ids: A deduplication ID or `None` for each value. With IDs, a failed call can safely be repeated.
+            dedup_window: How long the cluster remembers the IDs, as in `put`.
+
+        Returns:
+            One job ID for each value.
+
+        Raises:
+            TypeError: A value is neither bytes nor JSON-serializable. No job was added.
+            ValueError: A value is too large, or another argument is invalid. No job was added.
+            Refused: No job was added.
+            OutcomeUnknown: The first group may have been added.
+            PartiallyEnqueued: A later group failed. This is a subclass of `OutcomeUnknown`.
+        """
         if abs(priority) > MAX_PRIORITY:
             raise ValueError(f"priority {priority}: expected -{MAX_PRIORITY} to {MAX_PRIORITY}")
-        data = JobRecord(value).encode()
-        if len(data) > MAX_JOB_BYTES:
-            raise ValueError(f"a job of {len(data)} bytes: expected {MAX_JOB_BYTES} at most; keep its data elsewhere")
-        job = NewJob(self._policy.waiting_key(b"", delay), b"%03d" % (MAX_PRIORITY - priority), data)
-        return decode_key(await self._context.get_shared(JobProducer, self._policy.root).put(job))
+        values = _to_list("values", values)
+        dedup_ids = [None] * len(values) if dedup_ids is None else _to_list("dedup_ids", dedup_ids)
+        if len(dedup_ids) != len(values):
+            raise ValueError(f"{len(dedup_ids)} dedup_ids: expected one for each of the {len(values)} values")
+        prefix, rank = self._policy.waiting_key(b"", delay), b"%03d" % (MAX_PRIORITY - priority)
+        window_s = whole_seconds("dedup_window", dedup_window)
+        jobs: list[NewJob] = []
+        for value, dedup_id in zip(values, dedup_ids, strict=True):
+            jobs.append(NewJob(prefix, rank, _encode_job(value), self._dedup_key(dedup_id), window_s))
+            if len(jobs) % ENCODE_BATCH_SIZE == 0:
+                await asyncio.sleep(0)
+        producer, job_ids = self._context.get_shared(JobProducer, self._policy.root), list[str]()
+        try:
+            for group in atomic_groups(jobs):
+                job_ids += map(decode_key, await producer.put(group))
+        except QuorateError as error:
+            if not job_ids:
+                raise
+            message = f"queue {self._name!r} confirmed only the first {len(job_ids)} of {len(jobs)} jobs: {error}"
+            raise PartiallyEnqueued(message, job_ids) from error
+        return job_ids
+
+    def _dedup_key(self, dedup_id: DedupId | None) -> bytes:
+        if dedup_id is None:
+            return b""
+        if not isinstance(dedup_id, str | int | UUID):
+            raise TypeError(f"dedup_id={dedup_id!r}: expected a str, an int or a UUID")
+        if dedup_id == "" or len(encoded := encode_key(str(dedup_id))) > MAX_DEDUP_ID_BYTES:
+            raise ValueError(f"dedup_id={dedup_id!r:.50}: expected 1 to {MAX_DEDUP_ID_BYTES} bytes")
+        return self._policy.root + b"dedup/" + encoded
 
     # --- taking ------------------------------------------------------------------------------
 
@@ -283,6 +386,20 @@ class AsyncQueue:
             raise Conflict(f"job {letter.id} is no longer a dead letter of queue {self._name!r}")
 
 
+def _encode_job(value: Any) -> bytes:
+    data = JobRecord(value).encode()
+    if len(data) > MAX_JOB_BYTES:
+        raise ValueError(f"a job of {len(data)} bytes: expected {MAX_JOB_BYTES} at most; keep its data elsewhere")
+    return data
+
+
+def _to_list(name: str, items: Iterable[Any]) -> list[Any]:
+    """Return the items of an argument of `put_many`. Raises `TypeError` for an iterable that looks like one payload."""
+    if isinstance(items, str | bytes | bytearray | Mapping):
+        raise TypeError(f"{name}: expected a list with one item for each job, not a {type(items).__name__}")
+    return [*items]
+
+
 class JobRequest:
     """The result of `AsyncQueue.get`, which takes a job when it is awaited or used in `async with`."""
 
@@ -322,10 +439,38 @@ class Queue(SyncWrapper[AsyncQueue]):
     """
 
     put = blocking(AsyncQueue.put)
+    _put_many = blocking(AsyncQueue.put_many)
     counts = blocking(AsyncQueue.counts)
     dead_letters = blocking(AsyncQueue.dead_letters)
     retry = blocking(AsyncQueue.retry)
     discard = blocking(AsyncQueue.discard)
+
+    def put_many(
+        self,
+        values: Iterable[Any],
+        *,
+        priority: int = 0,
+        delay: float = 0.0,
+        dedup_ids: Iterable[DedupId | None] | None = None,
+        dedup_window: Duration = DEDUP_WINDOW_S,
+    ) -> list[str]:
+        """Add several jobs in order, and return their IDs. The other arguments are those of `put`.
+
+        Up to 100 jobs with a total of 1 MiB are added atomically; a job with a deduplication ID counts twice. A longer
+        list is split into such groups, which are added one after another. With `dedup_ids`, one for each value, a
+        failed call can safely be repeated.
+
+        Raises:
+            TypeError: A value is neither bytes nor JSON-serializable. No job was added.
+            ValueError: A value is too large, or another argument is invalid. No job was added.
+            Refused: No job was added.
+            OutcomeUnknown: The first group may have been added.
+            PartiallyEnqueued: A later group failed. This is a subclass of `OutcomeUnknown`.
+        """
+        # Iterate in the caller's thread, because a generator may block, use a database connection or call the client.
+        values = _to_list("values", values)
+        dedup_ids = None if dedup_ids is None else _to_list("dedup_ids", dedup_ids)
+        return self._put_many(values, priority=priority, delay=delay, dedup_ids=dedup_ids, dedup_window=dedup_window)
 
     def get(self, timeout: float | None = None) -> Job:
         """Take the next job, for example `with queue.get() as job`.

@@ -27,13 +27,12 @@ from math import ceil, inf
 from typing import Final
 
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
+from quorate.client.kv.expiry import commit_expiring, expiry_leases
 from quorate.client.recipes.wait_queue import recipe_prefix
 from quorate.client.shared.cas_loop import CasLoop
-from quorate.client.shared.context import SESSION_TTL_S, ClientContext
-from quorate.client.shared.exactly_once import CommitResult, SessionEnded
-from quorate.errors import OutcomeUnknown
-from quorate.wire.etcd import copying
-from quorate.wire.etcd.etcd_pb2 import Compare, LeaseGrantRequest, PutRequest, RequestOp
+from quorate.client.shared.context import ClientContext
+from quorate.client.shared.exactly_once import CommitResult
+from quorate.wire.etcd.etcd_pb2 import Compare, PutRequest, RequestOp
 
 BUCKETS_PER_WINDOW: Final = 20
 """The window is divided into this many buckets. The hits in one bucket expire together."""
@@ -60,31 +59,6 @@ class RateLimitResult:
         return self.accepted
 
 
-class _ExpiryLeases:
-    """Provides etcd leases that are never renewed, so that the keys of idle rate limiters expire.
-
-    All keys that a client writes within one window share a lease.
-    """
-
-    def __init__(self, context: ClientContext, window: bytes) -> None:
-        self._context = context
-        self._window_s = int(window)
-        self._lease = 0
-        self._use_until_s = 0.0
-
-    async def get_lease(self) -> int:
-        """Return a lease that lasts for at least one more window."""
-        now_s = asyncio.get_running_loop().time()
-        if not self._lease or now_s >= self._use_until_s:
-            request = LeaseGrantRequest(TTL=2 * self._window_s + LEASE_MARGIN_S)
-            self._lease = (await self._context.etcd.lease_grant(request)).ID
-            self._use_until_s = now_s + self._window_s
-        return self._lease
-
-    def invalidate(self) -> None:
-        self._lease = 0
-
-
 class _HitCounts(CasLoop):
     """Updates a rate limiter's hit counts by compare-and-swap, in a key that expires when it is no longer written."""
 
@@ -92,19 +66,8 @@ class _HitCounts(CasLoop):
     """The minimum time for which the key must survive after a write."""
 
     async def commit(self, puts: Sequence[PutRequest], condition: Compare, on_failure: RequestOp) -> CommitResult:
-        leases = self.context.get_shared(_ExpiryLeases, b"%d" % self.window_s)
-        deadline_s = asyncio.get_running_loop().time() + self.context.settings.timeout_s
-        while True:
-            session = await self.context.sessions.get_shared(SESSION_TTL_S)
-            lease = await leases.get_lease()
-            changes = [RequestOp(request_put=copying.replace(put, lease=lease)) for put in puts]
-            try:
-                return await session.exactly_once.commit(changes, [condition], [on_failure], deadline_s)
-            except SessionEnded as error:
-                # The missing lease may be the expiry lease instead of the session's.
-                leases.invalidate()
-                if isinstance(error.__cause__, OutcomeUnknown):
-                    raise error.__cause__ from None
+        leases = expiry_leases(self.context, self.window_s + LEASE_MARGIN_S, sharing_s=self.window_s)
+        return await commit_expiring(self.context, [(put, leases) for put in puts], [condition], [on_failure])
 
 
 class AsyncLimiter:

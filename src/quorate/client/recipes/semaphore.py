@@ -16,10 +16,12 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Awaitable, Callable, Coroutine
 from types import TracebackType
-from typing import Generic, TypeVar
+from typing import Any, Generic, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary
 
+from quorate.client.concurrency.decorator import decorate_async, decorate_blocking
 from quorate.client.concurrency.handoff import WithStatement, current_statement, tracked_exit
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, wrapping
@@ -37,6 +39,8 @@ class Permit(BaseLock[AsyncPermit]):
 
 
 H = TypeVar("H", AsyncPermit, Permit)
+P = ParamSpec("P")
+R = TypeVar("R")
 
 
 class _PermitStacks(Generic[H]):
@@ -107,6 +111,14 @@ class AsyncSemaphore:
         """
         return await self.permit().waiters()
 
+    def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+        """Decorate an `async def` function, so that each call holds its own permit.
+
+        Raises:
+            TypeError: `function` is a generator, or is not asynchronous.
+        """
+        return decorate_async(function, self.permit)
+
     async def __aenter__(self) -> AsyncPermit:
         return self._permit_stacks.push(asyncio.current_task(), await self.permit().__aenter__())
 
@@ -141,6 +153,14 @@ class Semaphore(SyncWrapper[AsyncSemaphore]):
         """
         self._permit_stacks: _PermitStacks[Permit] = _PermitStacks()
         """The permits that were acquired without a `with` statement, for example by `ExitStack`."""
+
+    def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
+        """Decorate a function, so that each call holds its own permit.
+
+        Raises:
+            TypeError: `function` is a generator, or is asynchronous.
+        """
+        return decorate_blocking(function, self.permit)
 
     def __enter__(self) -> Permit:
         statement = current_statement(self)

@@ -6,11 +6,12 @@ import os
 import ssl
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
+from functools import partial
 from random import SystemRandom
-from typing import TYPE_CHECKING, Final, TypedDict
+from typing import TYPE_CHECKING, Any, Final, TypedDict
 
-from quorate.client.shared.tls import ReloadingTlsContext
+from quorate.client.shared.tls import ReloadingTlsContext, require_picklable
 
 if TYPE_CHECKING:
     from quorate.runtime.random_source import RandomSource
@@ -32,11 +33,17 @@ class ClientSettings:
     """Each has the form `host:port`."""
     tls: ssl.SSLContext | None = None
     user: str = ""
-    password: str = ""
+    password: str = field(default="", repr=False)
     timeout_s: float = 10.0
     name: str = ""
     random: RandomSource = field(default_factory=SystemRandom)
     wall_clock: Callable[[], float] = time.time
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The copy gets its own randomness. Two copies of a seeded generator would give different jobs the same ID.
+        require_picklable(self.tls)
+        values = {item.name: getattr(self, item.name) for item in fields(self) if item.name != "random"}
+        return partial(ClientSettings, **values), ()
 
 
 class ClientOptions(TypedDict, total=False):

@@ -32,6 +32,10 @@ class ReloadingTlsContext(ssl.SSLContext):
         self._version = self._file_versions()
         self._context = self._load(password=None)
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the paths of the files, so that the private key is never copied."""
+        return type(self), tuple(self._files)
+
     def set_alpn_protocols(self, alpn_protocols: Iterable[str]) -> None:
         self._protocols = [*alpn_protocols]
         self._context.set_alpn_protocols(self._protocols)
@@ -70,3 +74,9 @@ class ReloadingTlsContext(ssl.SSLContext):
         if self._protocols:
             context.set_alpn_protocols(self._protocols)
         return context
+
+
+def require_picklable(context: ssl.SSLContext | None) -> None:
+    """Raise `TypeError` if a client's TLS context cannot be recreated in another process."""
+    if context is not None and not isinstance(context, ReloadingTlsContext):
+        raise TypeError("cannot pickle a client with tls=SSLContext: pass the files as ca, cert and key instead")

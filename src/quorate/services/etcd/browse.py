@@ -311,6 +311,8 @@ def _recipe_of(claim: KeyVersion) -> tuple[str, bytes, bytes] | None:
     parts = claim.key.split(b"/", 3)
     if parts[0] == b"quorate" and len(parts) == 4:
         kind = RECIPE_TYPES.get(parts[1])
+        if kind == "queue" and parts[3].startswith(b"dedup/"):
+            return None  # a deduplication ID has a lease, but is not a waiting worker
         return None if kind is None else (kind, unquote_to_bytes(parts[2]), b"/".join(parts[:3]) + b"/")
     key_match = _CLAIM_KEY.fullmatch(claim.key)
     if key_match is None or int(key_match[2], 16) != claim.lease:

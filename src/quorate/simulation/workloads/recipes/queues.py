@@ -18,6 +18,9 @@ MAX_ATTEMPTS: Final = 2
 TIMEOUT_CHOICES_S: Final = (0.0, 0.5, 3.0)
 DRAIN_TIMEOUT_S: Final = 6.0
 """Longer than any job's delay, and longer than it takes to detect a dead worker."""
+DEDUP_WINDOW_S: Final = 8.0
+CERTAIN_WINDOW_S: Final = 0.9 * DEDUP_WINDOW_S
+"""The part of the window that a node with a fast clock still honors."""
 
 
 @dataclass(slots=True)
@@ -37,6 +40,19 @@ class JobObservations:
     ids: dict[int, str] = field(default_factory=dict)
     attempts: dict[int, int] = field(default_factory=dict)
     """The latest attempt of each job that a worker has started.  Every started attempt must count."""
+    returned_ids: dict[int, str] = field(default_factory=dict)
+    """The ID that each successful put returned."""
+    batches: list[list[int]] = field(default_factory=list)
+    """The jobs of each `put_many` without deduplication IDs, which must be added together or not at all."""
+    dedup_ids: dict[int, str] = field(default_factory=dict)
+    first_put_s: dict[str, float] = field(default_factory=dict)
+    """When the first put with each deduplication ID started. Its window cannot have started earlier."""
+    originals: dict[str, str] = field(default_factory=dict)
+    """The job ID that the puts with each deduplication ID returned during its first window."""
+
+    def new_numbers(self, count: int) -> list[int]:
+        self.last_number += count
+        return [*range(self.last_number - count + 1, self.last_number + 1)]
 
 
 class Failed(Exception):
@@ -45,19 +61,54 @@ class Failed(Exception):
 
 async def enqueue_job(actor: RecipeActor) -> None:
     jobs, random = actor.shared.history(JobObservations), actor.random
-    jobs.last_number += 1
-    number = jobs.last_number
+    (number,) = jobs.new_numbers(1)
     delay_s = random.choice((0.0, 0.0, 0.0, 2.0 * random.random()))
     await actor.client.queue(QUEUE_NAME).put(number, priority=random.randint(0, 2), delay=delay_s)
     jobs.enqueued[number] = None
     actor.world.coverage["jobs enqueued"] += 1
 
 
+async def enqueue_batch(actor: RecipeActor) -> None:
+    jobs = actor.shared.history(JobObservations)
+    numbers = jobs.new_numbers(actor.random.randint(2, 3))
+    jobs.batches.append(numbers)
+    job_ids = await actor.client.queue(QUEUE_NAME).put_many(numbers)
+    if job_ids != sorted({*job_ids}):
+        actor.world.fail("jobs", f"the IDs of a batch are not in delivery order: {job_ids}")
+    jobs.enqueued.update(dict.fromkeys(numbers))
+    jobs.returned_ids.update(zip(numbers, job_ids, strict=True))
+    actor.world.coverage["job batches enqueued"] += 1
+
+
+async def enqueue_duplicates(actor: RecipeActor) -> None:
+    """Add jobs with the few deduplication IDs that all clients currently use, for longer than their window."""
+    jobs, random, world = actor.shared.history(JobObservations), actor.random, actor.world
+    numbers = jobs.new_numbers(random.randint(1, 3))
+    period = int(world.now_s() / (1.5 * DEDUP_WINDOW_S))
+    dedup_ids = [f"{period}.{random.randint(0, 2)}" for _ in numbers]
+    for number, dedup_id in zip(numbers, dedup_ids, strict=True):
+        jobs.dedup_ids[number] = dedup_id
+        jobs.first_put_s.setdefault(dedup_id, world.now_s())
+    job_ids = await actor.client.queue(QUEUE_NAME).put_many(numbers, dedup_ids=dedup_ids, dedup_window=DEDUP_WINDOW_S)
+    jobs.returned_ids.update(zip(numbers, job_ids, strict=True))
+    for dedup_id, job_id in zip(dedup_ids, job_ids, strict=True):
+        if world.now_s() < jobs.first_put_s[dedup_id] + CERTAIN_WINDOW_S:
+            world.coverage["jobs deduplicated"] += dedup_id in jobs.originals
+            if (original := jobs.originals.setdefault(dedup_id, job_id)) != job_id:
+                world.fail("jobs", f"deduplication ID {dedup_id} added both {original} and {job_id} within its window")
+
+
 async def process_job(actor: RecipeActor) -> None:
     """Take one job, and finish it, fail it, or let a time limit cancel it."""
     jobs, random, world = actor.shared.history(JobObservations), actor.random, actor.world
+    delay_s = random.random()
+    retry_after, retry_backoff = random.choice(((delay_s, 0.0), (0.0, delay_s)))
     queue = actor.client.queue(
-        QUEUE_NAME, ttl=random.choice(TTL_CHOICES_S), attempts=MAX_ATTEMPTS, retry_after=random.random()
+        QUEUE_NAME,
+        ttl=random.choice(TTL_CHOICES_S),
+        attempts=MAX_ATTEMPTS,
+        retry_after=retry_after,
+        retry_backoff=retry_backoff,
     )
     try:
         async with asyncio.timeout(None) as time_limit, queue.get(timeout=random.choice(TIMEOUT_CHOICES_S)) as job:
@@ -99,17 +150,34 @@ async def drain_and_check(jobs: JobObservations, world: ClientWorld, client: Asy
         while True:
             async with client.queue(QUEUE_NAME).get(timeout=DRAIN_TIMEOUT_S) as job:
                 jobs.completing[job.value] = None
+                jobs.ids[job.value] = job.id
     remaining: dict[int, str] = {}
     async for entry in client.scan(f"quorate/queues/{QUEUE_NAME}/"):
         if entry.lease:
-            continue  # a waiting worker's key, not a job
+            continue  # a waiting worker's key or a deduplication ID, not a job
         number = json.loads(entry.value).get("value")
         if number in remaining or number in jobs.completed:
             world.fail(
                 "jobs", f"job {number} is still stored at {entry.key}, although it is completed or has another copy"
             )
         remaining[number] = entry.key
+        jobs.ids[number] = "/".join(entry.key.split("/")[-2:])
     dead = [number for number, key in remaining.items() if "/dead/" in key]
     world.coverage["dead letters"] += len(dead)
     if lost := [number for number in jobs.enqueued if number not in jobs.completing and number not in dead]:
         world.fail("jobs", f"jobs {lost} were enqueued but lost")
+    _check_puts(jobs, world)
+
+
+def _check_puts(jobs: JobObservations, world: ClientWorld) -> None:
+    """Check that batches were atomic, and that each put returned the ID of its own job or else of an original."""
+    for batch in jobs.batches:
+        if len({number in jobs.ids for number in batch}) > 1:
+            world.fail("jobs", f"only a part of the batch {batch} was added")
+    numbers = {job_id: number for number, job_id in jobs.ids.items()}
+    for number, job_id in jobs.returned_ids.items():
+        if number in jobs.ids:
+            if jobs.ids[number] != job_id:
+                world.fail("jobs", f"job {number} was added as {jobs.ids[number]}, but its put returned {job_id}")
+        elif job_id not in numbers or jobs.dedup_ids.get(numbers[job_id]) != jobs.dedup_ids.get(number, ""):
+            world.fail("jobs", f"job {number} was dropped, but {job_id} is not a job with the same deduplication ID")

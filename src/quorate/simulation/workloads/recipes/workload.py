@@ -26,7 +26,8 @@ ACTIVITIES: Final[tuple[Activity, ...]] = (
     maintenance.revoke_session,
     maintenance.compact,
     maintenance.force_release_lock,
-    *(queues.enqueue_job, queues.process_job) * 3,
+    *(queues.enqueue_job, queues.enqueue_batch, queues.enqueue_duplicates),
+    *(queues.process_job,) * 4,
     *(counters.increment_counter, counters.hit_limiter) * 2,
     counters.transfer,
     *(
@@ -63,6 +64,8 @@ REQUIRED_COVERAGE: Final = (
     ),
     *(
         "jobs enqueued",
+        "job batches enqueued",
+        "jobs deduplicated",
         "jobs done",
         "jobs failed",
         "dead letters",
