@@ -69,6 +69,17 @@ groups:
           summary: "Replicas of service {{ $labels.service }} in cluster {{ $labels.cluster }} have diverged"
           description: "Clients may read incorrect data."
           runbook: docs/operations/troubleshoot.md#nodes-hold-different-data
+      # The timestamp is 0 until a backup succeeds. Every node exports it, so the alert survives a failover.
+      - alert: QuorateBackupOverdue
+        expr: |
+          time() - max by (cluster) (quorate_backup_last_success_timestamp_seconds)
+            > 2 * max by (cluster) (quorate_backup_interval_seconds)
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "Cluster {{ $labels.cluster }} has no recent backup"
+          description: "No scheduled backup has succeeded for two intervals. Run `quorate status` to see why."
+          runbook: docs/operations/troubleshoot.md#backups-fail
 
       # --- warning -----------------------------------------------------------------------------------
       - alert: QuorateNodeDown
@@ -150,6 +161,15 @@ groups:
           summary: "A membership change in cluster {{ $labels.cluster }} is stuck"
           description: "Run `quorate member list` to see which node it is waiting for."
           runbook: docs/operations/members.md#a-membership-change-is-stuck
+      # The range bridges the gap that a restart or a failover leaves between two failures.
+      - alert: QuorateBackupFailing
+        expr: max by (cluster) (max_over_time(quorate_backup_failing[3m])) == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Scheduled backups of cluster {{ $labels.cluster }} are failing"
+          description: "A node cannot list, save or delete backups. Run `quorate status` to see why."
+          runbook: docs/operations/troubleshoot.md#backups-fail
       - alert: QuorateCertificateExpiring
         expr: min by (cluster, instance) (quorate_certificate_expiry_timestamp_seconds) - time() < 14 * 86400
         labels: {severity: warning}

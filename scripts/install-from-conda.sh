@@ -6,6 +6,7 @@
 #   consul 1.7               the reference server and the CLI, for tests/compat/consul
 #   traefik 3.7              for tests/compat/consul/test_consumers.py
 #   prometheus 2.34          for the same tests; Debian's build lacks Consul service discovery
+#   seaweedfs 4.18           an S3-compatible server, for tests/e2e/operations/test_scheduled_backups.py
 #
 # `make thorough` runs this script. Without micromamba it installs nothing, and the tests use the programs on the PATH or
 # skip themselves.
@@ -32,4 +33,5 @@ install_package vault 2.0 vault || status=$?
 install_package consul 1.7 consul || status=$?
 install_package traefik 3.7 traefik || status=$?
 install_package prometheus 2.34 prometheus || status=$?
+install_package seaweedfs 4.18 weed || status=$?
 exit $status

@@ -206,6 +206,7 @@ def node_metrics() -> Iterator[str]:
     group["frontend"] |= dict.fromkeys(("cross_shard_transactions", "recovered_transactions", "moved_slots"), 0)
     status: dict[str, Any] = defaultdict(int)
     status |= {"version": "", "protocol": "", "members": [], "groups": [group], "certificate_expiry_s": {"etcd": 0}}
+    status["backup"] = defaultdict(int)
     status["membership"] = {"version": 0, "pending_groups": {}}
     status["routers"] = [{"service": "objects", "map_version": 1, "shards": {"0": 3}, "remaining_slots": 0}]
     eventual = ["objects", "bytes", "lag_ms", "divergent_slots", "handoff_slots"]

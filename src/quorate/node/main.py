@@ -38,6 +38,7 @@ from quorate.services.sharded import ShardedService
 from quorate.storage.datadir.metadata import IdentityMismatchError
 from quorate.storage.disk.api import Disk
 from quorate.storage.disk.posix import DataDirInUseError, PosixDisk
+from quorate.storage.s3 import S3Error, is_url, require_s3fs
 from quorate.storage.wal.errors import WalSyncError
 
 _log = logging.getLogger(__name__)
@@ -125,7 +126,9 @@ async def run_until_stopped(
     try:
         security = SecurityContext.from_config(config, environment.wall_ms)
         services = [build_service(name, config, security.authorizer) for name in config.services]
-    except OSError as error:
+        if is_url(config.backup.destination):
+            require_s3fs()
+    except (OSError, S3Error) as error:
         _log.error("cannot start: %s", error)
         return EXIT_BAD_CONFIG
     find = partial(_find_service, config, security)

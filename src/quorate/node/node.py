@@ -47,6 +47,7 @@ from quorate.node.admin.status_stream import StatusStream
 from quorate.node.admin.tasks import TaskRoutes
 from quorate.node.backup.coordinator import BackupCoordinator
 from quorate.node.backup.participant import BackupParticipant
+from quorate.node.backup.schedule import BackupSchedule
 from quorate.node.config.address import NO_ADDRESS, Address
 from quorate.node.config.config import NodeConfig, listener_protections, redacted_settings
 from quorate.node.config.protocols import CLUSTER_GROUP, CLUSTER_SERVICE, commit_quorums
@@ -204,6 +205,8 @@ class Node:
         self.snapshotter = self._build_snapshotter()
         self.backup_coordinator = BackupCoordinator(self.members, environment.random, self._send_for_backup)
         self._backup_participant = BackupParticipant(self._groups, self.snapshotter, self.spawn, self._send_for_backup)
+        self._backup_schedule = self._build_backup_schedule()
+        self._backup_task: asyncio.Task[None] | None = None
         manager = self._group_manager = self._build_group_manager(seeds, find_service, protocols, outbox)
         transfers = SnapshotTransferHandler(
             self._snapshots, self._service_of, self.snapshotter.on_snapshot_received, self._admission.is_member
@@ -299,6 +302,15 @@ class Node:
             self._scheduler,
             self.config.storage.snapshot_threshold_bytes,
             self._fail,
+        )
+
+    def _build_backup_schedule(self) -> BackupSchedule:
+        return BackupSchedule(
+            self.config,
+            lambda: self._identity.cluster_id,
+            lambda: self._serving and self._groups[CLUSTER_GROUP].is_ready_leader(),
+            lambda: self.operations.backup(None),
+            self.wall_ms,
         )
 
     def _build_group_manager(
@@ -415,6 +427,8 @@ class Node:
         if self._environment.monitor_loop_lag:
             self._monitor.loop_lag.start()
         self._tick()
+        if self.config.backup.destination:
+            self._backup_task = self.spawn(self._backup_schedule.run(), "backup-schedule")
         if self._admission.state is JoinState.MEMBER and not is_member:
             # The node became a member while the listeners were opening.
             await self._start_after_join()
@@ -445,6 +459,8 @@ class Node:
     async def stop(self) -> None:
         """Shut down gracefully: transfer leadership, then close client connections, peer connections and the WAL."""
         self._stopping = True
+        if self._backup_task is not None:
+            self._backup_task.cancel()
         if self._serving and not self.failed.done():
             for link in self._links.links.values():
                 link.is_local_node_stopping = True
@@ -863,6 +879,7 @@ class Node:
                 "groups": [*directory.groups],
                 "next_group": directory.next_group if directory.version else 0,
             },
+            "backup": self._backup_schedule.describe(),
             "settings": self._settings,
             "protections": listener_protections(
                 replace(config, services=directory.filter_services(SERVICES) or config.services)

@@ -31,7 +31,7 @@ import errno
 import os
 import struct
 from collections.abc import Callable, Container, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -66,7 +66,7 @@ _LOCAL_HEADER: Final = struct.Struct("<I?")
 _FRAME_OVERHEAD_BYTES: Final = _FRAME_HEADER.size + _CRC.size
 _HEADER_FRAME, _GROUP_FRAME, _CHUNK_FRAME, _END_FRAME, _LOCAL_FRAME, _SKIPPED_FRAME, _FAILURE_FRAME = range(1, 8)
 _MAX_BODY_BYTES: Final = 16 << 20
-_PARTIAL_SUFFIX: Final = ".partial"
+PARTIAL_SUFFIX: Final = ".partial"
 
 T = TypeVar("T")
 
@@ -229,7 +229,7 @@ class BackupReceiver:
         """
         _check_path_unused(path)
         self._path = path
-        self._partial_path = path.with_name(path.name + _PARTIAL_SUFFIX)
+        self._partial_path = path.with_name(path.name + PARTIAL_SUFFIX)
         self._partial_path.unlink(missing_ok=True)  # left by a process that was killed
         self._file = os.fdopen(fsync.create_private(self._partial_path), "wb")
 
@@ -270,7 +270,8 @@ class BackupReceiver:
 
     def abort(self) -> None:
         """Delete the temporary file. This has no effect after `finish`."""
-        self._file.close()
+        with suppress(OSError):  # Closing writes the buffer, which fails on a full disk.
+            self._file.close()
         self._partial_path.unlink(missing_ok=True)
 
 

@@ -118,3 +118,27 @@ tests:
         exp_samples:
           - {labels: '{alertname="QuorateEventualReplicationLag", instance="db0"}', value: 1}
           - {labels: '{alertname="QuorateEventualNotConverging", instance="db1"}', value: 1}
+
+  - name: Backups of "new" never succeed, "moved" fails on two leaders in turn, and "fine" fails once and loses a node
+    interval: 1m
+    input_series:
+      - {series: 'quorate_backup_interval_seconds{cluster="new", instance="db0"}', values: "60x30"}
+      - {series: 'quorate_backup_last_success_timestamp_seconds{cluster="new", instance="db0"}', values: "0x30"}
+      - {series: 'quorate_backup_interval_seconds{cluster="moved", instance="db0"}', values: "60x14 stale"}
+      - {series: 'quorate_backup_interval_seconds{cluster="moved", instance="db1"}', values: "60x30"}
+      - {series: 'quorate_backup_last_success_timestamp_seconds{cluster="moved", instance="db0"}', values: "60x14 stale"}
+      - {series: 'quorate_backup_last_success_timestamp_seconds{cluster="moved", instance="db1"}', values: "60x30"}
+      - {series: 'quorate_backup_failing{cluster="moved", instance="db0"}', values: "0 1x13 stale"}
+      - {series: 'quorate_backup_failing{cluster="moved", instance="db1"}', values: "0x15 1x14"}
+      - {series: 'quorate_backup_interval_seconds{cluster="fine", instance="db1"}', values: "60x30"}
+      - {series: 'quorate_backup_last_success_timestamp_seconds{cluster="fine", instance="db0"}', values: "0+60x4 stale"}
+      - {series: 'quorate_backup_last_success_timestamp_seconds{cluster="fine", instance="db1"}', values: "0+60x30"}
+      - {series: 'quorate_backup_last_success_timestamp_seconds{cluster="fine", instance="db2"}', values: "0x30"}
+      - {series: 'quorate_backup_failing{cluster="fine", instance="db1"}', values: "0x8 1 0x20"}
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="QuorateBackupOverdue", cluster="new"}', value: 1}
+          - {labels: '{alertname="QuorateBackupOverdue", cluster="moved"}', value: 1}
+          - {labels: '{alertname="QuorateBackupFailing", cluster="moved"}', value: 1}

@@ -63,6 +63,7 @@ def status(**changes: Any) -> dict[str, Any]:
         "membership": {"version": 4, "pending_groups": {"1": 3}, "cluster_id": "c" * 32},
         "groups": [group(), group("cluster")],
         "certificate_expiry_s": {"peer": 1829347200.0},
+        "backup": {"destination": "/b", "interval_s": 60, "last_success_s": 0, "failures": 0, "problem": None},
         "wal_bytes": 99,
         "wal_segments": 2,
         "disk_full": False,

@@ -239,6 +239,16 @@ class RouterStatus(msgspec.Struct, frozen=True):
     frontend: Mapping[str, Any]
 
 
+class BackupStatus(msgspec.Struct, frozen=True):
+    """One node's view of the scheduled backups, as its admin API reports it to the CLI."""
+
+    destination: str
+    interval_s: int
+    last_success_s: int
+    """The Unix time of the newest backup that the node has seen, or 0."""
+    problem: str | None = None
+
+
 class NodeStatus(msgspec.Struct, frozen=True):
     """The fields of a node's `GET /status` admin response that the CLI uses.
 
@@ -267,6 +277,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
     service_problems: Mapping[str, str] = {}
     """The reason for each enabled service that the node cannot serve."""
     directory: DirectoryStatus = DirectoryStatus()
+    backup: BackupStatus | None = None
     settings: Mapping[str, Any] | None = None
     """The node's configuration, in the shape of the TOML file. `None` if the node is too old to report it."""
     protections: Mapping[str, tuple[str, ...]] = {}

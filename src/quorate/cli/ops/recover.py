@@ -131,7 +131,7 @@ def _recover_from_backup(
     click.echo(f"{describe_backup(info)}\n\n{format_warning('made after this backup')}\n")
     if not yes:
         click.confirm(f"Create a new cluster from {backup}?", abort=True)
-    click.echo(run_restore(backup, data, options, source, template))
+    click.echo(run_restore(str(backup), backup, data, options, source, template))
 
 
 def _recover_from_directory(data: Path, options: RecoveryOptions, yes: bool, template: NodeConfig | None) -> None:

@@ -6,7 +6,9 @@ import asyncio
 import json
 import secrets
 import sys
-from contextlib import closing
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -29,6 +31,7 @@ from quorate.node.config.address import Address, parse_address
 from quorate.node.config.config import NodeConfig, config_to_dict
 from quorate.storage.datadir.atomic_rename import REASON_FILE_NAME
 from quorate.storage.disk.fsync import restore_ownership, sync_directory
+from quorate.storage.s3 import S3Client, S3Error, is_url
 
 if TYPE_CHECKING:
     from quorate.node.disaster_recovery import RecoveryOptions, RecoveryResult, RecoverySource
@@ -48,6 +51,9 @@ Examples:
 A backup is a single checksummed file with a snapshot of every group. It is taken from one node while the cluster is
 running, and contains the state that the node had applied at that time. In a sharded cluster, the node collects all
 shards, as of one instant. Eventually consistent objects are merged from all reachable replicas.
+
+FILE can be `s3://BUCKET/KEY` if the s3 extra is installed. Credentials come from the usual AWS sources, and the file
+passes through TMPDIR.
 """
 
 skip_hash_check_option = click.option(
@@ -55,6 +61,12 @@ skip_hash_check_option = click.option(
     is_flag=True,
     help="Accept an etcd database that has no checksum, or ZooKeeper data that does not match its tree digest or "
     "whose logs appear to be incomplete.",
+)
+s3_endpoint_option = click.option(
+    "--s3-endpoint",
+    default="",
+    metavar="URL",
+    help="The S3-compatible server, if FILE is an s3:// URL.  [default: AWS_ENDPOINT_URL, or Amazon S3]",
 )
 log_dir_option = click.option(
     "--data-log-dir",
@@ -70,6 +82,32 @@ def snapshot() -> None:
     """Save, inspect and restore backups."""
 
 
+@contextmanager
+def _temporary_copy(url: str) -> Iterator[Path]:
+    """Yield a private path for a copy of an S3 object, and report the errors of the block as `CommandError`."""
+    with tempfile.TemporaryDirectory(prefix="quorate-") as directory:
+        path = Path(directory, Path(url).name)
+        try:
+            yield path
+        except S3Error as error:
+            raise CommandError(str(error)) from error
+
+
+@contextmanager
+def _local_file(location: str, s3_endpoint: str) -> Iterator[Path]:
+    """Yield the path of FILE, after downloading it if it is a URL."""
+    if not is_url(location):
+        yield Path(location)
+        return
+    with _temporary_copy(location) as path:
+        with spinner(sys.stderr, f"downloading {location} ..."):
+            S3Client(s3_endpoint).download(location, path)
+        try:
+            yield path
+        except CommandError as error:
+            raise CommandError(str(error).replace(str(path), location)) from error
+
+
 # --- save ------------------------------------------------------------------------------------
 
 
@@ -78,15 +116,34 @@ def snapshot() -> None:
 Examples:
   quorate snapshot save backup.quorate
   quorate snapshot save backup.quorate --endpoint 10.0.0.2:4181 --force
+  quorate snapshot save s3://backups/before-upgrade.quorate
 
 FILE is created only after the backup is complete, verified and synced to disk. An interrupted save leaves no file.
 """
 )
-@click.argument("file", metavar="FILE", type=click.Path(path_type=Path))
+@click.argument("location", metavar="FILE", type=click.Path())
 @click.option("--force", is_flag=True, help="Overwrite FILE if it exists, once the new backup is complete.")
+@s3_endpoint_option
 @endpoint_option
-def save(file: Path, force: bool, endpoints: Endpoints) -> None:
+def save(location: str, force: bool, s3_endpoint: str, endpoints: Endpoints) -> None:
     """Save a backup of a running cluster to FILE."""
+    if is_url(location):
+        if location.endswith("/") or location.count("/") < 3:
+            raise click.UsageError(f"{location} does not name a file: expected s3://BUCKET/KEY")
+        with _temporary_copy(location) as path:
+            client = S3Client(s3_endpoint)
+            if not force and client.exists(location):
+                raise CommandError(f"{location} already exists. Choose another name, or overwrite it with --force.")
+            info = _save_file(path, False, endpoints)
+            with spinner(sys.stderr, f"uploading {location} ..."):
+                client.upload(path, location)
+    else:
+        info = _save_file(Path(location), force, endpoints)
+    click.echo(f"saved {location}: {format_bytes(info.size_bytes)}, all checksums are valid\n\n{describe_backup(info)}")
+    _warn_about_skipped_nodes(info)
+
+
+def _save_file(file: Path, force: bool, endpoints: Endpoints) -> BackupInfo:
     from quorate.storage.backup import BackupReceiver, CorruptBackupError
 
     if file.exists() and not force:
@@ -111,8 +168,7 @@ def save(file: Path, force: bool, endpoints: Endpoints) -> None:
         ) from error
     except OSError as error:
         raise CommandError(f"cannot write {error.filename or file}: {error.strerror}") from error
-    click.echo(f"saved {file}: {format_bytes(info.size_bytes)}, all checksums are valid\n\n{describe_backup(info)}")
-    _warn_about_skipped_nodes(info)
+    return info
 
 
 def _warn_about_skipped_nodes(info: BackupInfo) -> None:
@@ -158,33 +214,35 @@ Examples:
   quorate snapshot inspect backup.quorate --json && echo ok
 """
 )
-@click.argument("file", metavar="FILE", type=click.Path(path_type=Path))
+@click.argument("location", metavar="FILE", type=click.Path())
 @click.option("--json", "as_json", is_flag=True, help="Print the summary as JSON.")
 @skip_hash_check_option
 @log_dir_option
-def inspect(file: Path, as_json: bool, skip_hash_check: bool, log_dir: Path | None) -> None:
+@s3_endpoint_option
+def inspect(location: str, as_json: bool, skip_hash_check: bool, log_dir: Path | None, s3_endpoint: str) -> None:
     """Verify a backup and summarize its contents.
 
     FILE can also be an etcd snapshot or a ZooKeeper data directory.
 
     Exits with code 1 if the backup cannot be restored.
     """
-    if is_zookeeper_dir(file, log_dir):
-        loaded = load_zookeeper_dir(file, log_dir, skip_hash_check=skip_hash_check)
-        click.echo(json.dumps(loaded.summary, indent=2) if as_json else loaded.text)
-        return
-    if is_etcd_file(file):
-        store = load_etcd_file(file, skip_hash_check=skip_hash_check)
-        data, text = etcd_snapshot.snapshot_to_dict(file, store), etcd_snapshot.describe_snapshot(file, store)
-        click.echo(json.dumps(data, indent=2) if as_json else f"{file}: the checksum is valid\n\n{text}")
-        return
-    info, _ = load_backup(file)
-    click.echo(
-        json.dumps(backup_to_dict(info), indent=2)
-        if as_json
-        else f"{file}: all checksums are valid\n\n{describe_backup(info)}"
-    )
-    _warn_about_skipped_nodes(info)
+    with _local_file(location, s3_endpoint) as file:
+        if is_zookeeper_dir(file, log_dir):
+            loaded = load_zookeeper_dir(file, log_dir, skip_hash_check=skip_hash_check)
+            click.echo(json.dumps(loaded.summary, indent=2) if as_json else loaded.text)
+            return
+        if is_etcd_file(file):
+            store = load_etcd_file(file, skip_hash_check=skip_hash_check)
+            data, text = etcd_snapshot.snapshot_to_dict(file, store), etcd_snapshot.describe_snapshot(file, store)
+            click.echo(json.dumps(data, indent=2) if as_json else f"{location}: the checksum is valid\n\n{text}")
+            return
+        info, _ = load_backup(file)
+        click.echo(
+            json.dumps(backup_to_dict(info), indent=2)
+            if as_json
+            else f"{location}: all checksums are valid\n\n{describe_backup(info)}"
+        )
+        _warn_about_skipped_nodes(info)
 
 
 def is_zookeeper_dir(file: Path, log_dir: Path | None) -> bool:
@@ -310,7 +368,7 @@ The new cluster has one node and a new ID, so nodes of the old cluster cannot jo
 node, and then add more with `quorate member add`.
 """
 )
-@click.argument("file", metavar="FILE", type=click.Path(path_type=Path))
+@click.argument("location", metavar="FILE", type=click.Path())
 @click.option(
     "--data",
     required=True,
@@ -339,9 +397,10 @@ node, and then add more with `quorate member add`.
     metavar="FILE",
     help="The configuration of a former node. The printed configuration copies its listeners, TLS and other settings.",
 )
+@s3_endpoint_option
 @revision_bump_options
 def restore(
-    file: Path,
+    location: str,
     data: Path,
     node_id: int,
     peer: Address,
@@ -349,25 +408,29 @@ def restore(
     skip_hash_check: bool,
     log_dir: Path | None,
     config: Path | None,
+    s3_endpoint: str,
     revision_bump: int,
 ) -> None:
     """Restore a backup as a new one-node cluster."""
     template = None if config is None else read_template(config, node_id)
-    # Verify the source before creating DIR.
-    source: RecoverySource | ImportedStore
-    if is_zookeeper_dir(file, log_dir):
-        require_empty_target(data)
-        loaded = load_zookeeper_dir(file, log_dir, skip_hash_check=skip_hash_check)
-        click.echo(f"{loaded.text}\n")
-        source = ImportedStore("zookeeper", "ZooKeeper data directory", loaded.store)
-    elif is_etcd_file(file):
-        source = ImportedStore("etcd", "etcd snapshot", load_etcd_file(file, skip_hash_check=skip_hash_check))
-    else:
-        _, source = load_backup(file)
-    if isinstance(source, ImportedStore):
-        cluster = cluster or source.service
-    options = create_recovery_options(node_id, peer, revision_bump, cluster)
-    click.echo(run_restore(file, data, options, source, template))
+    if template is not None:
+        s3_endpoint = s3_endpoint or template.backup.s3_endpoint
+    with _local_file(location, s3_endpoint) as file:
+        # Verify the source before creating DIR.
+        source: RecoverySource | ImportedStore
+        if is_zookeeper_dir(file, log_dir):
+            require_empty_target(data)
+            loaded = load_zookeeper_dir(file, log_dir, skip_hash_check=skip_hash_check)
+            click.echo(f"{loaded.text}\n")
+            source = ImportedStore("zookeeper", "ZooKeeper data directory", loaded.store)
+        elif is_etcd_file(file):
+            source = ImportedStore("etcd", "etcd snapshot", load_etcd_file(file, skip_hash_check=skip_hash_check))
+        else:
+            _, source = load_backup(file)
+        if isinstance(source, ImportedStore):
+            cluster = cluster or source.service
+        options = create_recovery_options(node_id, peer, revision_bump, cluster)
+        click.echo(run_restore(location, file, data, options, source, template))
 
 
 def require_empty_target(data_dir: Path) -> None:
@@ -384,6 +447,7 @@ def require_empty_target(data_dir: Path) -> None:
 
 
 def run_restore(
+    location: str,
     file: Path,
     data_dir: Path,
     options: RecoveryOptions,
@@ -391,6 +455,8 @@ def run_restore(
     template: NodeConfig | None,
 ) -> str:
     """Restore a verified backup, or finish an interrupted restore, and return the instructions to print.
+
+    `file` is the local copy of `location`.
 
     Raises:
         CommandError: The data directory is in use, is not empty, or cannot be written.
@@ -428,7 +494,7 @@ def run_restore(
     except OSError as error:
         raise CommandError(f"cannot restore to {error.filename or data_dir}: {error.strerror or error}") from error
     bump = describe_bump(recovery.services, options.revision_bump)
-    return f"restored {file} to {data_dir}\n\n{bump}{format_next_steps(recovery, data_dir, template)}"
+    return f"restored {location} to {data_dir}\n\n{bump}{format_next_steps(recovery, data_dir, template)}"
 
 
 def create_recovery_options(

@@ -7,7 +7,7 @@ import math
 import sys
 import time
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import click
 
@@ -139,9 +139,32 @@ def format_status(view: ClusterView) -> str:
     ]
     if eventual_table := _format_eventual_table(view):
         lines += ["", eventual_table]
+    if backups := list(_describe_backups(view)):
+        lines += ["", *backups]
     if warnings := list(_collect_warnings(view)):
         lines += ["", *warnings]
     return "\n".join(lines)
+
+
+def _describe_backups(view: ClusterView) -> Iterator[str]:
+    """Yield the age of the last scheduled backup and any failures, or nothing if no backups are scheduled."""
+    backups = {status.node: status.backup for status in view.statuses() if status.backup is not None}
+    if not backups:
+        return
+    newest = max(backups.values(), key=lambda backup: backup.last_success_s)
+    if newest.last_success_s:
+        saved = datetime.fromtimestamp(newest.last_success_s, UTC)
+        age_s = max(0, int(time.time()) - newest.last_success_s)
+        overdue = "; the next one is OVERDUE" if age_s > 2 * newest.interval_s else ""
+        when = f"{saved:%Y-%m-%d %H:%M:%S} UTC ({timedelta(seconds=age_s)} ago)"
+        yield f"last backup: {when} in {newest.destination}{overdue}"
+    else:
+        yield f"last backup: NONE found in {newest.destination}"
+    for status in view.statuses():
+        if status.backup is None:
+            yield f"node {status.node} has no [backup] section: no backups are saved while it leads the cluster group"
+        elif status.backup.problem:
+            yield f"backups are FAILING on node {status.node}: {status.backup.problem}"
 
 
 def _format_eventual_table(view: ClusterView) -> str:

@@ -27,6 +27,7 @@ from types import MappingProxyType, UnionType
 from typing import Any, TypeAlias, get_args, get_origin, get_type_hints
 
 from quorate.node.config.address import NO_ADDRESS, WILDCARD_HOSTS, Address, parse_address, unreachable_reason
+from quorate.node.config.backup import BackupConfig, read_backup
 from quorate.node.config.log import read_log
 from quorate.node.config.protocols import EXAMPLE_SPEC, PROTOCOL_NAMES, check_quorums, format_protocols, parse_protocols
 from quorate.node.config.reader import RENAMED_KEYS, SettingsReader, keys_of, render_section, toml_value
@@ -262,6 +263,7 @@ class NodeConfig:
     name: str = ""
     """The member name that etcd clients see for this node. Defaults to `node-N`, where N is the node's ID."""
     placement: PlacementConfig = PlacementConfig()
+    backup: BackupConfig = field(default_factory=BackupConfig)
 
     def display_name(self) -> str:
         return self.name or f"node-{self.node}"
@@ -498,7 +500,13 @@ def render_config(config: NodeConfig, listeners: Collection[str] = ()) -> str:
 
 
 _NODE_SECTIONS = MappingProxyType(
-    {"timing": TimingConfig, "limits": LimitsConfig, "storage": StorageConfig, "placement": PlacementConfig}
+    {
+        "timing": TimingConfig,
+        "limits": LimitsConfig,
+        "storage": StorageConfig,
+        "placement": PlacementConfig,
+        "backup": BackupConfig,
+    }
 )
 _SECTION_TYPES: Mapping[str, type] = MappingProxyType(
     {
@@ -549,7 +557,7 @@ class _NodeConfigReader(SettingsReader):
         timing = self.read_fields("timing", TimingConfig)
         limits = self.read_fields("limits", LimitsConfig)
         storage = self.read_fields("storage", StorageConfig)
-        placement = self._read_placement()
+        placement, backup = self._read_placement(), read_backup(self)
         service_configs = self._read_service_configs(services or (), limits)
         tls, tls_overrides = read_tls(self)
         secret_file = (
@@ -595,6 +603,7 @@ class _NodeConfigReader(SettingsReader):
             log,
             name,
             placement,
+            backup,
         )
 
     def check_required_certificates(self, config: NodeConfig) -> None:

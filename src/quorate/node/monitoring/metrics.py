@@ -159,6 +159,16 @@ _GROUP_GAUGES: Final = MappingProxyType(
         ),
     }
 )
+_BACKUP_GAUGES: Final = MappingProxyType(
+    {
+        "last_success_s": (
+            "backup_last_success_timestamp_seconds",
+            "Unix time of the newest scheduled backup that this node has seen in the destination, or 0.",
+        ),
+        "interval_s": ("backup_interval_seconds", "The value of backup.interval_s."),
+        "is_failing": ("backup_failing", "1 if this node's last attempt to list, save or delete backups failed."),
+    }
+)
 # Statistics that all stores and frontends share. The others are exported as `quorate_service_value`.
 _SUMMARY_GAUGES: Final = MappingProxyType(
     {
@@ -278,6 +288,7 @@ def _create_collector(
         def collect(self) -> Iterator[Metric]:
             document = status()
             yield from _node_metrics(document)
+            yield from _backup_metrics(document.get("backup"))
             # The series are labeled by service and shard, so of groups with the same name only the oldest is exported.
             oldest: dict[str, Mapping[str, Any]] = {}
             for group in document["groups"]:
@@ -336,6 +347,15 @@ def _node_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
         "Groups that have not adopted the latest membership change yet.",
         len(membership["pending_groups"]),
     )
+
+
+def _backup_metrics(backup: Mapping[str, Any] | None) -> Iterator[Metric]:
+    """Yield families that have no samples unless backups are scheduled, so that their alerts stay silent."""
+    counters = {"failures": ("backup_failures", "Failed attempts to list, save or delete scheduled backups.")}
+    for key, family in _statistic_families(_BACKUP_GAUGES, counters, ()).items():
+        if backup is not None:
+            family.add_metric([], float(backup["problem"] is not None if key == "is_failing" else backup[key]))
+        yield family
 
 
 def _flow_control_metrics(scheduler: Scheduler, memory: MemoryBudget) -> Iterator[Metric]:
@@ -409,17 +429,18 @@ def _group_metrics(groups: Sequence[Mapping[str, Any]]) -> Iterator[Metric]:
 
 
 def _statistic_families(
-    gauges: Mapping[str, tuple[str, str]], counters: Mapping[str, tuple[str, str]]
+    gauges: Mapping[str, tuple[str, str]],
+    counters: Mapping[str, tuple[str, str]],
+    labels: Sequence[str] = _GROUP_LABELS,
 ) -> dict[str, CounterMetricFamily | GaugeMetricFamily]:
     """Return an empty metric family for each statistic, by its key in the status."""
     from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily
 
     families: dict[str, CounterMetricFamily | GaugeMetricFamily] = {
-        key: GaugeMetricFamily(f"quorate_{name}", help_text, labels=_GROUP_LABELS)
-        for key, (name, help_text) in gauges.items()
+        key: GaugeMetricFamily(f"quorate_{name}", help_text, labels=labels) for key, (name, help_text) in gauges.items()
     }
     for key, (name, help_text) in counters.items():
-        families[key] = CounterMetricFamily(f"quorate_{name}", help_text, labels=_GROUP_LABELS)
+        families[key] = CounterMetricFamily(f"quorate_{name}", help_text, labels=labels)
     return families
 
 
