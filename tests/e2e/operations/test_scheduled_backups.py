@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from quorate.storage.backup import BackupReceiver
 from tests.support.deploy_metrics import DEPLOY
 from tests.support.e2e.cluster import Cluster, Node, PortReservation, eventually, fail, pause, quorate, succeed
 from tests.support.e2e.conda_programs import find_program
@@ -175,7 +176,7 @@ def test_commands_accept_urls(make_cluster: MakeCluster, seaweed: Seaweed, monke
     assert f"saved {url}" in succeed(cluster.command("snapshot", "save", url))
     assert "already exists" in fail(cluster.command("snapshot", "save", url))
     succeed(cluster.command("snapshot", "save", url, "--force"))
-    assert "cannot write s3://absent/a" in fail(cluster.command("snapshot", "save", "s3://absent/a"))
+    assert "cannot write s3://_/a" in fail(cluster.command("snapshot", "save", "s3://_/a"))
     assert f"cannot read {url}.absent" in fail(quorate("snapshot", "inspect", f"{url}.absent"))
     seaweed.files.pipe(url, seaweed.files.cat(url)[:-1])
     assert f"{url} at offset" in fail(quorate("snapshot", "inspect", url))
@@ -236,3 +237,12 @@ def test_restarts_and_failovers_keep_the_schedule(make_cluster: MakeCluster, tmp
     started_s = time.time()
     wait_for_backup(cluster_leader(cluster.start()), started_s - 1)
     assert len(os.listdir(directory)) == 2 and (directory / old).exists()
+
+
+def test_last_buffered_write_on_a_full_disk_leaves_no_partial_file(small_disk: Path) -> None:
+    (small_disk / "ballast").write_bytes(bytes(4 << 20))
+    receiver = BackupReceiver(small_disk / "backup")
+    receiver.write(b"buffered")
+    with pytest.raises(OSError, match="No space left"):
+        receiver.finish()
+    assert os.listdir(small_disk) == ["ballast"]
