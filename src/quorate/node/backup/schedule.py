@@ -202,8 +202,8 @@ class BackupSchedule:
 def _start_process(job: Job, connection: socket.socket) -> subprocess.Popen[bytes]:
     # `Popen` uses vfork. uvloop's subprocesses use fork, which blocks the loop while it copies the page tables.
     return subprocess.Popen(
-        [sys.executable, "-P", "-m", destination.__name__, msgspec.json.encode(job)],
-        stdin=connection,
+        [sys.executable, "-P", "-m", destination.__name__, msgspec.json.encode(job).decode()],
+        stdin=connection.fileno(),
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
         start_new_session=True,
