@@ -65,7 +65,7 @@ MUTABLE_CALLS = {
     *("array", "count", "cycle", "iter", "WeakKeyDictionary", "WeakValueDictionary", "WeakSet"),
 }
 
-ALLOWED_MUTABLE_STATE = {("quorate.client.shared.session", "_BY_LEASE")}
+ALLOWED_MUTABLE_STATE = {("quorate.client.shared.session", "_BY_LEASE"), ("quorate.client.kv.expiry", "_BY_LEASE")}
 """Allowed process-wide state, as (module, name) pairs. The docstring of each variable gives the reason."""
 
 MAX_PACKAGE_MODULES = 15

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
+from quorate.client.kv.expiry import stop_sharing
 from quorate.client.shared.session import SESSIONS_PREFIX, is_renewed_here
 from quorate.runtime.steps import run_to_completion
 from quorate.services.etcd.lease import Lessor
@@ -91,6 +92,7 @@ async def age_leases(duration_ms: int, store: EtcdStore, lessor: Lessor, raise_i
             return
         raise_if_failed()
         await asyncio.sleep(POLL_INTERVAL_S)
+    stop_sharing(store.leases)
     for lease_id in store.leases:
         if not _is_kept_alive(lease_id, store, lessor):
             deadlines.shorten(lease_id, duration_ms)

@@ -253,7 +253,10 @@ class Server:
         the tasks that are already due.
 
         After the tasks have run, etcd leases that no client keeps alive lose the same time. If they expire, their keys
-        are deleted before this returns. The expiry of idempotency keys, JWTs and Consul ACL tokens also follows the
+        are deleted before this returns. A key from `put(ttl=...)` may last 5% longer than its TTL, as in production. A
+        client in another process may give such a key a lease that was already shortened, so that it expires early.
+
+        The expiry of idempotency keys, JWTs and Consul ACL tokens also follows the
         server's clock.
 
         These stay in real time:
@@ -262,7 +265,8 @@ class Server:
           stream that is still open. End them with `expire_sessions`.
         - ZooKeeper's sessions and TTL nodes, and Consul's sessions and health checks.
         - Request timeouts, `time.time` and `datetime.now`.
-        - Delayed jobs and rate limiters, which use the client's `wall_clock` option.
+        - Delayed jobs and rate limiters, which use the client's `wall_clock` option. A limiter's stored hits have a
+          TTL, so a jump of more than its window can also reset it.
 
         Args:
             duration: Seconds, or a `timedelta`. It is rounded to milliseconds.

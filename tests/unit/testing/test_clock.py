@@ -86,6 +86,17 @@ def test_only_leases_that_are_not_kept_alive_expire(quorate_server: quorate.Serv
     asyncio.run(scenario())
 
 
+def test_ttl_counts_from_the_advanced_time(quorate_server: quorate.Server) -> None:
+    with quorate.Client() as client:
+        client.put("first", "", ttl=600)
+        quorate_server.advance_time(500)
+        client.put("second", "", ttl=600)
+        quorate_server.advance_time(130)
+        assert (client.get("first"), client.get("second") is not None) == (None, True)
+        quorate_server.advance_time(500)
+        assert client.get("second") is None
+
+
 def test_requests_are_retried_with_backoff(quorate_server: quorate.Server, quorate_objects: quorate.Objects) -> None:
     quorate_server.outbound.respond(500, 0, 401)
     quorate_objects.call(Log.notify, "a")

@@ -9,10 +9,11 @@ can thus expire late, but not early.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import timedelta
 from math import ceil
 from typing import Final, TypeAlias
+from weakref import WeakValueDictionary
 
 from quorate.client.shared.context import SESSION_TTL_S, ClientContext
 from quorate.client.shared.exactly_once import CommitResult, SessionEnded
@@ -28,6 +29,15 @@ MAX_TTL_S: Final = 8_000_000_000
 MAX_SHARING_S: Final = 60
 MAX_WRITES_PER_LEASE: Final = 1000
 """The server deletes all keys of a lease in one step, which must stay short."""
+_BY_LEASE: Final[WeakValueDictionary[int, ExpiryLeases]] = WeakValueDictionary()
+"""The leases that this process currently shares between writes, for `stop_sharing` only."""
+
+
+def stop_sharing(leases: Iterable[int]) -> None:
+    """Make this process's clients use new leases instead of these, which `Server.advance_time` has shortened."""
+    for lease in leases:
+        if (source := _BY_LEASE.get(lease)) is not None:
+            source.invalidate()
 
 
 def whole_seconds(name: str, duration: Duration) -> int:
@@ -55,12 +65,14 @@ class ExpiryLeases:
             # A grant is as safe to resend as a read, because an unused lease simply expires.
             etcd = self._context.etcd
             grant = await etcd.read(etcd.lease_grant, LeaseGrantRequest(TTL=self._ttl_s + self._sharing_s))
+            _BY_LEASE.pop(self._lease, None)
+            _BY_LEASE[grant.ID] = self
             self._lease, self._use_until_s, self._writes_left = grant.ID, now_s + self._sharing_s, MAX_WRITES_PER_LEASE
         self._writes_left -= writes
         return self._lease
 
     def invalidate(self) -> None:
-        """Stop using the current lease, because the server no longer has it."""
+        """Stop using the current lease, because it has ended or was shortened."""
         self._writes_left = 0
 
 
