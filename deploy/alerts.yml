@@ -153,6 +153,14 @@ groups:
           summary: "Frequent leader changes for service {{ $labels.service }} in cluster {{ $labels.cluster }}"
           description: "Writes pause during each election."
           runbook: docs/operations/troubleshoot.md#leaders-change-often-or-writes-are-slow
+      - alert: QuorateDeadLetters
+        expr: sum by (cluster) (max by (cluster, shard) (quorate_dead_letters)) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Tasks failed permanently in cluster {{ $labels.cluster }}"
+          description: "Run `quorate task list --state failed`, and retry or cancel them."
+          runbook: docs/guides/object-tasks.md#failed-tasks
       - alert: QuorateMembershipChangeStuck
         expr: max by (cluster) (quorate_membership_pending_groups) > 0
         for: 15m

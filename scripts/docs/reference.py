@@ -204,6 +204,7 @@ def node_metrics() -> Iterator[str]:
     group["frontend"] = dict.fromkeys(("connections", "in_flight", "sessions", "watches", "requests", "events"), 0)
     group["frontend"] |= dict.fromkeys(("soft_quota_violations", "hard_quota_violations", "size_bytes", "calls"), 0)
     group["frontend"] |= dict.fromkeys(("cross_shard_transactions", "recovered_transactions", "moved_slots"), 0)
+    group["store"]["dead_letters"] = group["frontend"]["failed_tasks"] = 0
     status: dict[str, Any] = defaultdict(int)
     status |= {"version": "", "protocol": "", "members": [], "groups": [group], "certificate_expiry_s": {"etcd": 0}}
     status["backup"] = defaultdict(int)

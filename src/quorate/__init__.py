@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from quorate.objects.model.object import Object
     from quorate.objects.model.outbound import Secret
     from quorate.objects.model.transaction import Transaction, transaction
+    from quorate.objects.protocol.task_info import TaskInfo
     from quorate.statemachine.base import StateMachine, command
     from quorate.statemachine.embedded import embedded_cluster
     from quorate.statemachine.replicated import AsyncReplicated
@@ -98,6 +99,7 @@ _MODULE_BY_NAME = MappingProxyType(
         "Secret": "quorate.objects.model.outbound",
         "Server": "quorate.testing.server",
         "StateMachine": "quorate.statemachine.base",
+        "TaskInfo": "quorate.objects.protocol.task_info",
         "Transaction": "quorate.objects.model.transaction",
         "command": "quorate.statemachine.base",
         "embedded_cluster": "quorate.statemachine.embedded",
@@ -148,6 +150,7 @@ __all__ = [
     "SessionLost",
     "StateMachine",
     "StateMachineFailed",
+    "TaskInfo",
     "Transaction",
     "Unavailable",
     "command",

@@ -29,6 +29,7 @@ SECTIONS = MappingProxyType(
             "member",
             "service",
             "shard",
+            "task",
             "leader",
             "snapshot",
             "recover",
@@ -64,6 +65,7 @@ _SUBPACKAGES = MappingProxyType(
             ),
             "ops",
         ),
+        "task": "objects",
         **dict.fromkeys(("demo", "simulate", "check", "compare", "availability"), "lab"),
     }
 )

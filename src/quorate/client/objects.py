@@ -37,7 +37,7 @@ from typing import (
     get_args,
     get_type_hints,
 )
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
 
@@ -73,6 +73,7 @@ from quorate.objects.protocol.messages import NO_DEDUPLICATION
 from quorate.objects.protocol.request_id import MAX_TIMEOUT_S, make_request_id
 from quorate.objects.protocol.session_token import NO_TOKEN
 from quorate.objects.protocol.slots import key_slot, primary_slot
+from quorate.objects.protocol.task_info import TASK_GONE, TASK_NOT_FOUND, TaskInfo, TaskPage, TaskState
 
 O = TypeVar("O", bound=Object | EventualObject)  # noqa: E741
 A = TypeVar("A")
@@ -149,6 +150,10 @@ class _Problem(msgspec.Struct):
     arguments: list[Any] = []
     attributes: dict[str, msgspec.Raw] = {}
     now_ms: int = 0
+
+
+class _TaskNotFound(QuorateError):
+    """The cluster has no task with the requested id."""
 
 
 class _Attempt(msgspec.Struct, frozen=True):
@@ -432,6 +437,91 @@ class AsyncObjects:
         path = build_path(object_type_of(cls).name, validate_key(cls, key))
         await self._write(cls, "DELETE", path, key, b"", consistency)
 
+    # --- tasks -------------------------------------------------------------------------------
+
+    async def task_pages(self, *, state: TaskState | None = None) -> AsyncIterator[Sequence[TaskInfo]]:
+        """Iterate over the scheduled tasks of all shards, oldest first, fetching one page at a time.
+
+        Tasks are omitted if they come from or call a class that does not allow callers to read and list its objects.
+
+        Args:
+            state: `"pending"`, `"failed"` for dead letters, or `None` for both.
+
+        Yields:
+            A page of tasks from `AsyncObjects.task_pages`, or a single task from `Objects.tasks`.
+
+        Raises:
+            InvalidCommand: The state is invalid.
+            Unavailable: No node could serve a page within the timeout.
+        """
+        after: str | None = ""
+        while after is not None:
+            query = urlencode({"after": after} if state is None else {"after": after, "state": state})
+            response = await self._request("GET", f"/-/tasks?{query}", "", {}, b"")
+            page = msgspec.json.decode(response.body, type=TaskPage)
+            yield page.tasks
+            after = page.next
+
+    async def tasks(self, *, state: TaskState | None = None) -> AsyncIterator[TaskInfo]:
+        """Iterate over the scheduled tasks, for example `async for task in shop.tasks(state="failed")`.
+
+        Args:
+            state: `"pending"`, `"failed"` for dead letters, or `None` for both.
+
+        Yields:
+            Each task that `task_pages` returns.
+
+        Raises:
+            InvalidCommand: The state is invalid.
+            Unavailable: No node could serve a page within the timeout.
+        """
+        async for page in self.task_pages(state=state):
+            for task in page:
+                yield task
+
+    async def retry_task(self, task_id: str) -> bool:
+        """Run a dead letter again, or skip the backoff of a pending task. A task that has not failed is unaffected.
+
+        The task keeps its id and its `Idempotency-Key`. A call or transaction still takes effect at most once.
+
+        Args:
+            task_id: The `TaskInfo.id` of the task.
+
+        Returns:
+            Whether the task existed.
+
+        Raises:
+            InvalidCommand: The task is protected by `allow_delete=False`.
+            Refused: The task was not retried.
+            OutcomeUnknown: The task may have been retried. It is safe to call this again.
+        """
+        return await self._change_task("POST", f"/-/tasks/{quote(task_id, safe='')}/retry")
+
+    async def cancel_task(self, task_id: str) -> bool:
+        """Remove a pending task or a dead letter.
+
+        A cancelled call or transaction never takes effect. An HTTP request may already have been sent.
+
+        Args:
+            task_id: The `TaskInfo.id` of the task.
+
+        Returns:
+            Whether the task was cancelled. It is `False` if there is no such task, for example because it has run.
+
+        Raises:
+            InvalidCommand: The task is protected by `allow_delete=False`.
+            Refused: The task was not cancelled.
+            OutcomeUnknown: The task may have been cancelled. It is safe to call this again.
+        """
+        return await self._change_task("DELETE", f"/-/tasks/{quote(task_id, safe='')}")
+
+    async def _change_task(self, method: str, path: str) -> bool:
+        try:
+            await self._request(method, path, "", {}, b"")
+        except _TaskNotFound:
+            return False
+        return True
+
     def _write(
         self,
         cls: type[Object | EventualObject],
@@ -532,7 +622,7 @@ class AsyncObjects:
                     continue
                 if problem.error == NO_DEDUPLICATION:  # The cluster's class is eventually consistent, unlike ours.
                     raise _unknown_eventual_write(method, path, "the first attempt was not confirmed")
-                if problem.code not in ("unavailable", "unknown"):
+                if problem.code not in ("unavailable", "unknown") or problem.error == TASK_GONE:
                     raise last_error
                 may_have_executed |= problem.code == "unknown"
                 if slot is not None:
@@ -882,6 +972,9 @@ class Objects(SyncWrapper[AsyncObjects]):
     get = blocking(AsyncObjects.get)
     list = blocking_page_iterator(AsyncObjects.pages)
     delete = blocking(AsyncObjects.delete)
+    tasks = blocking_page_iterator(AsyncObjects.task_pages)
+    retry_task = blocking(AsyncObjects.retry_task)
+    cancel_task = blocking(AsyncObjects.cancel_task)
 
 
 class _NodeList(msgspec.Struct):
@@ -963,6 +1056,8 @@ def _error_from_problem(problem: _Problem) -> QuorateError:
     """Return the exception to raise for an error response. An `ObjectError` is rebuilt with its original class."""
     if problem.code == "not_found" and problem.error == ObjectNotFound.__name__:
         return ObjectNotFound(*problem.arguments)
+    if problem.code == "not_found" and problem.error == TASK_NOT_FOUND:
+        return _TaskNotFound(problem.detail)
     if problem.code != "object_error":
         return ERROR_TYPES_BY_CODE.get(problem.code, InvalidCommand)(problem.detail)
     for error_type in _all_subclasses(ObjectError):

@@ -222,4 +222,9 @@ MUTANTS: Final = (
 """,
         ),
     ),
+    _mutant(
+        "failed_call_completes_its_task",
+        "Dead letters are kept: the commit of a batch also removes the tasks whose calls have failed",
+        Change(_CALL_QUEUES, "            if call_result.problem is None:", "            if True:"),
+    ),
 )

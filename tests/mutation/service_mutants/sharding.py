@@ -150,4 +150,9 @@ MUTANTS: Final = (
         "Cancelled tasks never run: a task on another shard than its object does not check for the object's deletion",
         Change(_TASK_DELIVERY, "if task.role is TaskRole.MARKED else ()", "if False else ()"),
     ),
+    _mutant(
+        "slot_move_drops_dead_letters",
+        "Dead letters are kept: a slot moves with its pending tasks only",
+        Change(_STORE, "if (task := self.find_task(key)) and start", "if (task := self.get_task(key)) and start"),
+    ),
 )

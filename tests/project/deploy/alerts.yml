@@ -5,6 +5,17 @@ rule_files: [../../../deploy/alerts.yml]
 evaluation_interval: 10s
 
 tests:
+  - name: Two replicas report a dead letter, which is cancelled after 200 s
+    interval: 10s
+    input_series:
+      - {series: 'quorate_dead_letters{cluster="shop", instance="db0", shard="1"}', values: "1x19 0x9"}
+      - {series: 'quorate_dead_letters{cluster="shop", instance="db1", shard="1"}', values: "1x19 0x9"}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", alertname="QuorateDeadLetters"})
+        eval_time: 100s
+        exp_samples: [{labels: '{alertname="QuorateDeadLetters"}', value: 1}]
+      - {expr: 'ALERTS{alertname="QuorateDeadLetters"}', eval_time: 250s, exp_samples: []}
+
   - name: One of three nodes is stopped after 100 s, another after 300 s, and the last after 500 s
     interval: 10s
     input_series:

@@ -15,6 +15,7 @@ from quorate.cli.main import COMMANDS, main
 SUBCOMMANDS = (
     "log inspect",
     "outbound enable",
+    *(f"task {name}" for name in ("list", "retry", "cancel")),
     *(f"member {name}" for name in ("list", "add", "promote", "remove", "replace")),
     *(f"leader {name}" for name in ("list", "transfer")),
     *(f"snapshot {name}" for name in ("save", "inspect", "restore")),

@@ -21,6 +21,7 @@ from quorate.services.api import FrontendConfig
 from quorate.services.etcd.common.config import EtcdConfig
 from quorate.services.etcd.rpc.auth_interceptor import OPERATOR_REQUIRED_MESSAGE
 from quorate.services.objects.audit import with_audit_log
+from quorate.services.objects.config import ObjectsConfig
 from quorate.services.objects.http import HttpListener
 from quorate.wire.etcd import etcd_pb2 as pb
 from quorate.wire.etcd.errors import EtcdError
@@ -170,7 +171,7 @@ def test_snapshots_alarms_users_and_roles_are_always_logged() -> None:
 
 def test_unauthorized_objects_request_is_always_logged() -> None:
     sink = RecordingAuditSink(reads=False, writes=False)
-    no_frontend: Any = SimpleNamespace(locator=None)  # an unauthenticated request never reaches the frontend
+    no_frontend: Any = SimpleNamespace(locator=None, task_manager=None, settings=ObjectsConfig())
 
     async def scenario() -> None:
         listener = HttpListener(no_frontend, FrontendConfig("127.0.0.1", 0, audit=sink), lambda token: None)
@@ -192,7 +193,7 @@ def test_objects_reads_and_writes_are_logged_as_configured(reads: bool, writes: 
     expected = [("POST /jar/a/put", None, "unavailable"), get, ("POST /pour", None, "unavailable")]
 
     async def scenario() -> None:
-        loading: Any = SimpleNamespace(catalogue=None, locator=None)
+        loading: Any = SimpleNamespace(catalogue=None, locator=None, task_manager=None, settings=ObjectsConfig())
         listener = HttpListener(loading, FrontendConfig("127.0.0.1", 0, audit=sink), {"sesame": "ann"}.get)
         await listener.start()
         await listener.open()

@@ -13,6 +13,7 @@ import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
+from urllib.parse import urlencode
 
 import h11
 import msgspec
@@ -22,6 +23,7 @@ from quorate.net.http1.client import EmptyResponseError, HttpConnection
 from quorate.node.admin.legacy_status import from_legacy
 from quorate.node.config.address import WILDCARD_HOSTS, Address, parse_address
 from quorate.node.config.security import is_loopback
+from quorate.objects.protocol.task_info import TaskPage
 from quorate.security.principal import principal_of
 from quorate.services.etcd.common.config import ADMIN_METHOD
 
@@ -377,6 +379,13 @@ async def fetch_services(address: Address, credentials: Credentials, timeout_s: 
 async def fetch_shards(address: Address, credentials: Credentials, timeout_s: float) -> ShardList:
     """Fetch `GET /shards` from an admin listener, or raise `AdminRequestError`."""
     return _decode(await _get(address, credentials, "/shards", timeout_s), ShardList)
+
+
+async def fetch_tasks(
+    address: Address, credentials: Credentials, query: Mapping[str, object], timeout_s: float
+) -> TaskPage:
+    """Fetch one page of `GET /tasks` from an admin listener, or raise `AdminRequestError`."""
+    return _decode(await _get(address, credentials, f"/tasks?{urlencode(query)}", timeout_s), TaskPage)
 
 
 async def request_change(

@@ -180,6 +180,12 @@ class ClusterView:
         paused = [int(group.store["outbound_requests"]) for group in newest.values() if group.store["outbound_paused"]]
         return sum(paused) if paused else None
 
+    def dead_letter_count(self) -> int:
+        """Return the number of tasks that have failed permanently, according to the newest replica of each shard."""
+        groups = [group for status in self.statuses() for group in status.groups if "dead_letters" in group.store]
+        newest = {group.group: group for group in sorted(groups, key=lambda group: group.applied_index)}
+        return sum(int(group.store["dead_letters"]) for group in newest.values())
+
     def code_mismatch_warnings(self) -> list[str]:
         """Return a message for each node whose object classes differ from the leader's, or with shards from most."""
         hashes = {status.node: found for status in self.statuses() if (found := status.code_hash()) is not None}

@@ -73,6 +73,7 @@ def status_to_dict(view: ClusterView) -> dict[str, object]:
         "write_rejections": view.rejection_warnings(),
         "divergences": view.divergence_warnings(),
         "outbound_paused": view.paused_outbound_requests() is not None,
+        "dead_letters": view.dead_letter_count(),
         "partitions": view.partition_warnings(),
         "less_protected": weaker_listener_warnings(view),
         "services": {
@@ -239,6 +240,8 @@ def _collect_warnings(view: ClusterView) -> Iterator[str]:
     yield from view.rejection_warnings()
     yield from view.divergence_warnings()
     yield from view.code_mismatch_warnings()
+    if count := view.dead_letter_count():
+        yield f"{count:,} {'task has' if count == 1 else 'tasks have'} failed: see `quorate task list --state failed`"
     if (pending := view.paused_outbound_requests()) is not None:
         yield (
             f"outbound requests are PAUSED after a restore ({pending:,} pending): "

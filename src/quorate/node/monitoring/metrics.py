@@ -173,6 +173,7 @@ _BACKUP_GAUGES: Final = MappingProxyType(
 _SUMMARY_GAUGES: Final = MappingProxyType(
     {
         "connections": ("connections", "Client connections to this node."),
+        "dead_letters": ("dead_letters", "Tasks that failed permanently and were not retried or cancelled."),
         "in_flight": ("requests_in_flight", "Client requests on this node that are waiting for a response."),
         "oldest_prepared_deadline_s": (
             "prepared_deadline_timestamp_seconds",
@@ -184,6 +185,7 @@ _SUMMARY_GAUGES: Final = MappingProxyType(
 )
 _SUMMARY_COUNTERS: Final = MappingProxyType(
     {
+        "failed_tasks": ("failed_tasks", "Tasks that failed permanently while this node was the leader."),
         "requests": ("requests", "Client requests received by this node."),
         "events": ("watch_events", "Watch events sent to this node's clients."),
         "soft_quota_violations": (

@@ -23,6 +23,7 @@ def with_audit_log(
         response = handler(request)
         is_read = request.method in ("GET", "HEAD", "OPTIONS")
         is_page = request.path in ("/", "/openapi.json") or request.path.startswith("/-")
+        is_page = is_page and request.path != "/-/tasks"
         should_log = log.logs_reads and not is_page if is_read else log.logs_writes
         return _await_and_record(log, request, principal_of(request), response) if should_log else response
 

@@ -6,6 +6,7 @@
     GET    /stock                 list the objects of a class: ?after=KEY&limit=100
     DELETE /stock/apples          delete an object
     GET    /openapi.json          the OpenAPI description
+    GET    /-/tasks               list, retry and cancel tasks (see `http_tasks`)
     GET    /-/nodes               the URLs of all nodes
     GET    /-/shards              the slot map and the known leaders, for clients that route directly
     GET    /                      an interactive page for trying the API
@@ -88,7 +89,9 @@ from quorate.services.objects.http_common import (
     step_timeout_s,
 )
 from quorate.services.objects.http_eventual import EventualHost, EventualRoutes, reject_replica_count
+from quorate.services.objects.http_tasks import TASKS_PATH, TaskRoutes
 from quorate.services.objects.routing.listing import weakest_consistency
+from quorate.services.objects.tasks.task_manager import TaskManager
 from quorate.web import load_page
 
 KEEP_ALIVE_S: Final = 75.0
@@ -106,6 +109,9 @@ class RequestExecutor(EventualHost, Protocol):
     def catalogue(self) -> Catalogue | None:
         """The classes and transactions of the user's code, or None until the code is loaded."""
         ...
+
+    @property
+    def task_manager(self) -> TaskManager: ...
 
     def awaited_shards(self) -> Collection[ShardId]: ...
 
@@ -159,6 +165,7 @@ class HttpListener:
         self._executor = executor
         self._locator = executor.locator
         self._eventual = EventualRoutes(executor)
+        self._tasks = TaskRoutes(executor.task_manager)
         self._authenticate = authenticate
         self._config = config
         self._cors = CorsPolicy(executor.settings) if executor.settings.cors_origins else None
@@ -233,7 +240,7 @@ class HttpListener:
         try:
             if request.principal.is_observer:
                 raise RequestError("unauthorized", OBSERVER_DENIED_MESSAGE)
-            if request.method == "POST":
+            if request.method == "POST" and not request.path.startswith(TASKS_PATH):
                 options = self._last_options
                 if options is None or request.headers is not options.headers or self._authenticate is not None:
                     self._check_headers(request)
@@ -244,6 +251,8 @@ class HttpListener:
             self._check_headers(request)
             if rejection := self._reject_if_leaderless(request):
                 return rejection
+            if request.path.startswith(TASKS_PATH):
+                return self._tasks.handle(request, _split_path(request.path), self._require_catalogue())
             if request.method in ("GET", "HEAD"):
                 return self._get(request)
             if request.method == "DELETE":

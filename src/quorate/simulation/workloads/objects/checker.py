@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from quorate.checking.serializability import DuplicateVersionError, RecordedTransaction, find_cycle
+from quorate.simulation.workloads.objects.chores import ChoreHistory
 from quorate.simulation.workloads.objects.deletion_checker import DeletionHistory
 from quorate.simulation.workloads.objects.journals import JournalHistory
 
@@ -49,6 +50,7 @@ class ObjectsHistory:
         self.requests: list[RequestRecord] = []
         self.deletions = DeletionHistory()
         self.journals = JournalHistory()
+        self.chores = ChoreHistory()
         self.finished_clients = 0
         self._observed: dict[str, list[tuple[float, int]]] = {}
         """For each cell, the (time, version) pairs at which any client first observed a newer version."""

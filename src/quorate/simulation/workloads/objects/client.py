@@ -16,12 +16,14 @@ from quorate.errors import OutcomeUnknown, Refused
 from quorate.objects.protocol.messages import Problem
 from quorate.objects.protocol.request_id import make_request_id
 from quorate.objects.protocol.session_token import NO_TOKEN
+from quorate.objects.protocol.task_info import TaskInfo, TaskPage
 from quorate.services.api import ConsistencyLevel
 from quorate.simulation.harness.state_machine_client import StateMachineClient
 from quorate.simulation.harness.workload import ClientWorld
 from quorate.simulation.workloads.objects.checker import CLOCK_DRIFT_FACTOR, ObjectsHistory, RequestRecord
+from quorate.simulation.workloads.objects.chores import CHORE_KEYS, CHORE_LOG, chore_of
 from quorate.simulation.workloads.objects.deletion_checker import ARCHIVE_KEY, SCRATCH_KEY, SOURCE_KEY
-from quorate.simulation.workloads.objects.frontend import DELETE, Reply, Request
+from quorate.simulation.workloads.objects.frontend import DELETE, LIST, TASKS, Reply, Request
 from quorate.simulation.workloads.objects.journals import FIRE, JOURNAL, Receipt, journal_keys, running_timer
 
 CALL_TIMEOUT_S: Final = 3.0
@@ -59,7 +61,7 @@ class WorkloadClient:
     def activities(self) -> list[Callable[[], Awaitable[None]]]:
         """Return the activities from which the client chooses. The more frequent ones occur twice."""
         writes = [*2 * [self.call_method], *2 * [self.run_transaction], self.delete_or_recreate]
-        return [*writes, self.use_journals, self.read, self.read]
+        return [*writes, self.use_journals, self.use_chores, self.read, self.read]
 
     # --- writes --------------------------------------------------------------------------------
 
@@ -179,6 +181,39 @@ class WorkloadClient:
             journals.created_s.setdefault(key, self._world.now_s())
             self._world.coverage["journal revisions"] += receipt.revision is not None
         self._record_reply(record, reply, "journal writes")
+
+    async def use_chores(self) -> None:
+        """List some tasks, retry or cancel one of the chores among them, and schedule another."""
+        random, chores, coverage = self._world.random, self._history.chores, self._world.coverage
+        query = {"limit": random.choice([5, 100]), **random.choice([{}, {"state": "failed"}])}
+        with contextlib.suppress(Refused, OutcomeUnknown):
+            reply = await self._send(Request(LIST, msgspec.json.encode(query), kind=TASKS))
+            if reply.problem is not None:
+                return  # The cluster may not have adopted the format that keeps dead letters yet.
+            tasks = msgspec.json.decode(reply.result, type=TaskPage).tasks
+            if tasks and (chore := chore_of(task := random.choice(tasks))) is not None:
+                chores.scheduled.add(chore)
+                if random.random() < 0.7:
+                    reply = await self._send(Request("retry", b"", task.id, kind=TASKS))
+                    coverage["dead letters retried"] += reply.problem is None and task.state == "failed"
+                else:
+                    chores.maybe_cancelled.add(chore)
+                    if (await self._send(Request("cancel", b"", task.id, kind=TASKS))).problem is None:
+                        chores.cancelled.add(chore)
+                        coverage["tasks cancelled"] += 1
+            await self._schedule_chore()
+
+    async def _schedule_chore(self) -> None:
+        random = self._world.random
+        record = RequestRecord(self._new_request_id(), self._world.now_s())
+        arguments = {"chore": record.id, "to": random.choice(CHORE_KEYS)}
+        if kind := random.randrange(0, 3):
+            body = msgspec.json.encode({**arguments, "kind": kind})
+            request = Request("assign", body, random.choice(CHORE_KEYS), kind=CHORE_LOG)
+        else:
+            request = Request("assign_named", msgspec.json.encode(arguments))
+        if await self._send_with_retries(record, request) is not None:
+            self._history.chores.scheduled.add(record.id)
 
     async def _send_with_retries(self, record: RequestRecord, request: Request) -> Reply | None:
         """Send the request, retrying with the same id, and return the result or the error that user code raised.
@@ -329,6 +364,34 @@ async def check_final_state(cells: Sequence[str], world: ClientWorld) -> None:
         ):
             world.fail("deletions", text)
             return
+        await _check_chores(client, world)
+
+
+async def _check_chores(client: StateMachineClient, world: ClientWorld) -> None:
+    """Retry the chores until none is left, and then check which of them have run."""
+    deadline_s = 2 * world.now_s() + TASK_TIMEOUT_S
+    while tasks := [task for task in await _list_tasks(client) if chore_of(task) is not None]:
+        if world.now_s() > deadline_s:
+            world.fail("tasks", f"retried tasks never ran: {', '.join(task.id for task in tasks)}")
+            return
+        for task in tasks:
+            with contextlib.suppress(Refused, OutcomeUnknown):
+                await client.call(msgspec.msgpack.encode(Request("retry", b"", task.id, kind=TASKS)))
+        await asyncio.sleep(RETRY_DELAY_S)
+    done = [chore for key in CHORE_KEYS for chore in _decode_log(await _read_object(client, CHORE_LOG, key))]
+    for check, text in get_history(world).chores.violations(done):
+        world.fail(check, text)
+        return
+
+
+async def _list_tasks(client: StateMachineClient) -> list[TaskInfo]:
+    tasks: list[TaskInfo] = []
+    after: str | None = ""
+    while after is not None:
+        reply = await _call_until_done(client, Request(LIST, msgspec.json.encode({"after": after}), kind=TASKS))
+        page = msgspec.json.decode(reply.result, type=TaskPage)
+        tasks, after = tasks + page.tasks, page.next
+    return tasks
 
 
 def _versions_in_refusal(problem: Problem) -> dict[str, int]:
@@ -347,10 +410,13 @@ async def _read_log(client: StateMachineClient, key: str) -> list[str]:
 
 async def _read_object(client: StateMachineClient, kind: str, key: str) -> Reply:
     """Read an object's state with strong consistency, retrying until it succeeds."""
-    request = msgspec.msgpack.encode(Request("", b"{}", key, level=ConsistencyLevel.STRONG.value, kind=kind))
+    return await _call_until_done(client, Request("", b"{}", key, level=ConsistencyLevel.STRONG.value, kind=kind))
+
+
+async def _call_until_done(client: StateMachineClient, request: Request) -> Reply:
     while True:
         try:
-            reply = msgspec.msgpack.decode(await client.call(request), type=Reply)
+            reply = msgspec.msgpack.decode(await client.call(msgspec.msgpack.encode(request)), type=Reply)
         except (Refused, OutcomeUnknown):
             await asyncio.sleep(RETRY_DELAY_S)
             continue

@@ -19,6 +19,7 @@ from typing import Final
 from quorate.errors import ObjectError
 from quorate.objects.model.object import Object
 from quorate.objects.model.transaction import Transaction, transaction
+from quorate.simulation.workloads.objects.chores import ChoreLog, assign_named, do_chore
 from quorate.simulation.workloads.objects.deletion_checker import ARCHIVE_KEY, SOURCE_KEY
 from quorate.simulation.workloads.objects.journals import Journal, append_in_transaction, recreate, set_timer
 
@@ -93,4 +94,7 @@ async def bury(t: Transaction, id: str) -> int:
     return len(source.log)
 
 
-DEFINITIONS: Final = (Cell, touch_all, touch_one, bury, Journal, append_in_transaction, set_timer, recreate)
+DEFINITIONS: Final = (
+    *(Cell, touch_all, touch_one, bury, Journal, append_in_transaction, set_timer, recreate),
+    *(ChoreLog, do_chore, assign_named),
+)

@@ -6,7 +6,7 @@ The frame format is defined in `quorate.simulation.harness.framed_wire`.
 from __future__ import annotations
 
 import asyncio
-from typing import Final, cast
+from typing import Final, Literal, cast
 
 import msgspec
 
@@ -14,7 +14,7 @@ from quorate.objects.protocol.messages import ObjectName, Problem
 from quorate.objects.protocol.session_token import NO_TOKEN, SessionToken
 from quorate.runtime.framing import FrameDecoder, FrameError
 from quorate.services.api import ConsistencyLevel, FrontendConfig
-from quorate.services.objects.execution.result import ObjectReadOptions
+from quorate.services.objects.execution.result import ObjectReadOptions, RequestResult
 from quorate.services.objects.router import ObjectsRouter
 from quorate.simulation.harness.framed_wire import REQUEST_HEADER, ReplyStatus, encode_reply
 
@@ -23,6 +23,8 @@ DELETE: Final = "delete"
 """The value of `Request.name` that deletes the object instead of calling a method."""
 LIST: Final = "list"
 """The value of `Request.name` that lists keys. It takes [after key, limit] and returns [keys, has more]."""
+TASKS: Final = "tasks"
+"""The value of `Request.kind` for tasks. `name` is "list" with a query as the arguments, or "retry" or "cancel"."""
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
@@ -80,7 +82,9 @@ class FramedServer:
     async def handle_request(self, body: bytes) -> bytes:
         """Execute an encoded `Request` and return the encoded `Reply`."""
         request = msgspec.msgpack.decode(body, type=Request)
-        if request.name == LIST:
+        if request.kind == TASKS:
+            result = await self._handle_task_request(request)
+        elif request.name == LIST:
             after_key, limit = msgspec.json.decode(request.arguments, type=tuple[str, int])
             options = ObjectReadOptions(ConsistencyLevel(request.level), request.max_age_ms, request.token)
             page = await self.frontend.list(request.kind, after_key, limit, options, DEADLINE_S)
@@ -115,6 +119,13 @@ class FramedServer:
             )
         reply = Reply(result.value, result.problem, result.token, result.age_ms, result.revision)
         return msgspec.msgpack.encode(reply)
+
+    async def _handle_task_request(self, request: Request) -> RequestResult:
+        if request.name != LIST:
+            action: Literal["retry", "cancel"] = "retry" if request.name == "retry" else "cancel"
+            return RequestResult(problem=await self.frontend.change_task(action, request.key, DEADLINE_S))
+        page = await self.frontend.list_tasks(msgspec.json.decode(request.arguments), DEADLINE_S)
+        return RequestResult(problem=page) if isinstance(page, Problem) else RequestResult(msgspec.json.encode(page))
 
 
 class _Connection(asyncio.Protocol):

@@ -51,6 +51,7 @@ OBJECTS: Final = SimulatedService(
         *("calls completed", "transactions completed", "application errors", "requests retried", "unknown outcomes"),
         *("strong reads", "bounded reads", "session reads", "eventual reads", "problem too_old", "problem conflict"),
         *("deletion requests completed", "journal writes", "journal revisions", "journal timers fired"),
+        *("dead letters retried", "tasks cancelled"),
     ),
     sharded_coverage=(
         *(RECOVERIES_KEY, "in-doubt transactions committed", "slot moves", OVERLAPS_KEY, "commands for moved slots"),

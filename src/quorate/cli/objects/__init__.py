@@ -1,0 +1,1 @@
+"""Commands that operate on replicated objects through the admin API."""

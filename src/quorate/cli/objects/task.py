@@ -1,0 +1,126 @@
+"""`quorate task`: lists, retries and cancels the scheduled tasks and dead letters of objects."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import click
+import msgspec
+
+from quorate.cli.common.admin_client import AdminRequestError, Endpoints, fetch_tasks
+from quorate.cli.common.endpoints import endpoint_option, find_node, format_command, to_command_error
+from quorate.cli.common.errors import CommandError
+from quorate.cli.common.tables import render_table
+from quorate.cli.ops.member_change import submit_change
+from quorate.objects.protocol.task_info import TaskInfo
+
+LIST_TIMEOUT_S = 10.0
+MAX_PAGE_SIZE = 1_000
+EPILOG = """\b
+Examples:
+  quorate task list --state failed
+  quorate task retry 1766348326123-0000002a.0
+  quorate task cancel 1766348326123-0000002a.0 --endpoint 10.0.0.1:4181
+
+A task that fails permanently is kept as a dead letter, with the state `failed`, until it is retried or cancelled.
+"""
+
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+ids_argument = click.argument("task_ids", metavar="ID...", nargs=-1, required=True)
+
+
+@click.group(epilog=EPILOG)
+def task() -> None:
+    """List, retry and cancel the tasks of objects."""
+
+
+@task.command("list", epilog=EPILOG)
+@click.option("--state", type=click.Choice(["pending", "failed"]), help="List only tasks in this state.")
+@click.option("--limit", type=click.IntRange(1), default=1_000, show_default=True, help="List at most this many.")
+@click.option("--after", metavar="ID", default="", help="Continue after this task.")
+@json_option
+@endpoint_option
+def list_(endpoints: Endpoints, state: str | None, limit: int, after: str, as_json: bool) -> None:
+    """List the pending tasks and dead letters of all shards, oldest first."""
+    tasks, next_id = asyncio.run(_fetch(endpoints, state, limit, after))
+    if as_json:
+        _print_json({"tasks": tasks, "next": next_id})
+        return
+    headers = ("ID", "STATE", "TARGET", "ATTEMPTS", "DUE OR FAILED (UTC)", "ERROR")
+    click.echo(render_table(headers, [_to_row(info) for info in tasks]) if tasks else "no tasks")
+    if next_id is not None:
+        click.echo(f"more tasks may follow: add --after {next_id}", err=True)
+
+
+@task.command(epilog=EPILOG)
+@ids_argument
+@json_option
+@endpoint_option
+def retry(endpoints: Endpoints, task_ids: Sequence[str], as_json: bool) -> None:
+    """Run dead letters again, or skip the backoff of pending tasks.
+
+    A task keeps its Idempotency-Key, and a call still takes effect at most once.
+    """
+    asyncio.run(_change(endpoints, "retry", "retried", task_ids, as_json))
+
+
+@task.command(epilog=EPILOG)
+@ids_argument
+@json_option
+@endpoint_option
+def cancel(endpoints: Endpoints, task_ids: Sequence[str], as_json: bool) -> None:
+    """Remove pending tasks or dead letters.
+
+    An HTTP request may already have been sent.
+    """
+    asyncio.run(_change(endpoints, "cancel", "cancelled", task_ids, as_json))
+
+
+async def _fetch(endpoints: Endpoints, state: str | None, limit: int, after: str) -> tuple[list[TaskInfo], str | None]:
+    address, _ = await find_node(endpoints)
+    tasks: list[TaskInfo] = []
+    next_id: str | None = after
+    while next_id is not None and len(tasks) < limit:
+        query = {"state": state or "", "after": next_id, "limit": min(limit - len(tasks), MAX_PAGE_SIZE)}
+        try:
+            page = await fetch_tasks(address, endpoints.credentials, query, LIST_TIMEOUT_S)
+        except AdminRequestError as error:
+            raise to_command_error(error) from error
+        tasks, next_id = tasks + page.tasks, page.next
+    return tasks, next_id
+
+
+async def _change(endpoints: Endpoints, action: str, outcome: str, task_ids: Sequence[str], as_json: bool) -> None:
+    """Change each task, even if an earlier one is refused. The command fails if any was."""
+    address, _ = await find_node(endpoints)
+    list_command = format_command("task list", endpoints)
+    done: list[str] = []
+    problems: dict[str, str] = {}
+    try:
+        for task_id in task_ids:
+            body = {"id": task_id}
+            response = await submit_change(address, endpoints.credentials, f"/tasks/{action}", body, list_command)
+            if not response.done:
+                problems[task_id] = response.problem or "the node gave no reason"
+                continue
+            done.append(task_id)
+            if not as_json:
+                click.echo(f"{outcome} {task_id}")
+    finally:
+        if as_json:
+            _print_json({outcome: done, "problems": problems})
+    if problems:
+        raise CommandError("\n".join(f"cannot {action} {task_id}: {text}" for task_id, text in problems.items()))
+
+
+def _to_row(info: TaskInfo) -> tuple[str, ...]:
+    time = info.due_at or info.failed_at
+    time_text = "" if time is None else f"{time:%Y-%m-%d %H:%M:%S}"
+    # An error may repeat a client's input, which must not control the terminal.
+    target, error = ("".join(c if c.isprintable() else " " for c in text) for text in (info.target, info.error or ""))
+    return info.id, info.state, target, str(info.attempts), time_text, error
+
+
+def _print_json(document: object) -> None:
+    click.echo(msgspec.json.format(msgspec.json.encode(document), indent=2).decode())

@@ -1,0 +1,179 @@
+"""Tests for dead letters, and for listing, retrying and cancelling tasks, in simulated clusters."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+import pytest
+
+from quorate.objects.protocol.messages import Catalogue, Problem, TaskSpec
+from quorate.objects.protocol.task_info import TaskInfo, TaskPage
+from quorate.runtime.format_version import DEAD_LETTER_FORMAT
+from quorate.services.objects.execution.quota import Quota
+from quorate.services.objects.store.commands import (
+    CancelTask,
+    Command,
+    Commit,
+    Postpone,
+    RetryTask,
+    Task,
+    TaskFailure,
+    object_key,
+)
+from quorate.services.objects.store.store import Aborted, ApplyResult, Store
+from quorate.services.objects.store.task_index import place_tasks
+from quorate.services.objects.tasks import task_manager, task_scheduler
+from quorate.services.objects.tasks.task_manager import TaskAccess
+from tests.support.objects_cluster import APPLES, Cluster
+from tests.unit.services.objects.test_task_delivery import ThreeShards
+
+ORIGIN = object_key(APPLES)
+TASK_ID = "5-00000001.0"
+TIMER = Task(TaskSpec(9, "/cell/apples/add", b"{}", name="timer", is_timer=True), ORIGIN)
+
+
+def apply(store: Store, command: Command) -> ApplyResult:
+    return store.apply([msgspec.msgpack.encode(command)], 5)[0]
+
+
+def store_with_dead_letter(cluster_format: int = DEAD_LETTER_FORMAT) -> Store:
+    store = Store()
+    store.cluster_format = cluster_format
+    apply(store, Commit((), tasks=(TIMER,)))
+    apply(store, Postpone(TASK_ID, 5, failure=TaskFailure("boom", 5, is_permanent=True)))
+    return store
+
+
+def test_dead_letter_survives_a_snapshot_and_uses_the_quota_but_cannot_run() -> None:
+    original, store = store_with_dead_letter(), Store()
+    loader = store.restore()
+    for chunk in original.snapshot():
+        loader.feed(chunk)
+    loader.finish()
+    assert store.find_task(TASK_ID.encode()) == original.find_task(TASK_ID.encode()) is not None
+    assert (store.stats()["dead_letters"], store.has_active_tasks(), store.due_tasks(100, 10)) == (1, False, [])
+    assert Quota(store, 1).is_exhausted()
+    assert isinstance(apply(store, Commit((), completed_tasks=(TASK_ID,))), Aborted)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [Commit((), tasks=(TIMER,)), Commit((), deleted=(ORIGIN,)), CancelTask(TASK_ID)],
+    ids=["name reused", "object deleted", "cancelled"],
+)
+def test_obsolete_dead_letter_cannot_be_retried(command: Command) -> None:
+    store = store_with_dead_letter()
+    apply(store, command)
+    assert isinstance(apply(store, RetryTask(TASK_ID)), Aborted)
+    assert store.stats()["dead_letters"] == 0
+
+
+def test_retry_does_not_start_a_timer_early() -> None:
+    store = store_with_dead_letter()
+    apply(store, Commit((), tasks=(TIMER,)))
+    [key] = store.due_tasks(9, 10)
+    assert isinstance(apply(store, RetryTask(key.decode())), int)
+    assert store.due_tasks(8, 10) == []
+
+
+def test_older_format_stores_no_failure() -> None:
+    store = store_with_dead_letter(DEAD_LETTER_FORMAT - 1)
+    assert (task := store.get_task(TASK_ID.encode())) is not None and task.failure is None
+    assert isinstance(apply(store, CancelTask(TASK_ID)), Aborted)
+
+
+@pytest.mark.parametrize(
+    ("origin", "url", "may_see", "may_change"),
+    [
+        ("open", "https://example.com/hook", True, True),
+        ("open", "/secret/a/pay", False, True),
+        ("secret", "/open/a/pay", False, True),
+        ("open", "/durable/a/pay", True, False),
+        ("durable", "/transaction", True, False),
+        ("renamed", "/open/a/pay", False, False),
+        ("", "https://example.com/hook", False, False),
+    ],
+)
+def test_access_follows_the_classes_of_both_ends(origin: str, url: str, may_see: bool, may_change: bool) -> None:
+    disabled = (("secret", "read"), ("durable", "delete"))
+    access = TaskAccess(Catalogue("", ("open", "secret", "durable"), (), b"", disabled))
+    task = Task(TaskSpec(0, url, b""), f"{origin}\0a".encode() if origin else b"")
+    assert (access.may_see(task), access.may_change(task)) == (may_see, may_change)
+
+
+def list_tasks(cluster: Cluster, **query: str) -> list[TaskInfo]:
+    page = cluster.run(0, cluster.frontend(0).list_tasks(query, 5))
+    assert isinstance(page, TaskPage), page
+    return page.tasks + ([] if page.next is None else list_tasks(cluster, **{**query, "after": page.next}))
+
+
+def change(cluster: Cluster, action: Literal["retry", "cancel"], task: TaskInfo) -> Problem | None:
+    return cluster.run(0, cluster.frontend(0).change_task(action, task.id, 5))
+
+
+def cluster_with(*specs: TaskSpec) -> Cluster:
+    cluster = Cluster()
+    cluster.sleep(1.5)  # The nodes adopt the newest format.
+    cluster.statuses = [401, 200]
+    commit = Commit((), tasks=tuple(Task(spec, ORIGIN) for spec in specs))
+    cluster.run(0, cluster.shard(0).submit(msgspec.msgpack.encode(commit)))
+    cluster.sleep(0.5)
+    return cluster
+
+
+def test_rejected_webhook_is_retried_with_its_idempotency_key_and_reveals_no_secret() -> None:
+    url = "https://ann:hunter2@example.com/hook?key=hunter2"
+    cluster = cluster_with(TaskSpec(0, url, b"[1]", (("authorization", "hunter2"),)))
+    [task] = list_tasks(cluster, state="failed")
+    assert (task.target, task.body, task.attempts) == ("https://example.com/hook", [1], 1)
+    assert "401" in str(task.error) and "hunter2" not in repr(task)
+    assert all(cluster.shard(node).is_idle() for node in range(3))
+    assert change(cluster, "retry", task) is None
+    cluster.sleep(0.5)
+    assert [dict(request.headers)["Idempotency-Key"] for request in cluster.requests] == [task.id] * 2
+    assert list_tasks(cluster) == []
+    assert (problem := change(cluster, "retry", task)) is not None and problem.code == "not_found"
+
+
+def test_pending_tasks_show_their_error_until_they_fail(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(task_scheduler, "MAX_MISMATCH_ATTEMPTS", 1)
+    urls = "/cell/apples/renamed", "/renamed/apples/add", "/cell/apples/add", "/renamed", "/move"
+    rejected = TaskSpec(0, "/move", b'{"source": "a", "to": "b", "n": 1}')
+    cluster = cluster_with(*[TaskSpec(0, url, b"{}") for url in urls], rejected)
+    assert [(task.attempts, bool(task.error)) for task in list_tasks(cluster, state="pending")] == [(1, True)] * 5
+    assert [task.error for task in list_tasks(cluster, state="failed")] == ["TooFew: 0"]
+    cluster.sleep(1.5)
+    assert [task.state for task in list_tasks(cluster)] == ["failed"] * 6
+
+
+def test_dead_letters_move_with_their_slots_and_take_effect_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(task_manager, "MAX_SCAN_ROWS", 2)
+    cluster = cluster_with()
+    specs = [TaskSpec(0, "/cell/apples/add", b'{"n": -1}', name=name) for name in "abcdef"]
+    commit = Commit((), tasks=(*map(Task, specs), *[Task(spec, b"cell\0" + spec.name.encode()) for spec in specs]))
+    cluster.run(0, cluster.shard(0).submit(msgspec.msgpack.encode(commit)))
+    cluster.sleep(0.5)
+    cluster.reshard(3, 1)
+    tasks = list_tasks(cluster, state="failed", limit="5")
+    assert len({task.id for task in tasks}) == len(tasks) == 12
+    cluster.add(0, APPLES, 100)
+    assert change(cluster, "cancel", tasks[0]) is None
+    for task in tasks * 2:
+        change(cluster, "retry", task)
+    cluster.wait_until(lambda: not list_tasks(cluster))
+    assert cluster.add(0, APPLES, 0).value == b"89"
+
+
+@pytest.mark.thorough
+def test_marker_of_a_dead_letter_lets_its_shard_sleep_and_still_guards_the_retry() -> None:
+    cluster = ThreeShards()
+    marked, marker = place_tasks([Task(cluster.call_to(1, n=-1, name=cluster.keys[0]))], None)
+    cluster.submit(1, Commit((), tasks=(marker,)))
+    cluster.submit(0, Commit((), tasks=(marked,)))
+    cluster.wait_until_settled()
+    [task] = list_tasks(cluster)
+    assert (task.state, len(cluster.replica(1).store.tasks)) == ("failed", 1)
+    cluster.submit(1, Commit((), deleted=(cluster.row_key(1),)))
+    assert change(cluster, "retry", task) is None
+    cluster.wait_until(lambda: not list_tasks(cluster))
