@@ -130,6 +130,7 @@ nav:
       - operations/access-control.md
       - operations/zookeeper-acls.md
       - operations/monitor.md
+      - operations/doctor.md
       - operations/backup.md
       - operations/upgrade.md
       - operations/members.md

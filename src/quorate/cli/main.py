@@ -24,6 +24,7 @@ SECTIONS = MappingProxyType(
             "up",
             "serve",
             "status",
+            "doctor",
             "console",
             "node",
             "member",
@@ -48,6 +49,7 @@ _SUBPACKAGES = MappingProxyType(
     {
         **dict.fromkeys(("get", "put", "delete", "ls", "watch", "lock", "unlock", "elect"), "kv"),
         **dict.fromkeys(("up", "serve", "node"), "run"),
+        "doctor": "doctor",
         **dict.fromkeys(
             (
                 "status",

@@ -58,6 +58,7 @@ from quorate.node.membership.peer_admission import JoinState, PeerAdmission
 from quorate.node.membership.peer_status import PeerTracker
 from quorate.node.membership.reconciler import MembershipReconciler
 from quorate.node.monitor import NodeMonitor
+from quorate.node.monitoring.diagnostics import Diagnostics
 from quorate.node.monitoring.metrics import PrometheusExporter
 from quorate.node.replication.disk_full import DiskFullTracker
 from quorate.node.replication.driver import Driver
@@ -237,12 +238,14 @@ class Node:
         )
         node_info = {"node": self.config.node, "cluster": self.config.cluster, "version": __version__}
         console = Console(authorizer, self.status_stream, self.groups, self.routers, node_info, self._now_ms, audit)
+        diagnostics = Diagnostics(self._environment, self._security.tls, self._quiescence.live_peers_if_known)
         routes = {
             **read_only_routes(self.status, CachedResponse(metrics.render, self._now_ms)),
             **self.operations.routes(),
             **self._service_operations.routes(),
             **ShardRoutes(self, self.shard_operations).routes(),
             **TaskRoutes(self).routes(),
+            ("GET", "/diagnostics"): diagnostics.respond,
             ("POST", "/delete"): console.delete,
             ("POST", "/unlock"): console.unlock,
         }

@@ -146,6 +146,14 @@ def load_certificate(path: Path) -> x509.Certificate:
         raise CertificateError(f"{path} does not contain a certificate: {error}") from error
 
 
+def read_expiries(path: Path) -> list[float]:
+    """Return when each certificate in a PEM file expires, in Unix seconds. Raises `CertificateError` or `OSError`."""
+    try:
+        return [cert.not_valid_after_utc.timestamp() for cert in x509.load_pem_x509_certificates(path.read_bytes())]
+    except ValueError as error:
+        raise CertificateError(f"{path} does not contain a certificate: {error}") from error
+
+
 def identity_of(certificate: x509.Certificate) -> CertificateIdentity | None:
     """Return the identity in a certificate, or `None` if it has no Quorate identity URI."""
     return CertificateIdentity.from_uris(

@@ -2,45 +2,21 @@
 
 from __future__ import annotations
 
-import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
+from tests.support.e2e.preload import SLOW_SYNCS, build_library
 from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
-
-SLOW_SYNCS = r"""
-#define _GNU_SOURCE
-#include <stdlib.h>
-#include <sys/syscall.h>
-#include <time.h>
-#include <unistd.h>
-
-int fdatasync(int descriptor) {
-    struct timespec now;
-    if (access(getenv("SLOW_SYNCS_WHILE"), F_OK) == 0) {
-        clock_gettime(CLOCK_MONOTONIC, &now);
-        usleep(200000 + now.tv_nsec % 300000);
-    }
-    return syscall(SYS_fdatasync, descriptor);
-}
-"""
 
 
 @pytest.fixture
 def slow_sync_flag(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return the path of a flag file. While it exists, syncs are slow in all processes that the test starts."""
-    compiler = shutil.which("cc")
-    if compiler is None or sys.platform != "linux":
-        pytest.skip("SLOW DISKS ARE NOT TESTED: that needs Linux and a C compiler (Debian: apt install gcc libc6-dev)")
-    library, flag = tmp_path / "slow_syncs.so", tmp_path / "slow"
-    command = [compiler, "-shared", "-fPIC", "-x", "c", "-", "-o", str(library)]
-    subprocess.run(command, input=SLOW_SYNCS.encode(), check=True)
-    monkeypatch.setenv("LD_PRELOAD", str(library))
+    flag = tmp_path / "slow"
+    monkeypatch.setenv("LD_PRELOAD", str(build_library(tmp_path, SLOW_SYNCS)))
     monkeypatch.setenv("SLOW_SYNCS_WHILE", str(flag))
     return flag
 

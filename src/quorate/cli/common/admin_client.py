@@ -207,6 +207,9 @@ class GroupStatus(msgspec.Struct, frozen=True):
     """
     snapshot_bytes: int = 0
     voters: tuple[int, ...] = ()
+    learners: tuple[int, ...] = ()
+    caught_up: tuple[int, ...] = ()
+    """On a leader, the responsive peers that have stored all entries that were committed at the last heartbeat."""
     old_voters: tuple[int, ...] = ()
     """The outgoing voters during joint consensus, when decisions need a majority of both sets. Otherwise empty."""
     divergent_voters: tuple[int, ...] = ()
@@ -272,6 +275,11 @@ class NodeStatus(msgspec.Struct, frozen=True):
     state: str = "member"
     """One of "forming", "joining" and "member"."""
     waiting_for: str | None = None
+    failure: str | None = None
+    """The error that has halted the node."""
+    version: str = "?"
+    readable_formats: tuple[int, ...] = ()
+    """The oldest and the newest format that the node's release reads."""
     membership: MembershipStatus = MembershipStatus()
     wal_bytes: int = 0
     disk_full: bool = False
@@ -308,6 +316,23 @@ class StatusResponse(msgspec.Struct, frozen=True):
 
     status: NodeStatus
     raw: dict[str, Any]
+
+
+class Diagnostics(msgspec.Struct, frozen=True):
+    """The admin API's response to `GET /diagnostics`. See `quorate.node.monitoring.diagnostics`."""
+
+    received_ms: int
+    responded_ms: int
+    """The node's Unix time when it received the request and when it responded."""
+    live_peers: tuple[int, ...] | None
+    """The peers whose heartbeats reach the node, or None if the cluster's format has no such heartbeats."""
+    ca_expiries_s: Mapping[str, tuple[float, ...]]
+    intermediate_expiries_s: Mapping[str, tuple[float, ...]]
+    """Map each listener to the expiry times of the CAs that it trusts, and of those in its certificate chain."""
+    free_bytes: int | None = None
+    fsync_ms: float | None = None
+    disk_error: str | None = None
+    """Why `fsync_ms`, and possibly `free_bytes`, could not be measured."""
 
 
 class ChangeResponse(msgspec.Struct, frozen=True):
@@ -386,6 +411,13 @@ async def fetch_tasks(
 ) -> TaskPage:
     """Fetch one page of `GET /tasks` from an admin listener, or raise `AdminRequestError`."""
     return _decode(await _get(address, credentials, f"/tasks?{urlencode(query)}", timeout_s), TaskPage)
+
+
+async def fetch_diagnostics(
+    address: Address, credentials: Credentials, timeout_s: float, on_connected: Callable[[], object]
+) -> Diagnostics:
+    """Fetch `GET /diagnostics`, or raise `AdminRequestError`. `on_connected` runs just before the request is sent."""
+    return _decode(await _get(address, credentials, "/diagnostics", timeout_s, on_connected), Diagnostics)
 
 
 async def request_change(
@@ -546,8 +578,15 @@ def _decode(body: bytes, response_type: type[_T]) -> _T:
         raise AdminRequestError(f"the response is not from a Quorate admin listener ({error})") from error
 
 
-async def _get(address: Address, credentials: Credentials, path: str, timeout_s: float) -> bytes:
-    status, response = await _with_timeout(_http_request(address, credentials, "GET", path), timeout_s, credentials)
+async def _get(
+    address: Address,
+    credentials: Credentials,
+    path: str,
+    timeout_s: float,
+    on_connected: Callable[[], object] = lambda: None,
+) -> bytes:
+    request = _http_request(address, credentials, "GET", path, on_connected=on_connected)
+    status, response = await _with_timeout(request, timeout_s, credentials)
     _check_authorized(status, response)
     if status != 200:
         reason = _problem_in(response) or f"unexpected HTTP status {status}"

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from functools import cached_property
 
 from quorate.cli.common.admin_client import (
@@ -23,7 +24,8 @@ from quorate.cli.common.admin_client import (
     resolve_wildcard,
 )
 from quorate.cli.common.credentials import Credentials
-from quorate.consensus.api.quorums import FlexibleQuorum, Joint, Majority, Quorum, ThresholdQuorum
+from quorate.consensus.api.quorums import FlexibleQuorum, Joint, Majority, PhasedQuorum
+from quorate.node.admin.health import MAX_LAG_ENTRIES
 from quorate.node.config.address import Address, parse_address
 from quorate.node.config.protocols import CLUSTER_GROUP, quorum_sizes
 
@@ -116,6 +118,65 @@ class ClusterView:
         """Return whether every service has a leader that a quorum follows. The leaders may not be ready yet."""
         leaders = self.leaders()
         return bool(leaders) and None not in leaders.values()
+
+    def replicas(self, group_id: int) -> dict[int, GroupStatus]:
+        """Return the status of a group on each node that reports it."""
+        return {s.node: group for s in self.statuses() for group in s.groups if group.group == group_id}
+
+    def absence_warnings(self) -> list[str]:
+        """Return a message for each node that does not respond, has failed, or is not a member yet."""
+        statuses = self.statuses()
+        return [
+            *(f"node {node.node} is not responding: {node.error}" for node in self.nodes if node.response is None),
+            *(f"node {status.node} has failed: {status.failure}" for status in statuses if status.failure),
+            *(
+                f"node {status.node} is {status.state}: {status.waiting_for or 'waiting for the other nodes'}"
+                for status in statuses
+                if status.state != "member"
+            ),
+        ]
+
+    def lag_warnings(self) -> list[str]:
+        """Return one message for each responding node that is behind the leader of one of its groups."""
+        messages: dict[int, str] = {}
+        for group_id, name in self.group_names.items():
+            if (leadership := self.leadership(group_id)) is None:
+                continue
+            replicas = self.replicas(group_id)
+            led = replicas[leadership.leader]
+            for node in (status.node for status in self.statuses() if status.node in (*led.voters, *led.learners)):
+                if symptom := lag_symptom(node, replicas[node], led) if node in replicas else "has no replica yet":
+                    messages.setdefault(node, f"{name}: node {node} {symptom}")
+        return [messages[node] for node in sorted(messages)]
+
+    def resync_warnings(self) -> list[str]:
+        """Return a message for each member that is resyncing. At least one node must have responded."""
+        resyncing = [member.node for member in self.newest_status().members if member.resyncing]
+        return [f"node {node} is resyncing: it votes again once it has caught up" for node in resyncing]
+
+    def membership_change_warnings(self) -> list[str]:
+        """Return a message if some group has not adopted the membership. At least one node must have responded."""
+        membership = self.newest_status().membership
+        if not membership.pending_groups:
+            return []
+        return [f"a membership change is in progress (version {membership.version}): see `quorate member list`"]
+
+    def dead_letter_warnings(self) -> list[str]:
+        """Return a message if tasks have failed permanently."""
+        if not (count := self.dead_letter_count()):
+            return []
+        return [
+            f"{count:,} {'task has' if count == 1 else 'tasks have'} failed: see `quorate task list --state failed`"
+        ]
+
+    def outbound_warnings(self) -> list[str]:
+        """Return a message if a restore has paused outbound requests."""
+        if (pending := self.paused_outbound_requests()) is None:
+            return []
+        return [
+            f"outbound requests are PAUSED after a restore ({pending:,} pending): "
+            "unless this is a rehearsal, run `quorate outbound enable`"
+        ]
 
     def rejection_warnings(self) -> list[str]:
         """Return a message for each reason why the cluster would reject requests even though it has a leader."""
@@ -213,12 +274,12 @@ class ClusterView:
         A node's claim to be the leader is not enough, because a partitioned leader may not have stepped down yet. Only
         voters count toward the quorum.
         """
-        groups = [(s.node, group) for s in self.statuses() for group in s.groups if group.group == group_id]
+        groups = self.replicas(group_id).items()
         for leader, leader_group in groups:
             if leader_group.role != "leader" or not leader_group.voters:
                 continue
             followers = [node for node, g in groups if g.leader == leader and g.term == leader_group.term]
-            if group_quorum(leader_group).is_quorum(followers):
+            if group_quorum(leader_group).phase_2.is_quorum(followers):
                 return Leadership(leader, leader_group.term, leader_group.ready, leader_group.term_name_and_value())
         return None
 
@@ -233,11 +294,12 @@ class ClusterView:
     def _may_have_quorum(self, group_id: int) -> bool:
         """Return whether a reported leader would have a quorum if the nodes that rejected the query follow it too."""
         unqueried = [view.node for view in self.nodes if view.lacks_tls or view.is_denied]
-        groups = {s.node: group for s in self.statuses() for group in s.groups if group.group == group_id}
+        groups = self.replicas(group_id)
         for group in groups.values():
             followers = [node for node, g in groups.items() if (g.leader, g.term) == (group.leader, group.term)]
             possible = followers + unqueried
-            if unqueried and group.voters and group.leader in possible and group_quorum(group).is_quorum(possible):
+            is_possible = unqueried and group.voters and group.leader in possible
+            if is_possible and group_quorum(group).phase_2.is_quorum(possible):
                 return True
         return False
 
@@ -275,15 +337,37 @@ def format_shards(shards: Iterable[int]) -> str:
     return f"shard{'s' if len(ids) > 1 else ''} {', '.join(map(str, ids))}"
 
 
+def format_nodes(nodes: Sequence[int]) -> str:
+    """Format a nonempty list of nodes, as in "node 3" or "nodes 1, 4"."""
+    return f"node{'s' if len(nodes) > 1 else ''} {', '.join(map(str, nodes))}"
+
+
+def format_expiry(expiry_s: float, now_s: float) -> str:
+    """Format a certificate's expiry time as the end of a sentence."""
+    verb = "expires" if expiry_s > now_s else "expired"
+    return f"{verb} on {datetime.fromtimestamp(expiry_s, UTC):%Y-%m-%d at %H:%M} UTC"
+
+
+def lag_symptom(node: int, replica: GroupStatus, led: GroupStatus) -> str | None:
+    """Return how a node's replica is behind the leader's, as the end of a sentence, or None if it has caught up.
+
+    The nodes report their indexes at different moments, so each comparison uses the status of a single node.
+    """
+    if node != led.leader and node not in led.caught_up:
+        return "has not caught up with the leader"
+    unapplied = replica.commit_index - replica.applied_index
+    return f"has {unapplied:,} entries left to apply" if unapplied > MAX_LAG_ENTRIES else None
+
+
 def _partition_symptom(view: NodeQueryResult, leader: NodeStatus, group_id: int) -> str | None:
     """Return how a member is cut off from a group's leader, as the middle of a sentence, or None if it is not."""
     if view.response is None:
-        is_lost = view.is_unreachable and not _is_connected(leader, view.node)
+        is_lost = view.is_unreachable and not is_connected(leader, view.node)
         return "is down or partitioned: it responds neither to this command nor to" if is_lost else None
     status = view.response.status
     if status.state != "member":
         return None
-    if not (_is_connected(leader, status.node) and _is_connected(status, leader.node)):
+    if not (is_connected(leader, status.node) and is_connected(status, leader.node)):
         return "is partitioned: it has no connection to"
     # A replica that is being added to a shard or removed from it may not know the leader.
     led = next(group for group in leader.groups if group.group == group_id)
@@ -295,7 +379,7 @@ def _partition_symptom(view: NodeQueryResult, leader: NodeStatus, group_id: int)
     return None
 
 
-def _is_connected(status: NodeStatus, peer: int) -> bool:
+def is_connected(status: NodeStatus, peer: int) -> bool:
     """Return False if the node reports that its connection to a peer is down."""
     return all(member.connected for member in status.members if member.node == peer)
 
@@ -305,11 +389,11 @@ def term_heading(term_names: Iterable[str]) -> str:
     return "/".join(dict.fromkeys(term_names)) or "term"
 
 
-def group_quorum(group: GroupStatus) -> Quorum | ThresholdQuorum:
-    """Return the quorum system that a group uses to commit entries. The group must have voters."""
+def group_quorum(group: GroupStatus) -> PhasedQuorum:
+    """Return the quorum system that a group uses to elect and to commit. The group must have voters."""
     voters = tuple(sorted(set(group.voters)))
     if (sizes := quorum_sizes(group.protocol)) is not None:
-        return FlexibleQuorum(voters, *sizes).phase_2
+        return FlexibleQuorum(voters, *sizes)
     majority = Majority(voters)
     return Joint(Majority(tuple(sorted(set(group.old_voters)))), majority) if group.old_voters else majority
 

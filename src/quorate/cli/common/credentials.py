@@ -67,6 +67,9 @@ class Credentials:
     """Whether the tokens belong to a local cluster. Such tokens are sent only to loopback addresses."""
     cli_flags: str = ""
     """The command-line options that reproduce these credentials, for use in suggested commands."""
+    cert_file: Path | None = None
+    ca_file: Path | None = None
+    """The files from which `tls` was built."""
 
     @classmethod
     def from_directory(cls, directory: Path) -> Credentials:
@@ -95,7 +98,14 @@ class Credentials:
             )
             if value and source(argument) is ParameterSource.COMMANDLINE
         ]
-        return cls(_create_tls_context(ca, cert, key) if ca or cert else None, token, token, cli_flags="".join(flags))
+        return cls(
+            _create_tls_context(ca, cert, key) if ca or cert else None,
+            token,
+            token,
+            cli_flags="".join(flags),
+            cert_file=Path(cert) if cert else None,
+            ca_file=Path(ca) if ca else None,
+        )
 
 
 def _load_token(file: Path) -> str:

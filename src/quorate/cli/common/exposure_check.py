@@ -10,7 +10,7 @@ from types import MappingProxyType
 from typing import Final
 
 from quorate.cli.common.admin_client import NodeStatus
-from quorate.cli.common.cluster_status import ClusterView
+from quorate.cli.common.cluster_status import ClusterView, format_nodes
 
 _CREDENTIALS: Final = frozenset({"certificate", "secret", "token", "authentication", "login"})
 _CONSEQUENCES: Final = MappingProxyType(
@@ -33,7 +33,7 @@ def weaker_listener_warnings(view: ClusterView) -> list[str]:
     # A node without TLS cannot report its protections to a command that uses TLS.
     with_tls = [status.node for status in statuses if "tls" in status.protections.get("admin", ())]
     messages = [
-        f"node {node.node} is more open than {_format_nodes(with_tls)}: its admin port {_CONSEQUENCES['tls']}. "
+        f"node {node.node} is more open than {format_nodes(with_tls)}: its admin port {_CONSEQUENCES['tls']}. "
         "Its other ports could not be checked"
         for node in view.nodes
         if node.lacks_tls and with_tls
@@ -44,7 +44,7 @@ def weaker_listener_warnings(view: ClusterView) -> list[str]:
                 stricter = [other.node for other in statuses if protection in other.protections.get(listener, ())]
                 if stricter and _is_missing(protection, listener, protections):
                     messages.append(
-                        f"node {status.node} is more open than {_format_nodes(stricter)}: its {listener} port "
+                        f"node {status.node} is more open than {format_nodes(stricter)}: its {listener} port "
                         f"{consequence}"
                     )
                     break
@@ -65,7 +65,7 @@ def extra_ca_warnings(statuses: Sequence[NodeStatus]) -> list[str]:
         ]
         if stricter:
             messages.append(
-                f"node {status.node} is more open than {_format_nodes(stricter)}: it trusts another certificate "
+                f"node {status.node} is more open than {format_nodes(stricter)}: it trusts another certificate "
                 "authority. "
                 "Unless a rotation is in progress, give all nodes the same tls.ca and tls.client_ca"
             )
@@ -80,7 +80,3 @@ def _is_missing(protection: str, listener: str, protections: Collection[str]) ->
         return _CREDENTIALS.isdisjoint(protections)
     # An admin listener on a loopback address accepts plaintext even if it has TLS.
     return not (protection == "tls" and listener == "admin" and "loopback" in protections)
-
-
-def _format_nodes(nodes: Sequence[int]) -> str:
-    return f"node{'s' if len(nodes) > 1 else ''} {', '.join(map(str, nodes))}"

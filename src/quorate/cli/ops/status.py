@@ -12,7 +12,14 @@ from datetime import UTC, datetime, timedelta
 import click
 
 from quorate.cli.common.admin_client import Endpoints, GroupStatus
-from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult, format_shards, shard_of, term_heading
+from quorate.cli.common.cluster_status import (
+    ClusterView,
+    NodeQueryResult,
+    format_expiry,
+    format_shards,
+    shard_of,
+    term_heading,
+)
 from quorate.cli.common.endpoints import endpoint_option, fetch_cluster_view
 from quorate.cli.common.errors import EXIT_FAILURE
 from quorate.cli.common.exposure_check import extra_ca_warnings, weaker_listener_warnings
@@ -223,38 +230,23 @@ def _format_headline(view: ClusterView, cluster: str, protocol: str) -> str:
 
 def _collect_warnings(view: ClusterView) -> Iterator[str]:
     """Yield the warnings to print below the table."""
-    for node in view.nodes:
-        if node.response is None:
-            yield f"node {node.node} is not responding: {node.error}"
-    for status in view.statuses():
-        if status.state != "member":
-            yield f"node {status.node} is {status.state}: {status.waiting_for or 'waiting for the other nodes'}"
+    yield from view.absence_warnings()
     for status in view.statuses():
         expiry_s = min(status.certificate_expiry_s.values(), default=math.inf)
         if expiry_s < time.time() + EXPIRY_WARNING_S:
-            expiry = datetime.fromtimestamp(expiry_s, UTC)
-            yield f"the certificate of node {status.node} expires on {expiry:%Y-%m-%d at %H:%M} UTC: renew it"
+            yield f"the certificate of node {status.node} {format_expiry(expiry_s, time.time())}: renew it"
     yield from weaker_listener_warnings(view)
     yield from extra_ca_warnings(view.statuses())
     yield from view.partition_warnings()
     yield from view.rejection_warnings()
     yield from view.divergence_warnings()
     yield from view.code_mismatch_warnings()
-    if count := view.dead_letter_count():
-        yield f"{count:,} {'task has' if count == 1 else 'tasks have'} failed: see `quorate task list --state failed`"
-    if (pending := view.paused_outbound_requests()) is not None:
-        yield (
-            f"outbound requests are PAUSED after a restore ({pending:,} pending): "
-            "unless this is a rehearsal, run `quorate outbound enable`"
-        )
+    yield from view.dead_letter_warnings()
+    yield from view.outbound_warnings()
     if view.all_services_have_leader() and view.leadership(CLUSTER_GROUP) is None:
         yield "the cluster group has no leader with a quorum, so the membership cannot be changed now"
-    newest = view.newest_status()
-    for member in newest.members:
-        if member.resyncing:
-            yield f"node {member.node} is resyncing: it votes again once it has caught up"
-    if newest.membership.pending_groups:
-        yield f"a membership change is in progress (version {newest.membership.version}): see `quorate member list`"
+    yield from view.resync_warnings()
+    yield from view.membership_change_warnings()
 
 
 def _node_rows(view: NodeQueryResult, highest_commits: dict[int, int], sharded: list[str]) -> list[list[str]]:

@@ -208,6 +208,10 @@ class Quiescence:
         """Return the peers whose node heartbeats are arriving."""
         return [*self._heard_ms]
 
+    def live_peers_if_known(self) -> list[NodeId] | None:
+        """Return `live_peers`, or None if the cluster's format has no node heartbeats."""
+        return self.live_peers() if self._host().format() >= QUIESCENCE_FORMAT else None
+
     def on_heartbeat(self, peer: NodeId) -> None:
         if peer not in self._heard_ms:
             self._wake_sleeping(peer)

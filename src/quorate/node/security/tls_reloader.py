@@ -100,8 +100,9 @@ class TlsFiles:
         self._file_stats = self._stat_files()
         context, is_trusted, self.client_context = self._load_contexts()
         """`client_context` is for this node's outgoing peer connections."""
-        self.expiry_s = _read_expiry(tls.cert)
-        """When the certificate expires, in Unix seconds."""
+        self.expiry_s, *self.intermediate_expiries_s = _read_expiries("cert", tls.cert)
+        """When the certificate and the rest of its chain expire, in Unix seconds."""
+        self.ca_expiries_s = _read_expiries("ca", self._ca_path)
         self.credentials = TlsCredentials(context, allows_plaintext=allows_plaintext, is_trusted=is_trusted)
         self.trusted_cas = _fingerprints(context)
         """SHA-256 fingerprints of the CAs whose certificates the listener accepts."""
@@ -121,13 +122,15 @@ class TlsFiles:
         self._file_stats = file_stats
         try:
             context, is_trusted, client_context = self._load_contexts()
-            self.expiry_s = _read_expiry(self._tls.cert)
+            ca_expiries_s = _read_expiries("ca", self._ca_path)
+            self.expiry_s, *self.intermediate_expiries_s = _read_expiries("cert", self._tls.cert)
         except OSError as error:
             _log.error(
                 "cannot reload the certificates of listen.%s, keeping the previous ones: %s", self.listener, error
             )
             return f"listen.{self.listener}: {error}"
         self.client_context = client_context
+        self.ca_expiries_s = ca_expiries_s
         self.trusted_cas = _fingerprints(context)
         self.credentials.update(context, is_trusted)
         _log.info("reloaded the certificates of listen.%s", self.listener)
@@ -197,9 +200,14 @@ def _check_identity(path: Path, identity: CertificateIdentity) -> None:
         )
 
 
-def _read_expiry(path: Path) -> float:
-    """Return when the certificate expires, in Unix seconds. Raises OSError."""
-    return _load_certificate(path).not_valid_after_utc.timestamp()
+def _read_expiries(key: str, path: Path | None) -> list[float]:
+    """Return when each certificate in the file of `tls.KEY` expires, in Unix seconds. Raises OSError."""
+    from quorate.security.ca import CertificateError, read_expiries  # slow to import, and most nodes do not use TLS
+
+    try:
+        return [] if path is None else read_expiries(path)
+    except CertificateError as error:
+        raise OSError(f"tls.{key}: {error}") from error
 
 
 def _load_certificate(path: Path) -> Certificate:

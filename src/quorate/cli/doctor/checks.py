@@ -1,0 +1,281 @@
+"""The checks of `quorate doctor`, as functions of a `Survey`.
+
+A check yields findings, and its result is the worst of them. Each node that a check could not examine yields an
+`UNKNOWN` finding, so a check is `OK` only if it covered the whole cluster.
+"""
+
+from __future__ import annotations
+
+import enum
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from quorate.cli.common.admin_client import Diagnostics, NodeStatus
+from quorate.cli.common.cluster_status import format_expiry, format_nodes
+from quorate.cli.common.exposure_check import extra_ca_warnings, weaker_listener_warnings
+from quorate.cli.common.tables import format_bytes
+from quorate.cli.doctor.survey import Survey
+from quorate.node.config.config import StorageConfig
+from quorate.node.config.shared_settings import is_listed, shared_settings, unknown_settings
+from quorate.security.certificate_identity import EXPIRY_WARNING_S
+
+EXPIRY_FAILURE_S = 14 * 86_400
+"""The alert `QuorateCertificateExpiring` has the same threshold."""
+FSYNC_WARNING_MS = 10
+FSYNC_FAILURE_MS = 100
+FREE_SPACE_WARNING_BYTES = 1 << 30
+MAX_CLOCK_SKEW_MS = 1_000
+MACHINE_DEPENDENT = ("storage", "limits.memory_bytes", "limits.max_connections")
+"""Shared settings that differ for a good reason if the machines do. A difference is only a warning."""
+
+
+class Result(enum.IntEnum):
+    """The result of a check, from best to worst."""
+
+    SKIPPED = enum.auto()
+    """There is nothing to check."""
+    OK = enum.auto()
+    WARN = enum.auto()
+    UNKNOWN = enum.auto()
+    """The check could not run, or not on every node."""
+    FAIL = enum.auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """One observation of a check. Unless all is well, the message or the advice says what to do next."""
+
+    result: Result
+    message: str
+    advice: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    """The outcome of one check: its problems with the worst first, or else a single finding that says what it saw."""
+
+    name: str
+    findings: tuple[Finding, ...]
+
+    @property
+    def result(self) -> Result:
+        return self.findings[0].result
+
+
+def run_checks(survey: Survey, own_expiries_s: Mapping[str, Sequence[float]], now_s: float) -> list[Check]:
+    """Run every check. `own_expiries_s` has the expiry times in each of the caller's certificate files, by option."""
+    checks: dict[str, Callable[[Survey], Iterator[Finding]]] = {
+        "members": _check_members,
+        "configuration": _check_configuration,
+        "version": _check_version,
+        "certificates": partial(_check_certificates, own_expiries_s=own_expiries_s, now_s=now_s),
+        "disk-latency": _check_disk_latency,
+        "free-space": _check_free_space,
+        "clock-skew": _check_clock_skew,
+    }
+    results = []
+    for name, check in checks.items():
+        findings = sorted(dict.fromkeys(check(survey)), key=lambda finding: -finding.result)
+        problems = [finding for finding in findings if finding.result > Result.OK]
+        results.append(Check(name, tuple(problems or findings[:1])))
+    return results
+
+
+def _findings(result: Result, messages: Iterable[str], advice: str = "") -> Iterator[Finding]:
+    return (Finding(result, message, advice) for message in messages)
+
+
+def _missing_statuses(survey: Survey) -> Iterator[Finding]:
+    advice = "fix the members check first"
+    if not survey.view.statuses():
+        yield Finding(Result.UNKNOWN, "no node responded", advice)
+    elif silent := [node.node for node in survey.view.nodes if node.response is None]:
+        yield Finding(Result.UNKNOWN, f"{format_nodes(silent)} did not respond", advice)
+
+
+def _missing_diagnostics(survey: Survey) -> Iterator[Finding]:
+    yield from _missing_statuses(survey)
+    for node, report in survey.reports.items():
+        if report.diagnostics is None:
+            advice = "finish the upgrade" if report.is_old_release else "read the node's log, and try again"
+            yield Finding(Result.UNKNOWN, f"node {node} was not checked: {report.error}", advice)
+
+
+def _diagnostics(survey: Survey) -> dict[int, Diagnostics]:
+    return {node: report.diagnostics for node, report in survey.reports.items() if report.diagnostics is not None}
+
+
+def _describe_difference(values: Mapping[int, str]) -> str | None:
+    """Return which nodes have which value, as in "300 on nodes 0, 1 but 500 on node 2", or None if all agree."""
+    nodes: dict[str, list[int]] = {}
+    for node, value in values.items():
+        nodes.setdefault(value, []).append(node)
+    parts = [f"{value} on {format_nodes(nodes[value])}" for value in nodes]
+    return f"{parts[0]} but {' and '.join(parts[1:])}" if len(parts) > 1 else None
+
+
+def _check_members(survey: Survey) -> Iterator[Finding]:
+    view = survey.view
+    if not view.statuses():
+        yield Finding(Result.FAIL, survey.error)
+        return
+    yield from _findings(Result.FAIL, view.absence_warnings(), "check the node's process, log and admin address")
+    if leaderless := [name for group, name in view.group_names.items() if view.leadership(group) is None]:
+        message = f"no leader with a confirmed quorum for {', '.join(leaderless)}"
+        yield Finding(Result.FAIL, message, "start or reconnect the missing voters")
+    yield from _findings(Result.FAIL, [*view.partition_warnings(), *view.resync_warnings()])
+    yield from _findings(
+        Result.FAIL, [*view.rejection_warnings(), *view.divergence_warnings()], "see the troubleshooting guide"
+    )
+    yield from _findings(Result.FAIL, view.lag_warnings(), "wait, or check the node's disk, CPU and network")
+    yield from _findings(
+        Result.WARN, [*view.membership_change_warnings(), *view.outbound_warnings(), *view.dead_letter_warnings()]
+    )
+    yield Finding(Result.OK, f"all members ({len(view.nodes)}) respond and have caught up")
+
+
+def _check_configuration(survey: Survey) -> Iterator[Finding]:
+    yield from _missing_statuses(survey)
+    settings = {}
+    for status in survey.view.statuses():
+        if status.settings is None:
+            yield Finding(Result.UNKNOWN, f"node {status.node} does not report its settings", "finish the upgrade")
+            continue
+        settings[status.node] = shared_settings(status.settings)
+        if unknown := unknown_settings(status.settings):
+            message = f"this command does not know {', '.join(unknown)}"
+            yield Finding(Result.UNKNOWN, message, "use the command of the nodes' release")
+    for key in next(iter(settings.values()), ()):
+        if difference := _describe_difference({node: values[key] for node, values in settings.items()}):
+            result = Result.WARN if is_listed(key, MACHINE_DEPENDENT) else Result.FAIL
+            yield Finding(result, f"{key} is {difference}", "use one value, and restart the changed nodes in turn")
+    yield from _findings(Result.FAIL, weaker_listener_warnings(survey.view))
+    yield from _findings(Result.WARN, extra_ca_warnings(survey.view.statuses()))
+    yield Finding(Result.OK, "the shared settings are equal (secrets and files: only whether they are set)")
+
+
+def _check_version(survey: Survey) -> Iterator[Finding]:
+    yield from _missing_statuses(survey)
+    view = survey.view
+    statuses = view.statuses()
+    # Builds between two releases have the same version, but may know different formats.
+    releases = {s.node: f"{s.version} (formats up to {max(s.readable_formats, default='?')})" for s in statuses}
+    if difference := _describe_difference(releases):
+        yield Finding(Result.WARN, f"the release is {difference}", "finish the upgrade")
+    yield from _findings(Result.FAIL, view.code_mismatch_warnings())
+    hashes = {status.code_hash() for status in statuses} - {None}
+    if not view.code_mismatch_warnings() and (len(hashes) > 1 or 0 in hashes):
+        # Without a leader, or without any loaded code, no node's code is the reference.
+        yield Finding(Result.FAIL, "the object code differs or is not loaded", "read the nodes' logs")
+    if statuses:
+        code = " and the same object code" if hashes else ""
+        yield Finding(Result.OK, f"every node runs Quorate {statuses[0].version}{code}")
+
+
+def _check_certificates(
+    survey: Survey, own_expiries_s: Mapping[str, Sequence[float]], now_s: float
+) -> Iterator[Finding]:
+    yield from _missing_statuses(survey)
+    renew, rotate = "renew it with `quorate certs`", "rotate the CA, or stop trusting it"
+    # Each entry has a name, the advice, and the expiry times of certificates of which one may be enough.
+    entries: list[tuple[str, str, Sequence[float]]] = []
+    for option, expiries_s in own_expiries_s.items():
+        if not expiries_s:
+            yield Finding(Result.UNKNOWN, f"the file of {option} cannot be parsed", "check it with `openssl x509`")
+        elif option == "--ca":
+            entries.append(("a CA in your --ca file", rotate, expiries_s))
+        else:
+            entries.append(("your own certificate (--cert)", renew, [min(expiries_s)]))
+    with_tls = [status for status in survey.view.statuses() if status.certificate_expiry_s]
+    entries += [(f"the certificate of node {s.node}", renew, [min(s.certificate_expiry_s.values())]) for s in with_tls]
+    if with_tls:
+        yield from _missing_diagnostics(survey)
+    for node, found in _diagnostics(survey).items():
+        entries += [(f"a CA of node {node}", rotate, times) for times in found.ca_expiries_s.values() if times]
+        if chain := [*itertools.chain(*found.intermediate_expiries_s.values())]:
+            entries.append((f"an intermediate CA of node {node}", rotate, [min(chain)]))
+    for name, advice, expiries_s in entries:
+        if min(expiries_s) < now_s + EXPIRY_WARNING_S:
+            result = Result.FAIL if max(expiries_s) < now_s + EXPIRY_FAILURE_S else Result.WARN
+            yield Finding(result, f"{name} {format_expiry(min(expiries_s), now_s)}", advice)
+    if entries:
+        first_s = min(min(expiries_s) for _, _, expiries_s in entries)
+        yield Finding(Result.OK, f"the next certificate {format_expiry(first_s, now_s)}")
+    yield Finding(Result.SKIPPED, "the cluster does not use TLS")
+
+
+def _check_disk_latency(survey: Survey) -> Iterator[Finding]:
+    yield from _missing_diagnostics(survey)
+    latencies_ms = {}
+    for node, found in _diagnostics(survey).items():
+        if found.fsync_ms is None:
+            yield Finding(Result.FAIL, f"a test write on node {node} failed: {found.disk_error}", "check its disk")
+            continue
+        latencies_ms[node] = found.fsync_ms
+        if found.fsync_ms > FSYNC_WARNING_MS:
+            yield Finding(
+                Result.FAIL if found.fsync_ms > FSYNC_FAILURE_MS else Result.WARN,
+                f"an fsync takes {found.fsync_ms:,.0f} ms on node {node}",
+                "give each node its own SSD, and check the I/O credits of cloud volumes",
+            )
+    if latencies_ms:
+        yield Finding(Result.OK, f"an fsync takes {max(latencies_ms.values()):.1f} ms on the slowest node")
+
+
+def _next_snapshot_bytes(status: NodeStatus) -> int:
+    """Estimate the space that a node needs until it has written its next snapshots and can delete the old files."""
+    storage, defaults = (status.settings or {}).get("storage", {}), StorageConfig()
+    threshold_bytes: int = storage.get("snapshot_threshold_bytes", defaults.snapshot_threshold_bytes)
+    segment_bytes: int = storage.get("segment_bytes", defaults.segment_bytes)
+    snapshot_bytes = sum(group.snapshot_bytes for group in status.groups)
+    # What the WAL gains until then can also enlarge the snapshots.
+    return snapshot_bytes + 2 * max(threshold_bytes, snapshot_bytes // 2) + segment_bytes
+
+
+def _check_free_space(survey: Survey) -> Iterator[Finding]:
+    yield from _missing_diagnostics(survey)
+    advice = "grow the volume or free some space, but never delete files from log/ or snapshots/"
+    diagnostics, all_free_bytes = _diagnostics(survey), []
+    for status in survey.view.statuses():
+        node, found = status.node, diagnostics.get(status.node)
+        if status.disk_full:
+            yield Finding(Result.FAIL, f"the disk of node {node} is full", advice)
+        elif found is not None and found.free_bytes is None:
+            yield Finding(Result.UNKNOWN, f"node {node} was not checked: {found.disk_error}", "check its disk")
+        elif found is not None and found.free_bytes is not None:
+            all_free_bytes.append(found.free_bytes)
+            needed_bytes = _next_snapshot_bytes(status)
+            if found.free_bytes < max(2 * needed_bytes, FREE_SPACE_WARNING_BYTES):
+                yield Finding(
+                    Result.FAIL if found.free_bytes < needed_bytes else Result.WARN,
+                    f"node {node} has {format_bytes(found.free_bytes)} free, and may need "
+                    f"{format_bytes(needed_bytes)} for its next snapshot",
+                    advice,
+                )
+    if all_free_bytes:
+        yield Finding(Result.OK, f"every node has at least {format_bytes(min(all_free_bytes))} free")
+
+
+def _check_clock_skew(survey: Survey) -> Iterator[Finding]:
+    """Compare the nodes' clocks with each other. The caller's own clock cancels out, so it may be wrong."""
+    if len(survey.view.nodes) == 1 and survey.view.statuses():
+        yield Finding(Result.SKIPPED, "the cluster has only one node")
+        return
+    yield from _missing_diagnostics(survey)
+    offsets_ms = {node: survey.reports[node].clock_offset_ms for node in _diagnostics(survey)}
+    if len(offsets_ms) < 2:
+        return
+    advice = "synchronize the clocks with NTP"
+    pairs = [*itertools.permutations(offsets_ms, 2)]
+    at_least_ms, ahead, behind = max((offsets_ms[a][0] - offsets_ms[b][1], a, b) for a, b in pairs)
+    at_most_ms = max(offsets_ms[a][1] - offsets_ms[b][0] for a, b in pairs)
+    if at_least_ms > MAX_CLOCK_SKEW_MS:
+        message = f"the clock of node {ahead} is at least {at_least_ms / 1000:,.1f} s ahead of node {behind}"
+        yield Finding(Result.FAIL, message, advice)
+    elif at_most_ms > MAX_CLOCK_SKEW_MS:
+        message = f"the round trips were too slow to rule out a skew of {at_most_ms / 1000:,.1f} s"
+        yield Finding(Result.UNKNOWN, message, f"try again closer to the nodes, and {advice}")
+    else:
+        yield Finding(Result.OK, f"the clocks differ by at most {at_most_ms:.0f} ms")

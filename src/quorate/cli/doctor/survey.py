@@ -1,0 +1,97 @@
+"""Collects the facts that `quorate doctor` judges: the view of `quorate status`, and each node's diagnostics."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from quorate.cli.common.admin_client import (
+    AdminRequestError,
+    Diagnostics,
+    Endpoints,
+    ShardList,
+    UnknownRouteError,
+    fetch_diagnostics,
+    fetch_shards,
+)
+from quorate.cli.common.cluster_status import ClusterView, NodeQueryResult, query_cluster
+from quorate.cli.common.credentials import Credentials
+from quorate.cli.common.endpoints import to_command_error
+from quorate.node.config.protocols import CLUSTER_GROUP
+
+REQUEST_TIMEOUT_S = 6.0
+"""Longer than a node waits for its disk probe."""
+LAG_SAMPLES = 3
+LAG_SAMPLE_INTERVAL_S = 0.25
+"""Under load, a healthy replica is sometimes behind for a moment, so the nodes are queried again if one lags."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeReport:
+    """The outcome of asking one node for its diagnostics."""
+
+    diagnostics: Diagnostics | None
+    error: str = ""
+    is_old_release: bool = False
+    """The node works, but its release has no diagnostics."""
+    clock_offset_ms: tuple[float, float] = (0.0, 0.0)
+    """The lower and upper bound of the node's clock minus this machine's monotonic clock."""
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """Everything that `quorate doctor` knows about a cluster."""
+
+    view: ClusterView
+    reports: Mapping[int, NodeReport] = field(default_factory=dict)
+    """One report for each node that has a status in `view`."""
+    shards: ShardList | None = None
+    """The placement according to the leader of the cluster group, if it was requested and received."""
+    error: str = ""
+    """Why no node responded, or why the placement is missing."""
+
+
+async def survey_cluster(endpoints: Endpoints, *, with_shards: bool = False) -> Survey:
+    """Query all members. Failures are part of the result."""
+    try:
+        view = await query_cluster(endpoints)
+        for _ in range(LAG_SAMPLES - 1):
+            if view.lag_warnings():
+                await asyncio.sleep(LAG_SAMPLE_INTERVAL_S)
+                view = await query_cluster(endpoints)
+    except AdminRequestError as error:
+        return Survey(ClusterView(()), error=to_command_error(error).message)
+    if not view.statuses():
+        return Survey(view, error="the nodes stopped responding")
+    responding = {node.node: node for node in view.nodes if node.response is not None}
+    results = await asyncio.gather(*(_query_node(node, endpoints.credentials) for node in responding.values()))
+    reports = dict(zip(responding, results, strict=True))
+    if with_shards and view.shard_leaders() and (leadership := view.leadership(CLUSTER_GROUP)) is not None:
+        admin = responding[leadership.leader].admin
+        assert admin is not None
+        try:
+            return Survey(view, reports, await fetch_shards(admin, endpoints.credentials, REQUEST_TIMEOUT_S))
+        except AdminRequestError as error:
+            return Survey(view, reports, error=str(error))
+    return Survey(view, reports)
+
+
+async def _query_node(node: NodeQueryResult, credentials: Credentials) -> NodeReport:
+    assert node.admin is not None
+    sent_ms = 0.0
+
+    def on_connected() -> None:
+        nonlocal sent_ms
+        sent_ms = time.monotonic() * 1000
+
+    try:
+        diagnostics = await fetch_diagnostics(node.admin, credentials, REQUEST_TIMEOUT_S, on_connected)
+    except UnknownRouteError:
+        return NodeReport(None, "its release is too old", is_old_release=True)
+    except AdminRequestError as error:
+        return NodeReport(None, str(error))
+    # The node received the request after it was sent, and responded before now. It rounds its times down.
+    offset_ms = (diagnostics.responded_ms - time.monotonic() * 1000, diagnostics.received_ms + 1 - sent_ms)
+    return NodeReport(diagnostics, clock_offset_ms=offset_ms)

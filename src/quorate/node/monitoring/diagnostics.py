@@ -1,0 +1,96 @@
+"""Measures what `quorate doctor` cannot read from a node's status, and serves it as `GET /diagnostics`.
+
+An idle node writes nothing, so the WAL's fsync statistics can be arbitrarily old. The node therefore probes its disk on
+request, by overwriting and syncing a small file in the data directory. The probe runs in a thread, so that a hung disk
+does not block the event loop, and a busy event loop does not count as disk latency. Requests share a running or recent
+probe, which limits the load that an observer can cause.
+
+The response has the node's time at the start and at the end of the request. As in NTP, the caller can then bound the
+offset of the node's clock, however long the probe took.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import statistics
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from quorate.net.http1.messages import Response, json_response
+from quorate.node.host.environment import NodeEnvironment
+from quorate.node.security.tls_reloader import TlsFiles
+
+PROBE_FILE: Final = "disk-probe"
+PROBE_BYTES: Final = 4096
+PROBE_SYNCS: Final = 5
+PROBE_BUDGET_S: Final = 0.5
+"""The probe starts no further sync after this time."""
+PROBE_TIMEOUT_S: Final = 3.0
+PROBE_INTERVAL_S: Final = 0.5
+"""The minimum time between the starts of two probes."""
+
+
+class Diagnostics:
+    """Reports a node's disk latency, free space, clock, CA expiry times and the peers that it hears from."""
+
+    def __init__(
+        self,
+        environment: NodeEnvironment,
+        tls: Mapping[str, TlsFiles],
+        live_peers: Callable[[], list[int] | None],
+    ) -> None:
+        self._environment = environment
+        self._tls = tls
+        self._live_peers = live_peers
+        self._probe: asyncio.Future[dict[str, object]] | None = None
+        self._next_probe_s = 0.0
+
+    async def respond(self, body: object) -> Response:
+        """Handle `GET /diagnostics`."""
+        received_ms, now_s = self._environment.wall_ms(), self._environment.clock()
+        if self._probe is None or (self._probe.done() and now_s >= self._next_probe_s):
+            self._next_probe_s = now_s + PROBE_INTERVAL_S
+            self._probe = asyncio.get_running_loop().run_in_executor(None, self._probe_disk)
+        probe = self._probe
+        await asyncio.wait([probe], timeout=PROBE_TIMEOUT_S)
+        disk = probe.result() if probe.done() else {"disk_error": f"no result within {PROBE_TIMEOUT_S:g} s"}
+        return json_response(
+            {
+                **disk,
+                "ca_expiries_s": {listener: files.ca_expiries_s for listener, files in self._tls.items()},
+                "intermediate_expiries_s": {
+                    listener: files.intermediate_expiries_s for listener, files in self._tls.items()
+                },
+                "live_peers": self._live_peers(),
+                "received_ms": received_ms,
+                "responded_ms": self._environment.wall_ms(),
+            }
+        )
+
+    def _probe_disk(self) -> dict[str, object]:
+        """Return the disk's part of the response. This blocks."""
+        result: dict[str, object] = {}
+        try:
+            result["free_bytes"] = self._environment.disk.free_bytes()
+            result["fsync_ms"] = round(self._measure_fsync_s() * 1000, 3)
+        except OSError as error:
+            result["disk_error"] = error.strerror or str(error)
+        return result
+
+    def _measure_fsync_s(self) -> float:
+        """Return the median duration of a write and its sync. The median ignores that the first one allocates space."""
+        disk, clock = self._environment.disk, self._environment.clock
+        durations_s: list[float] = []
+        file = disk.open(PROBE_FILE, create=True)
+        try:
+            while len(durations_s) < PROBE_SYNCS and sum(durations_s) < PROBE_BUDGET_S:
+                started_s = clock()
+                file.write_at(0, bytes([len(durations_s) + 1]) * PROBE_BYTES)
+                file.sync()
+                durations_s.append(clock() - started_s)
+        finally:
+            file.close()
+            with contextlib.suppress(FileNotFoundError):
+                disk.remove(PROBE_FILE)
+        return statistics.median(durations_s)

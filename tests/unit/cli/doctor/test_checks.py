@@ -1,0 +1,100 @@
+"""Tests the results and exit codes of `quorate doctor`. `tests/e2e/operations/test_doctor.py` uses real nodes."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+from click.testing import CliRunner
+
+from quorate.cli.doctor.checks import Result, run_checks
+from quorate.cli.doctor.survey import NodeReport
+from quorate.cli.main import main
+from quorate.node.config.config import SETTING_KEYS
+from quorate.node.config.shared_settings import PER_NODE, declared_settings, is_listed, shared_settings
+from tests.support.cli.surveys import FakeCluster
+
+DAY_S = 86_400
+
+
+def problems(cluster: FakeCluster, own_expiries_s: dict[str, list[float]] | None = None) -> dict[str, Result]:
+    checks = run_checks(cluster.survey(), own_expiries_s or {}, now_s=0)
+    return {check.name: check.result for check in checks if check.result > Result.OK}
+
+
+def set_clock(cluster: FakeCluster, low_ms: float, high_ms: float) -> None:
+    cluster.reports[2] = replace(cluster.reports[2], clock_offset_ms=(low_ms, high_ms))
+
+
+def configure(cluster: FakeCluster, **settings: object) -> None:
+    cluster.statuses[2]["settings"].update(settings)
+
+
+@pytest.mark.parametrize(
+    ("name", "result", "damage"),
+    [
+        ("members", Result.FAIL, lambda c: c.group(0).update(caught_up=[1])),
+        ("members", Result.FAIL, lambda c: c.group(0, group=0).update(role="candidate")),
+        ("members", Result.FAIL, lambda c: c.statuses[2]["members"][0].update(connected=False)),
+        ("members", Result.FAIL, lambda c: c.set_member(2, resyncing=True)),
+        ("members", Result.WARN, lambda c: c.statuses[0]["membership"].update(pending_groups={"1": 0})),
+        ("configuration", Result.FAIL, lambda c: configure(c, etcd={"quota_bytes": 1 << 20})),
+        ("configuration", Result.FAIL, lambda c: configure(c, secret_file="/etc/secret")),
+        ("configuration", Result.WARN, lambda c: configure(c, limits={"memory_bytes": 1 << 33})),
+        ("configuration", Result.UNKNOWN, lambda c: configure(c, timing={"from_the_future": 1})),
+        ("configuration", Result.UNKNOWN, lambda c: c.statuses[2].update(settings=None)),
+        ("version", Result.WARN, lambda c: c.statuses[2].update(version="0.2.0")),
+        ("version", Result.FAIL, lambda c: [c.group(n).update(frontend={"code_hash": 1 + n // 2}) for n in c.nodes]),
+        ("certificates", Result.FAIL, lambda c: c.statuses[2].update(certificate_expiry_s={"peer": DAY_S})),
+        ("certificates", Result.FAIL, lambda c: c.set_diagnostics(2, ca_expiries_s={"peer": (DAY_S,)})),
+        ("certificates", Result.WARN, lambda c: c.set_diagnostics(2, ca_expiries_s={"peer": (DAY_S, 99 * DAY_S)})),
+        ("certificates", Result.FAIL, lambda c: c.set_diagnostics(2, intermediate_expiries_s={"peer": (DAY_S,)})),
+        ("disk-latency", Result.WARN, lambda c: c.set_diagnostics(2, fsync_ms=20)),
+        ("disk-latency", Result.FAIL, lambda c: c.set_diagnostics(2, fsync_ms=200)),
+        ("free-space", Result.WARN, lambda c: c.set_diagnostics(2, free_bytes=500 << 20)),
+        ("free-space", Result.FAIL, lambda c: c.group(2).update(snapshot_bytes=1 << 40)),
+        ("clock-skew", Result.FAIL, lambda c: set_clock(c, -1_200, -1_100)),
+        ("clock-skew", Result.UNKNOWN, lambda c: set_clock(c, 0, 3_000)),
+    ],
+)
+def test_problem_affects_only_its_check(name: str, result: Result, damage: Callable[[FakeCluster], object]) -> None:
+    cluster = FakeCluster()
+    assert problems(cluster) == {}
+    damage(cluster)
+    assert problems(cluster) == {name: result}
+
+
+def test_own_certificate_is_checked() -> None:
+    assert problems(FakeCluster(), {"--cert": [-1]}) == {"certificates": Result.FAIL}
+    assert problems(FakeCluster(), {"--ca": []}) == {"certificates": Result.UNKNOWN}
+
+
+def test_checks_that_need_diagnostics_are_unknown_for_an_old_release() -> None:
+    cluster = FakeCluster()
+    cluster.statuses[2]["certificate_expiry_s"] = {"peer": 99 * DAY_S}
+    cluster.reports[2] = NodeReport(None, "too old", is_old_release=True)
+    names = ("certificates", "disk-latency", "free-space", "clock-skew")
+    assert problems(cluster) == dict.fromkeys(names, Result.UNKNOWN)
+
+
+def test_paths_and_secrets_are_compared_only_by_presence() -> None:
+    def settings(text: str) -> dict[str, str]:
+        etcd = {"auth_token": f"jwt,pub-key=/{text}/a.pub,sign-method=RS256"}
+        return shared_settings({"tls": {"etcd": {"cert": f"/{text}"}}, "consul": {"dns_token": text}, "etcd": etcd})
+
+    assert settings("one") == settings("two") != shared_settings({})
+
+
+def test_every_setting_is_either_shared_or_per_node() -> None:
+    assert {key for key in SETTING_KEYS if not is_listed(key, PER_NODE)} == shared_settings({}).keys()
+    assert [name for name in PER_NODE if not any(is_listed(key, [name]) for key in declared_settings())] == []
+
+
+def test_nothing_passes_if_no_node_responds() -> None:
+    result = CliRunner().invoke(main, ["doctor", "--endpoint", "127.0.0.1:1", "--json"])
+    assert result.exit_code == 1
+    assert [check["result"] for check in json.loads(result.output)["checks"]] == ["fail", *["unknown"] * 6]
+    result = CliRunner().invoke(main, ["doctor", "--endpoint", "127.0.0.1:1", "--can-stop", "0", "--json"])
+    assert (result.exit_code, json.loads(result.output)["can_stop"]) == (1, False)
