@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Awaitable, Callable
+from functools import partial
 
 import pytest
 
 import quorate
 from quorate import crdt
 from quorate.objects.protocol.messages import Call, ObjectName
-from quorate.services.objects.eventual.requests import EventualOptions
+from quorate.services.objects.eventual.requests import EventualOptions, EventualResult
 from quorate.services.objects.execution.result import STRONG_READ, RequestResult, await_result
 from tests.support.objects_cluster import Cluster, sharded_cluster
 
@@ -59,16 +61,20 @@ def cluster(request: pytest.FixtureRequest) -> Cluster:
 def test_concurrent_calls_and_tasks_see_their_own_callers(cluster: Cluster) -> None:
     async def call_all(node: int) -> None:
         router = cluster.frontend(node)
-        for start in (
+
+        async def sign_wall(name: str) -> EventualResult:
+            call = Call("sign", b"{}", caller=name)
+            return await await_result(
+                partial(router.eventual.submit_call, ObjectName("wall", "a"), call, EventualOptions())
+            )
+
+        starts: tuple[Callable[[str], Awaitable[RequestResult | EventualResult]], ...] = (
             lambda name: router.call(BOOK, "sign", b"{}", caller=name),
             lambda name: router.call(BOOK, "who", b"{}", caller=name, read_options=STRONG_READ),
             lambda name: router.run("sign", b"{}", caller=name),
-            lambda name: await_result(
-                lambda done: router.eventual.submit_call(
-                    ObjectName("wall", "a"), Call("sign", b"{}", caller=name), EventualOptions(), done
-                )
-            ),
-        ):
+            sign_wall,
+        )
+        for start in starts:
             results = await asyncio.gather(*map(start, NAMES))
             assert [json.loads(result.value) for result in results] == [name or None for name in NAMES]
 
