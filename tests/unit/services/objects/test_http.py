@@ -81,7 +81,7 @@ async def write(t: quorate.Transaction, key: str, text: str) -> None:
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[quorate.Server]:
-    with quorate.Server(objects=[Jar, Note, pour, write]) as server:
+    with quorate.Server(objects=[Jar, Note, pour, write], capture_outbound=False) as server:
         yield server
 
 
