@@ -246,3 +246,14 @@ def test_last_buffered_write_on_a_full_disk_leaves_no_partial_file(small_disk: P
     with pytest.raises(OSError, match="No space left"):
         receiver.finish()
     assert os.listdir(small_disk) == ["ballast"]
+
+
+def test_scheduled_backup_holds_every_shard(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    code, directory = tmp_path / "cells.py", tmp_path / "backups"
+    code.write_text("import quorate\n\nclass Cell(quorate.Object):\n    value: int = 0\n")
+    settings = {"objects": {"code": str(code)}, "backup": {"destination": str(directory), "interval_s": 2}}
+    cluster = make_cluster(3, settings, services=["objects"]).start()
+    succeed(cluster.command("shard", "reshard", "--shards", "3"))
+    wait_for_backup(cluster_leader(cluster), time.time())
+    summary = json.loads(succeed(quorate("snapshot", "inspect", str(max(directory.glob("*.quorate"))), "--json")))
+    assert sorted(group["shard"] for group in summary["groups"] if "shard" in group) == [0, 1, 2]
