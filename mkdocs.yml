@@ -126,6 +126,7 @@ nav:
   - Operations:
       - operations/index.md
       - operations/deploy.md
+      - operations/kubernetes.md
       - operations/tls.md
       - operations/access-control.md
       - operations/zookeeper-acls.md

@@ -1,0 +1,203 @@
+"""Tests the Kubernetes manifests and the Compose file, following docs/operations/kubernetes.md."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import ssl
+import subprocess
+import threading
+import uuid
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+import quorate
+from tests.support.e2e.cluster import eventually, running
+from tests.support.e2e.conda_programs import find_program
+from tests.support.e2e.containers import ENTRYPOINT, IMAGE_USER, Container, ContainerSpec, Network, run_isolated, shell
+from tests.support.e2e.kubernetes import ApiError, ApiServer
+from tests.support.e2e.stateful_set import TIMEOUT_S, StatefulSet, render
+from tests.support.fixtures.process_cluster import MakeCluster
+from tests.support.paths import ROOT
+
+pytestmark = [pytest.mark.processes, pytest.mark.thorough, pytest.mark.timeout(900)]
+
+MANIFESTS = ROOT / "deploy" / "kubernetes"
+SERVICE = "quorate.quorate.svc"
+
+
+def test_api_server_accepts_the_manifests(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    objects = render(MANIFESTS)
+    find_program("kube-apiserver")
+    [node] = make_cluster(1, services=("etcd",)).start().nodes
+    # The controller that creates each namespace's service account does not run.
+    flags = ["--disable-admission-plugins=ServiceAccount"]
+    api = ApiServer(tmp_path / "api", [f"http://{node.config.listen['etcd']}"], flags)
+
+    def create(item: dict[str, object]) -> None:
+        group = "api/v1" if item["apiVersion"] == "v1" else f"apis/{item['apiVersion']}"
+        api.call("POST", f"/{group}/namespaces/quorate/{str(item['kind']).lower()}s?fieldValidation=Strict", item)
+
+    try:
+        api.start()
+        labels = {"pod-security.kubernetes.io/enforce": "restricted"}
+        api.call("POST", "/api/v1/namespaces", {"metadata": {"name": "quorate", "labels": labels}})
+        for item in objects:
+            create(item)
+
+        # Pod Security is enforced on pods only, so create what the StatefulSet controller would.
+        [spec] = [item["spec"] for item in objects if item["kind"] == "StatefulSet"]
+        [claim] = spec["volumeClaimTemplates"]
+        create({"apiVersion": "v1", "kind": "PersistentVolumeClaim", **claim})
+        name, pod_spec = claim["metadata"]["name"], spec["template"]["spec"]
+        pod_spec["volumes"].append({"name": name, "persistentVolumeClaim": {"claimName": name}})
+        pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "quorate-0"}}
+        with pytest.raises(ApiError, match="violates PodSecurity"):
+            create({**pod, "spec": {**pod_spec, "securityContext": {}}})
+        with pytest.raises(ApiError, match="unknown field"):
+            create({**pod, "spec": {**pod_spec, "misspelled": True}})
+        create({**pod, "spec": pod_spec})
+    finally:
+        api.close()
+
+
+def test_pods_lose_no_write_in_the_documented_operations(tmp_path: Path) -> None:
+    find_program("kubectl")
+    run_isolated(operate_pods, tmp_path)
+
+
+def operate_pods(directory: Path) -> None:
+    page = (ROOT / "docs" / "operations" / "kubernetes.md").read_text()
+    shell(re.findall(r"# certs\.sh\n(.*?)```", page, re.DOTALL)[0])
+    manifests = Path(shutil.copytree(MANIFESTS, directory / "manifests"))
+    pods = StatefulSet(Network(directory), manifests, {"quorate-tls": directory / "tls"})
+    pods.start(0)
+    assert not pods.probe(pods.pods[0], "readinessProbe")
+    assert pods.spec["podManagementPolicy"] == "Parallel", "the first pod cannot become ready on its own"
+    for index in range(1, pods.spec["replicas"]):
+        pods.start(index)
+    for index in pods.pods:
+        pods.wait_until_ready(index)
+    eventually(partial(pods.pods[0].execute, ["quorate", "status"]), "the cluster is healthy", TIMEOUT_S)
+
+    os.environ.update(credentials("client-shop"), QUORATE_URL=f"{SERVICE}:2379")
+    acknowledged: list[str] = []
+    with running(partial(write_continuously, acknowledged), count=3):
+        edit(manifests / "settings.env", "QUORATE_JOIN=false", "QUORATE_JOIN=true")
+        pods.load()
+        for index in (2, 1, 0):
+            replace_pod(pods, index, acknowledged)
+        renew_certificate(pods)
+        replace_pod(pods, 1, acknowledged, loses_volume=True)
+        add_node(pods, manifests, acknowledged)
+
+    for index in pods.pods:
+        os.environ["QUORATE_URL"] = f"quorate-{index}.quorate-nodes.quorate.svc:2379"
+        with quorate.Client(timeout=TIMEOUT_S) as client:
+            stored = {entry.key for entry in client.scan("written/")}
+        assert not set(acknowledged) - stored, f"node {index} has lost writes"
+    print(f"{len(acknowledged)} acknowledged writes are on all {len(pods.pods)} nodes")
+
+
+def credentials(holder: str) -> dict[str, str]:
+    files = {"QUORATE_CA": "ca.pem", "QUORATE_CERT": f"{holder}.pem", "QUORATE_KEY": f"{holder}.key"}
+    return {name: f"quorate-certs/{file}" for name, file in files.items()}
+
+
+def edit(path: Path, old: str, new: str) -> None:
+    assert old in path.read_text()
+    path.write_text(path.read_text().replace(old, new))
+
+
+def write_continuously(acknowledged: list[str], stopping: threading.Event) -> None:
+    """Write distinct keys. A write that is in flight when its pod stops may have an unknown outcome."""
+    with quorate.Client(timeout=TIMEOUT_S) as client:
+        while not stopping.wait(0.02):
+            key = f"written/{uuid.uuid4()}"
+            try:
+                client.put(key, "value")
+            except quorate.OutcomeUnknown as error:
+                print(error)
+            else:
+                acknowledged.append(key)
+
+
+def wait_for_writes(acknowledged: list[str]) -> None:
+    target = len(acknowledged) + 50
+    eventually(lambda: len(acknowledged) >= target, "more writes are acknowledged", TIMEOUT_S)
+
+
+def replace_pod(pods: StatefulSet, index: int, acknowledged: list[str], *, loses_volume: bool = False) -> None:
+    wait_for_writes(acknowledged)
+    pods.delete(index)
+    wait_for_writes(acknowledged)
+    if loses_volume:
+        shutil.rmtree(pods.volume("data", index))
+    pods.start(index)
+    pods.wait_until_ready(index)
+
+
+def issue_certificate(pods: StatefulSet, index: int) -> None:
+    shell(f"quorate certs node {index} quorate-{index}.quorate-nodes.quorate.svc {SERVICE} 127.0.0.1")
+    shell("cp quorate-certs/node-* tls")
+    pods.update_secrets()
+
+
+def renew_certificate(pods: StatefulSet) -> None:
+    issue_certificate(pods, 0)
+    address, renewed = (pods.pods[0].address, 4181), Path("tls/node-0.pem").read_text()
+    eventually(lambda: ssl.get_server_certificate(address) == renewed, "the new certificate is served", TIMEOUT_S, 0.5)
+
+
+def add_node(pods: StatefulSet, manifests: Path, acknowledged: list[str]) -> None:
+    def operate(command: str) -> bool:
+        """Run a command as through `kubectl port-forward`, where no name of the cluster resolves."""
+        script = ["unshare", "--mount", "sh", "-ec", f"umount /etc/hosts; quorate {command}"]
+        environment = os.environ | credentials("operator-ann")
+        del environment["QUORATE_URL"]
+        return subprocess.run([*pods.pods[0].enter_network, *script], env=environment).returncode == 0
+
+    issue_certificate(pods, 3)
+    assert operate("member add 3 quorate-3.quorate-nodes.quorate.svc:3181")
+    last = "2=quorate-2.quorate-nodes.$(POD_NAMESPACE).svc:3181"
+    edit(manifests / "statefulset.yaml", last, f"{last},{last.replace('2', '3')}")
+    pods.load()
+    pods.start(3)
+    pods.wait_until_ready(3)
+    replace_pod(pods, 2, acknowledged)  # A founding member restarts with the longer list.
+    eventually(partial(operate, "member promote 3"), "node 3 is a voter", TIMEOUT_S, 1)
+    wait_for_writes(acknowledged)
+
+
+def test_compose_services_form_a_cluster(tmp_path: Path) -> None:
+    command = [find_program("docker-compose"), "-f", str(ROOT / "deploy" / "compose.yaml"), "config", "--format=json"]
+    (tmp_path / "compose.json").write_bytes(subprocess.check_output(command))
+    run_isolated(start_compose_services, tmp_path)
+
+
+def start_compose_services(directory: Path) -> None:
+    services = json.loads((directory / "compose.json").read_text())["services"]
+    network, containers = Network(directory), {}
+    for name, service in services.items():
+        assert Path(service["build"]["context"], service["build"]["dockerfile"]).is_file()
+        assert all(port["host_ip"] == "127.0.0.1" for port in service["ports"])
+        mounts = {volume["target"]: directory / volume["source"] for volume in service["volumes"]}
+        for volume in mounts.values():  # A new volume inherits the owner and mode of the directory in the image.
+            volume.mkdir(0o700)
+            os.chown(volume, IMAGE_USER, IMAGE_USER)
+        spec = ContainerSpec(name, [*ENTRYPOINT, *service["command"]], service["environment"], mounts)
+        containers[name] = Container(network, spec)
+        network.publish([(container.address, host) for host, container in containers.items()])
+    for name, container in containers.items():
+        check = partial(container.execute, services[name]["healthcheck"]["test"][1:])
+        eventually(check, f"{name} is healthy", TIMEOUT_S, 1)
+    eventually(partial(containers["quorate-0"].execute, ["quorate", "status"]), "the cluster is healthy", TIMEOUT_S)
+    with quorate.Client("quorate-0:2379") as first, quorate.Client("quorate-2:2379") as last:
+        first.put("greeting", "hello")
+        assert last.get("greeting") is not None
+    for container in containers.values():
+        container.stop(15)
