@@ -58,7 +58,7 @@ def _is_async(function: object) -> bool:
     """Return whether `function` is a coroutine function. Raises `TypeError` if no lock can decorate it."""
     if not callable(function) or isinstance(function, type | staticmethod):
         raise TypeError(f"a lock decorates a function, not {function!r}; put it below @staticmethod or @classmethod")
-    bodies = (function, type(function).__call__)
+    bodies: tuple[Any, ...] = (function, type(function).__call__)
     # Unwrapping finds the generator inside a `@contextmanager`.
     if any(
         inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body) for body in map(inspect.unwrap, bodies)

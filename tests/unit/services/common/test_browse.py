@@ -108,7 +108,7 @@ def test_wait_queues_show_holders_and_waiters(server: quorate.Server, client: qu
 
     jobs = client.queue("mail/out")
     for number in range(3):
-        jobs.put(number, delay=3600 if number == 2 else 0)
+        jobs.put(number, delay=3600 if number == 2 else 0, dedup_id=number)
     with client.lock("printer") as lock, client.election("boss", value="ann:80"), jobs.get(timeout=5):
         with quorate.Client(server.address, name="bob") as bob:
             waiter_thread = threading.Thread(target=lambda: bob.lock("printer", timeout=30).acquire())
@@ -123,6 +123,7 @@ def test_wait_queues_show_holders_and_waiters(server: quorate.Server, client: qu
             assert [claim.owner for claim in wait_queues()["lock", "printer"].claims] == ["bob"]
         assert wait_queues()["election", "boss"].claims[0].owner == "ann:80"
         assert wait_queues()["queue", "mail/out"].counts == {"waiting": 1, "later": 1, "taken": 1, "dead": 0}
+        assert not wait_queues()["queue", "mail/out"].claims, "deduplication IDs are not waiting workers"
         sessions = browsers.run(browsers.for_service("etcd").sessions())
         assert any(key.startswith("quorate/elections/boss/") for session in sessions.sessions for key in session.keys)
     assert {*wait_queues()} == {("queue", "mail/out")}
