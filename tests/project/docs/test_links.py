@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.support.paths import DOCS, ROOT
 
 PAGE_PATTERNS = ("*.md", "docs/**/*.md", "deploy/*.md", "examples/**/*.md")
-CITING_PATTERNS = ("src/**/*.py", "tests/**/*.py", "bench/**/*.py", "examples/**/*.py", "deploy/*")
+CITING_PATTERNS = ("src/**/*.py", "tests/**/*.py", "bench/**/*.py", "examples/**/*.py", "deploy/**/*")
 CITATION = re.compile(r"(?<![\w/])docs/[\w/-]+\.md(?:#[\w-]+)?")
 
 
@@ -49,7 +49,7 @@ def test_navigation_lists_exactly_the_existing_pages() -> None:
 
 
 def test_pages_cited_in_code_exist() -> None:
-    files = [path for pattern in CITING_PATTERNS for path in ROOT.glob(pattern)]
+    files = [path for pattern in CITING_PATTERNS for path in ROOT.glob(pattern) if path.is_file()]
     citations = [(path, page) for path in files for page in CITATION.findall(path.read_text(encoding="utf-8"))]
     assert citations
     assert [f"{path}: {page}" for path, page in citations if not is_valid_link(ROOT / "README.md", page)] == []

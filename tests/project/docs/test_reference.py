@@ -16,6 +16,7 @@ import quorate.testing
 from quorate.cli.main import main
 from quorate.node.config.config import _KNOWN_KEYS
 from quorate.node.config.security import LISTENERS
+from quorate.node.config.variables import KEYS_BY_VARIABLE
 from quorate.services.objects.http_common import STATUS_BY_CODE
 from scripts.docs import python_api, reference
 from tests.support.paths import DOCS, ROOT
@@ -123,7 +124,8 @@ def test_every_configuration_key_is_described() -> None:
 def test_every_environment_variable_is_listed() -> None:
     variable = re.compile(r"\bQUORATE_[A-Z_]+")
     used = {name for path in (ROOT / "src").rglob("*.py") for name in variable.findall(path.read_text("utf-8"))}
-    assert set(variable.findall(render("configuration.md"))) == used
+    # The page gives one rule for the variables of all settings.
+    assert set(variable.findall(render("configuration.md"))) - KEYS_BY_VARIABLE.keys() == used - KEYS_BY_VARIABLE.keys()
 
 
 def test_every_exception_and_object_error_code_is_listed() -> None:
