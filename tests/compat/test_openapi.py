@@ -75,6 +75,7 @@ class Stock(quorate.Object):
         if not 0 <= count <= self.items:
             raise SoldOut(self.key)
         self.items -= count
+        self.later(3600).call(Stock.take, self.key)
         return self.items
 
 
@@ -93,8 +94,8 @@ class Cash(Strict):
 
 class Line(Strict):
     item_name: str = Field(alias="itemName", min_length=1, max_length=20)
-    count: int = Field(1, gt=0, le=100)
-    note: str = Field("", exclude=True)
+    count: int = Field(default=1, gt=0, le=100)
+    note: str = Field(default="", exclude=True)
 
     @computed_field
     def is_bulk(self) -> bool:
@@ -127,6 +128,9 @@ class Cart(quorate.EventualObject):
 
 def test_schemathesis_finds_no_mismatch(tmp_path: Path) -> None:
     with quorate.Server(objects=[Stock, Order, Cart, place_order]) as server:
+        with quorate.Objects(server.objects) as shop:  # so that the lists are never empty
+            shop.call(Stock.take, "apples", 0)
+            shop.run(place_order, [Line(itemName="tea")])
         with urllib.request.urlopen(f"{server.objects}/openapi.json") as response:
             document = json.load(response)
         operations = [item[method] for item in document["paths"].values() for method in item.keys() - {"parameters"}]

@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 class Line(BaseModel):
     item: str
-    count: int = Field(1, gt=0)
+    count: int = Field(default=1, gt=0)
 
 
 class Order(BaseModel):
@@ -159,6 +159,11 @@ def test_output_uses_aliases_and_hides_secrets() -> None:
     received.note = "vip"
     with pytest.raises(quorate.InvalidCommand, match="masked"):
         send(Login, received)
+
+
+def test_client_refuses_a_result_whose_alias_validation_would_ignore() -> None:
+    with pytest.raises(msgspec.ValidationError, match=r"Login\.city is written as `town`"):
+        receive(Login | Cat, LOGIN)
 
 
 def test_validator_that_transforms_never_runs_twice() -> None:

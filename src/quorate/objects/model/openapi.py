@@ -21,6 +21,7 @@ from quorate.objects.model.base import OWNER_ATTR
 from quorate.objects.model.deferred_calls import MAX_KEY_BYTES
 from quorate.objects.model.pydantic_json import json_schemas, needs_pydantic
 from quorate.objects.model.reflection import DICT_SUBCLASSES, ObjectType, RemoteFunction, walk_types
+from quorate.objects.protocol.task_info import TaskPage
 
 _RESPONSE_HEADERS: Final = (
     ("quorate-token", "The session token, which includes that of the request. Send it unchanged with the next request"),
@@ -31,7 +32,8 @@ _ERRORS: Final = MappingProxyType(
     {
         "400": "`invalid`, `too_old`: the arguments, the key or a header are invalid",
         "401": "`unauthorized`: the token or certificate is missing or unknown",
-        "404": "`not_found`: an object does not exist",
+        "403": "`forbidden`: the class does not allow this operation",
+        "404": "`not_found`: the object or task does not exist",
         "409": "`object_error`, `exists`: the code raised an `ObjectError`, and nothing was changed",
         "410": "`session_lost`: no replica has the writes that the token names. Start a new session",
         "413": "`too_large`: a size limit was exceeded",
@@ -89,7 +91,7 @@ def build_openapi(
 ) -> bytes:
     """Return the OpenAPI document as JSON. Raises `TypeError` if a declared type cannot be represented in JSON."""
     state_structs = {name: object_type.state_struct for name, object_type in object_types.items()}
-    schemas = _SchemaRegistry([Problem, *state_structs.values()])
+    schemas = _SchemaRegistry([Problem, TaskPage, *state_structs.values()])
     for object_type in object_types.values():
         for method, function in object_type.methods.items():
             schemas.add(function, f"{object_type.cls.__name__}.{method}")
@@ -102,6 +104,7 @@ def build_openapi(
     for name, function in transactions.items():
         operation = _call_operation("Transactions", name, name, function, schemas)
         paths[f"/{name}"] = {"post": {**operation, "parameters": [{**_IDEMPOTENCY_KEY}]}}
+    paths.update(_task_paths(schemas))
     _make_operation_ids_unique(paths)
     headers = {name: {"description": text, "schema": {"type": "string"}} for name, text in _RESPONSE_HEADERS}
     document = {
@@ -145,6 +148,24 @@ def _class_paths(object_type: ObjectType[Any], schemas: _SchemaRegistry) -> dict
         elif http_method != "get":
             operation["parameters"] = [{**_IDEMPOTENCY_KEY}]
     return paths
+
+
+def _task_paths(schemas: _SchemaRegistry) -> dict[str, Any]:
+    listing = _operation("Tasks", "List pending and failed tasks", "list_tasks", schemas.get(TaskPage), (), schemas)
+    state = {"name": "state", "in": "query", "schema": {"type": "string", "enum": ["pending", "failed"]}}
+    task_id = {"name": "id", "in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
+    done, statuses = {"type": "boolean", "const": True}, ("403", "404", "504")
+    cancel = _operation("Tasks", "Cancel a task", "cancel_task", done, statuses, schemas)
+    retry = _operation("Tasks", "Retry a task now", "retry_task", done, (*statuses, "415"), schemas)
+    retry["requestBody"] = {"required": True, "content": {"application/json": {"schema": {}}}}
+    retry["description"] = "The body is ignored, but every POST needs the JSON content type."
+    for operation in (cancel, retry):
+        operation["responses"]["504"]["description"] = "`unknown`: the request may have taken effect"
+    return {
+        "/-/tasks": {"get": {**listing, "parameters": [state, *_page_parameters("tasks whose ids")]}},
+        "/-/tasks/{id}": {"parameters": [task_id], "delete": cancel},
+        "/-/tasks/{id}/retry": {"parameters": [task_id], "post": retry},
+    }
 
 
 def _operations(paths: Mapping[str, Any]) -> list[tuple[str, dict[str, Any]]]:
@@ -239,16 +260,20 @@ def _list_operation(name: str, tag: str, state: dict[str, Any], schemas: _Schema
     entry = define("Entry", key={"type": "string"}, revision={"type": "integer"}, state=state)
     next_path = {"type": ["string", "null"], "description": "The path of the next page, or null on the last page"}
     page = define("Page", objects={"type": "array", "items": entry}, next=next_path)
-    parameters = [
+    operation = _operation(tag, f"List {tag}", f"list_{name}", page, (), schemas)
+    return {**operation, "parameters": _page_parameters("objects whose keys")}
+
+
+def _page_parameters(subject: str) -> list[dict[str, Any]]:
+    return [
         {
             "name": "after",
             "in": "query",
             "schema": {"type": "string"},
-            "description": "List only objects whose keys sort after this key",
+            "description": f"List only {subject} sort after this one",
         },
         {"name": "limit", "in": "query", "schema": {"type": "integer", "minimum": 1, "maximum": 1000, "default": 100}},
     ]
-    return {**_operation(tag, f"List {tag}", f"list_{name}", page, (), schemas), "parameters": parameters}
 
 
 def _call_operation(

@@ -125,13 +125,28 @@ def _output_type(hint: Any, mode: Mode) -> Any:
     origin, type_args = get_origin(hint), get_args(hint)
     if is_model(hint):
         if _has_custom_output(hint):
-            return Any if mode == "check" else hint
+            return Any if mode == "check" else _check_aliases(hint, set())
         return annotate(Any, [pydantic.PlainValidator(partial(_construct, hint, mode))])
     if origin is Annotated:
         return _output_type(type_args[0], mode)  # values are encoded by their class, so the metadata had no effect
     if origin in (Union, UnionType) and needs_pydantic(hint) and mode == "output":
-        return hint  # validators and discriminators may decide which member this is
+        return _check_aliases(hint, set())  # validators and discriminators may decide which member this is
     return map_arguments(stored_type(hint), partial(_output_type, mode=mode))
+
+
+def _check_aliases(hint: Any, seen: set[Any]) -> Any:
+    """Return the hint, or raise `TypeError` if validating its output would silently ignore a renamed field."""
+    for type_arg in get_args(hint):
+        _check_aliases(type_arg, seen)
+    if is_model(hint) and hint not in seen:
+        seen.add(hint)
+        for name, info in hint.model_fields.items():
+            accepted = getattr(info.validation_alias, "choices", [info.validation_alias or name])
+            accepted = [*accepted, name] if hint.model_config.get("validate_by_name") else accepted
+            if not info.exclude and (key := info.serialization_alias or name) not in accepted:
+                raise TypeError(f"{hint.__name__}.{name} is written as `{key}`, so it needs that validation alias too")
+            _check_aliases(info.annotation, seen)
+    return hint
 
 
 def _has_custom_output(model: Any) -> bool:
@@ -169,9 +184,10 @@ def _construct(model: Any, mode: Mode, data: Any) -> Any:
 
 def encode_output(value: Any) -> msgspec.Raw:
     """Encode a value as pydantic does. This is an `enc_hook` for msgspec, and raises `TypeError` for other values."""
-    if not is_from_pydantic(type(value)):
-        raise TypeError(f"a {type(value).__name__} cannot be encoded as JSON")
-    return msgspec.Raw(adapter(type(value)).dump_json(value, by_alias=True))
+    cls: Any = type(value)
+    if not is_from_pydantic(cls):
+        raise TypeError(f"a {cls.__name__} cannot be encoded as JSON")
+    return msgspec.Raw(adapter(cls).dump_json(value, by_alias=True))
 
 
 def encode_input(value: Any, omit_unset: bool = True) -> msgspec.Raw:
@@ -187,7 +203,7 @@ def encode_input(value: Any, omit_unset: bool = True) -> msgspec.Raw:
         return encode_output(value)
     import pydantic_core
 
-    cls = type(value)
+    cls: Any = type(value)
     plain = _as_input(value, omit_unset)
     problem = "validating it again gives a different value; its validators must accept their own results unchanged"
     # The second form suits a model whose validators accept only what its serializers produce.

@@ -547,6 +547,13 @@ def _route_error(request: Request, problem: Problem, catalogue: Catalogue | None
 def _allowed_methods(catalogue: Catalogue, parts: list[str]) -> tuple[str, ...]:
     if not parts or not all(parts):
         return ()
+    match parts:
+        case ["-", "tasks"]:
+            return ("GET", "HEAD")
+        case ["-", "tasks", _]:
+            return ("DELETE",)
+        case ["-", "tasks", _, "retry"]:
+            return ("POST",)
     name = unquote(parts[0])
     if (len(parts) == 1 and name in catalogue.transactions) or (len(parts) == 3 and name in catalogue.type_names):
         return ("POST",)
