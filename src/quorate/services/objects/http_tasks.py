@@ -53,7 +53,7 @@ class TaskRoutes:
     async def _list(self, query: str, access: TaskAccess, timeout_s: float) -> Response:
         deadline_s = asyncio.get_running_loop().time() + timeout_s
         try:
-            parsed = TaskQuery.parse(dict(parse_qsl(query)))
+            parsed = TaskQuery.parse(dict(parse_qsl(query, keep_blank_values=True)))
             async with asyncio.timeout_at(deadline_s), self._list_semaphore:
                 page = await self._manager.list(parsed, access, step_timeout_s(deadline_s))
         except TaskRequestError as error:
