@@ -15,15 +15,20 @@ from functools import partial, reduce
 from types import MappingProxyType, UnionType
 from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 
+import msgspec
+
 _PACKAGES: Final = frozenset({"pydantic", "pydantic_core", "annotated_types"})
 
-_STORED_AS: Final[Mapping[str, str]] = MappingProxyType(
+_EPOCH: Final = msgspec.msgpack.decode(b"\xd6\xff\0\0\0\0")
+"""A MessagePack timestamp. It supplies the date classes, because deterministic code does not import `datetime`."""
+
+_STORED_AS: Final[Mapping[str, type]] = MappingProxyType(
     {
-        **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), "datetime"),
-        **dict.fromkeys(("PastDate", "FutureDate"), "date"),
+        **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), type(_EPOCH)),
+        **dict.fromkeys(("PastDate", "FutureDate"), type(_EPOCH.date())),
     }
 )
-"""The classes that pydantic uses only as annotations, and the names of their values' classes in `datetime`."""
+"""The classes that pydantic uses only as annotations, and the classes of their values."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -82,7 +87,7 @@ def stored_type(hint: Any) -> Any:
     elif derives_from(hint, "EmailStr"):
         return str
     elif derives_from(hint, *_STORED_AS):
-        return getattr(__import__("datetime"), _STORED_AS[hint.__name__])
+        return _STORED_AS[hint.__name__]
     return map_arguments(hint, stored_type)
 
 

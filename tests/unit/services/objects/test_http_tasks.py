@@ -63,7 +63,7 @@ def test_client_manages_only_the_tasks_that_the_classes_allow(server: quorate.Se
         ("GET", "/-/tasks?state=done", {}, 400),
         ("GET", "/-/tasks?limit=0", {}, 400),
         ("GET", "/-/tasks?after=%ff%00", {}, 200),
-        ("GET", "/-/tasks/1/retry", {}, 404),
+        ("GET", "/-/tasks/1/retry", {}, 405),
         ("POST", "/-/tasks/1/retry", {}, 415),
         ("DELETE", "/-/tasks/", {}, 404),
         ("DELETE", "/-/tasks/1", {}, 404),

@@ -79,6 +79,8 @@ class TaskQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Convert the strings of a query. Raises `TaskRequestError` if they are invalid."""
         try:
             query = msgspec.convert(parameters, cls, strict=False)
+            if query.state is None and parameters.get("state") is not None:  # msgspec converts "null" to None
+                raise msgspec.ValidationError(f"Invalid enum value {parameters['state']!r} - at `$.state`")
         except msgspec.ValidationError as error:
             message = f"expected state=pending|failed, after=ID and limit=NUMBER: {error}"
             raise TaskRequestError(Problem("invalid", "BadRequest", message)) from None
