@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
@@ -21,8 +22,10 @@ from quorate.cli.main import main
 from quorate.node.config.config import TimingConfig, TlsConfig, render_config
 from quorate.security.ca import CertificateAuthority
 from quorate.services.zookeeper.config import ZooKeeperConfig
+from quorate.testing.cluster import Cluster as PartitionableCluster
+from tests.e2e.operations.test_rolling_upgrade import Writer
 from tests.support.e2e import bank
-from tests.support.e2e.cluster import Cluster, Node, eventually, pause, succeed
+from tests.support.e2e.cluster import Cluster, Node, eventually, pause, running, succeed
 from tests.support.e2e.preload import FAST_CLOCK, SLOW_SYNCS, build_library
 from tests.support.fixtures.process_cluster import MakeCluster
 
@@ -65,7 +68,10 @@ def reconfigure(node: Node, **changes: Any) -> None:
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
 def test_killed_node_fails_members_and_forbids_stopping_another(make_cluster: MakeCluster, protocol: str) -> None:
     cluster = make_cluster(protocol=protocol).start()
-    groups = lambda: [group for node in cluster.nodes for group in node.require_status().raw["groups"]]  # noqa: E731
+
+    def groups() -> list[Any]:
+        return [group for node in cluster.nodes for group in node.require_status().raw["groups"]]
+
     eventually(lambda: all(group["asleep"] for group in groups() if group["group"]), "the service sleeps")
     pause(1)
     eventually(lambda: doctor(cluster).exit_code == 0, "all checks pass")
@@ -84,6 +90,37 @@ def test_killed_node_fails_members_and_forbids_stopping_another(make_cluster: Ma
     wait_until_can_stop(cluster, 1)
     cluster.node(2).suspend()
     refusal(cluster, 1)
+
+
+def test_partitioned_node_fails_members_and_does_not_count() -> None:
+    with PartitionableCluster() as nodes:
+
+        def run(*arguments: str) -> Result:
+            return CliRunner().invoke(main, ["doctor", "--endpoint", nodes.addresses[0], *arguments])
+
+        eventually(lambda: run("--can-stop", "1").exit_code == 0, "node 1 can stop", every_s=0.2)
+        with nodes.isolate(2):
+            eventually(lambda: run("--can-stop", "2").exit_code == 0, "node 2 can stop", every_s=0.2)
+            eventually(lambda: "node 2 is partitioned" in run().output, "the partition is reported", every_s=0.2)
+            assert [run(*arguments).exit_code for arguments in ([], ["--can-stop", "0"], ["--can-stop", "1"])] == [
+                1
+            ] * 3
+        eventually(lambda: run("--can-stop", "1").exit_code == 0, "node 1 can stop again", every_s=0.2)
+
+
+def test_restarts_that_wait_for_permission_keep_a_quorum_under_load(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster().start()
+    writer = Writer(cluster)
+    with running(writer.write):
+        for node in cluster.nodes:
+            wait_until_can_stop(cluster, node.node)
+            node.kill()
+            written = len(writer.acknowledged)
+            eventually(lambda: len(writer.acknowledged) > written + 20, "writes continue")  # noqa: B023
+            if node.node == 0:
+                shutil.rmtree(node.data)  # The next node must wait until this one has resynced.
+            cluster.start_node(node)
+        wait_for(cluster, "members", "ok")
 
 
 def test_different_settings_fail_without_revealing_secrets(make_cluster: MakeCluster) -> None:

@@ -161,6 +161,18 @@ class ClusterView:
             return []
         return [f"a membership change is in progress (version {membership.version}): see `quorate member list`"]
 
+    def backup_warnings(self) -> list[str]:
+        """Return a message for each node that cannot save the scheduled backups, if any are scheduled."""
+        if all(status.backup is None for status in self.statuses()):
+            return []
+        return [
+            f"node {status.node} has no [backup] section: no backups are saved while it leads the cluster group"
+            if status.backup is None
+            else f"backups are FAILING on node {status.node}: {status.backup.problem}"
+            for status in self.statuses()
+            if status.backup is None or status.backup.problem
+        ]
+
     def dead_letter_warnings(self) -> list[str]:
         """Return a message if tasks have failed permanently."""
         if not (count := self.dead_letter_count()):

@@ -133,6 +133,7 @@ def _check_members(survey: Survey) -> Iterator[Finding]:
     yield from _findings(
         Result.WARN, [*view.membership_change_warnings(), *view.outbound_warnings(), *view.dead_letter_warnings()]
     )
+    yield from _findings(Result.WARN, view.backup_warnings(), "check the backup destination and settings")
     yield Finding(Result.OK, f"all members ({len(view.nodes)}) respond and have caught up")
 
 

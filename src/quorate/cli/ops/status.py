@@ -168,11 +168,7 @@ def _describe_backups(view: ClusterView) -> Iterator[str]:
         yield f"last backup: {when} in {newest.destination}{overdue}"
     else:
         yield f"last backup: NONE found in {newest.destination}"
-    for status in view.statuses():
-        if status.backup is None:
-            yield f"node {status.node} has no [backup] section: no backups are saved while it leads the cluster group"
-        elif status.backup.problem:
-            yield f"backups are FAILING on node {status.node}: {status.backup.problem}"
+    yield from view.backup_warnings()
 
 
 def _format_eventual_table(view: ClusterView) -> str:
