@@ -62,6 +62,7 @@ from quorate.errors import (
 )
 from quorate.net.http1.client import NOT_SENT, ClientResponse, HttpClient
 from quorate.net.http1.messages import TOO_MANY_CONNECTIONS
+from quorate.net.tls.contexts import default_context
 from quorate.objects.model.base import OWNER_ATTR
 from quorate.objects.model.deferred_calls import build_path, encode_call, encode_transaction, validate_key
 from quorate.objects.model.eventual_object import EventualObject
@@ -1024,7 +1025,7 @@ def _make_http_client(url: str, tls: ssl.SSLContext | None) -> HttpClient:
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.path not in ("", "/"):
         raise ValueError(f'address {url!r}: expected a URL like "{DEFAULT_ADDRESS}"')
     if parts.scheme == "https" and tls is None:
-        tls = ssl.create_default_context()
+        tls = default_context()
     port = parts.port or (443 if parts.scheme == "https" else 80)
     return HttpClient(parts.hostname, port, tls if parts.scheme == "https" else None)
 

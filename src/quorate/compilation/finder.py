@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 import hashlib
 import sys
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from importlib import import_module
@@ -119,6 +120,9 @@ def use_compiled(target: Target = NODE, package_dir: Path = PACKAGE_DIR) -> Buil
             for library in target.libraries():
                 sys.modules.pop(library, None)
             return BuildState.UNUSABLE
+        # mypyc's runtime passes a cancellation to the awaited future in a way that Python 3.12 deprecated. Under
+        # `-W error`, the warning would replace the cancellation.
+        warnings.filterwarnings("ignore", r"the \(type, exc, tb\) signature of throw", DeprecationWarning)
     return state
 
 

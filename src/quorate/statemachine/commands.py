@@ -97,8 +97,8 @@ class _MethodCodec:
         """
         self._name = name
         self._method = method
+        annotations = resolve_hints(method, name)  # First, because `signature` would raise a bare `NameError`.
         self._signature = inspect.signature(method)
-        annotations = resolve_hints(method, name)
         hints: dict[str, Any] = {}
         self._required_count = 0
         """The minimum number of arguments, which extends through the last parameter without a default."""

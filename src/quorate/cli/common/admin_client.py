@@ -674,10 +674,12 @@ async def _connect(address: Address, credentials: Credentials) -> tuple[asyncio.
     try:
         return await asyncio.open_connection(*address, ssl=credentials.tls)
     except ssl.SSLCertVerificationError as error:
-        if error.verify_code not in _HOST_MISMATCH_CODES or not is_loopback(address.host):
+        from quorate.client.shared.tls import ReloadingTlsContext
+
+        may_skip_host_check = error.verify_code in _HOST_MISMATCH_CODES and is_loopback(address.host)
+        if not may_skip_host_check or not isinstance(credentials.tls, ReloadingTlsContext):
             raise
-        # An empty host name turns off only the name check. The certificate chain is still verified.
-        reader, writer = await asyncio.open_connection(*address, ssl=credentials.tls, server_hostname="")
+        reader, writer = await asyncio.open_connection(*address, ssl=credentials.tls.without_host_check)
         identity = principal_of(writer.transport).identity
         if identity is None or identity.kind != "node":
             writer.close()

@@ -326,7 +326,9 @@ class SessionPool:
             task = self._shared[rounded_ttl_s] = asyncio.ensure_future(self.open(rounded_ttl_s))
             # Retrieve the exception to avoid asyncio's warning, because all waiters may have been cancelled.
             task.add_done_callback(lambda finished_task: finished_task.cancelled() or finished_task.exception())
-        return await asyncio.shield(task)
+        if not task.done():
+            await asyncio.wait([task])  # In Python 3.14, `shield` would log a failure that follows a cancellation.
+        return task.result()
 
     async def open(self, ttl_s: float) -> Session:
         """Open a dedicated session for the caller."""

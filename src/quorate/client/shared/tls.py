@@ -6,7 +6,10 @@ import logging
 import os
 import ssl
 from collections.abc import Callable, Iterable
+from functools import cached_property
 from typing import Any, Final, Self, TypeAlias
+
+from quorate.net.tls.contexts import default_context
 
 LOG: Final = logging.getLogger("quorate.client.tls")
 
@@ -21,20 +24,27 @@ class ReloadingTlsContext(ssl.SSLContext):
     only an `ssl.SSLContext`. The only setting that is passed on is `set_alpn_protocols`.
     """
 
-    def __new__(cls, ca: File, cert: File, key: File) -> Self:
+    def __new__(cls, ca: File, cert: File, key: File, checks_host: bool = True) -> Self:
         return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
 
-    def __init__(self, ca: File, cert: File, key: File) -> None:
+    def __init__(self, ca: File, cert: File, key: File, checks_host: bool = True) -> None:
         """Load the files.  Raises OSError or ssl.SSLError if they cannot be used."""
         # Absolute paths, because the program may change its working directory.
         self._files = [None if file is None else os.path.join(os.getcwd(), file) for file in (ca, cert, key)]
+        self._checks_host = checks_host
         self._protocols: list[str] = []
         self._version = self._file_versions()
         self._context = self._load(password=None)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the paths of the files, so that the private key is never copied."""
-        return type(self), tuple(self._files)
+        return type(self), (*self._files, self._checks_host)
+
+    @cached_property
+    def without_host_check(self) -> ReloadingTlsContext:
+        """A context for the same files that verifies the server's certificate chain, but not its host name."""
+        ca, cert, key = self._files
+        return ReloadingTlsContext(ca, cert, key, checks_host=False)
 
     def set_alpn_protocols(self, alpn_protocols: Iterable[str]) -> None:
         self._protocols = [*alpn_protocols]
@@ -68,7 +78,8 @@ class ReloadingTlsContext(ssl.SSLContext):
 
     def _load(self, password: Callable[[], bytes] | None) -> ssl.SSLContext:
         ca, cert, key = self._files
-        context = ssl.create_default_context(cafile=ca)
+        context = default_context(ca=ca)
+        context.check_hostname = self._checks_host
         if cert is not None:
             context.load_cert_chain(cert, key, password)
         if self._protocols:

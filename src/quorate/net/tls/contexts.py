@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import ssl
 from collections.abc import Sequence
 from pathlib import Path
@@ -10,6 +11,19 @@ from typing import NoReturn
 
 class EncryptedKeyError(OSError):
     """A private key cannot be loaded because it is protected by a passphrase."""
+
+
+def default_context(
+    purpose: ssl.Purpose = ssl.Purpose.SERVER_AUTH, ca: str | os.PathLike[str] | None = None
+) -> ssl.SSLContext:
+    """Return `ssl.create_default_context` without the strict RFC 5280 checks that Python 3.13 turned on.
+
+    They reject certificates that etcd, Consul and older Python versions accept, such as a CA from a plain
+    `openssl req -x509`. Upgrading Python would then disconnect a working cluster.
+    """
+    context = ssl.create_default_context(purpose, cafile=ca)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
 
 
 def server_context(
@@ -33,7 +47,7 @@ def server_context(
         OSError: A file cannot be read, or its content is invalid (`ssl.SSLError`).
         EncryptedKeyError: The key requires a passphrase.
     """
-    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context = default_context(ssl.Purpose.CLIENT_AUTH)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     # Otherwise an OpenSSL 1.1 client could renegotiate endlessly, and each handshake costs the server more than the
     # client.
@@ -52,7 +66,7 @@ def peer_client_context(certificate: Path, key: Path, ca: Path) -> ssl.SSLContex
 
     Host names are not checked, because the URI in the certificate identifies the node.
     """
-    context = ssl.create_default_context(ssl.Purpose.SERVER_AUTH, cafile=str(ca))
+    context = default_context(ca=ca)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.check_hostname = False
     _load_certificate(context, certificate, key)

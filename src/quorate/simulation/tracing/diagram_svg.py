@@ -114,7 +114,7 @@ def escape(text: str) -> str:
 
 def text_width_px(text: str) -> float:
     """Estimate the width of a label."""
-    return sum(
+    return math.fsum(  # The rounding of `sum` depends on the Python version.
         next((width for group, width in _CHARACTER_WIDTHS_PX if character in group), 9.4 * display_width(character))
         for character in text
     )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import os
-import selectors
 import signal
 import subprocess
 import sys
@@ -17,6 +16,7 @@ import pytest
 
 from quorate.cli.run.node_log import MAX_LOG_BYTES, tail
 from quorate.cli.run.supervisor import NodeLaunchSpec, Supervisor
+from tests.support.e2e.cluster import eventually
 
 Parameters = ParamSpec("Parameters")
 
@@ -219,15 +219,19 @@ asyncio.run(main())
 """
     with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True) as supervisor:
         assert supervisor.stdout is not None
-        node_id = int(supervisor.stdout.readline())
-        pidfd = os.pidfd_open(node_id)
         try:
-            supervisor.kill()
-            with selectors.DefaultSelector() as selector:
-                selector.register(pidfd, selectors.EVENT_READ)
-                assert selector.select(timeout=10), "the node outlived its supervisor"
+            status = Path(f"/proc/{int(supervisor.stdout.readline())}/status")
+            assert status.exists()
         finally:
-            os.close(pidfd)
+            supervisor.kill()
+
+    def has_exited() -> bool:
+        try:
+            return "zombie" in status.read_text()
+        except (FileNotFoundError, ProcessLookupError):
+            return True
+
+    eventually(has_exited, "the node exits with its supervisor")
 
 
 @async_test

@@ -16,6 +16,7 @@ import uvloop
 
 import quorate
 from quorate.client.etcd.client import EtcdClient, NotExecuted
+from quorate.net.tls.contexts import default_context
 from quorate.wire.etcd.errors import EtcdError
 from quorate.wire.etcd.etcd_pb2 import LeaseGrantRequest, PutRequest, RangeRequest, WatchCreateRequest
 from tests.support.e2e.cluster import Cluster, PortReservation
@@ -76,7 +77,7 @@ def secure_address(
 
 
 def client_context(certificates: Certificates, authority: str, client: str | None) -> ssl.SSLContext:
-    ssl_context = ssl.create_default_context(cafile=str(certificates.path(f"{authority}.pem")))
+    ssl_context = default_context(ca=certificates.path(f"{authority}.pem"))
     if client is not None:
         ssl_context.load_cert_chain(certificates.path(f"{client}.pem"), certificates.path(f"{client}.key"))
     return ssl_context

@@ -17,7 +17,7 @@ import pytest
 
 from quorate.net.grpc.api import ServerOptions
 from quorate.net.tls import server as tls_server
-from quorate.net.tls.contexts import EncryptedKeyError
+from quorate.net.tls.contexts import EncryptedKeyError, default_context
 from tests.support.grpc_tls import server_context
 from tests.support.net.grpc_echo_service import HOST, TIMEOUT_S, ServerThread
 
@@ -125,7 +125,7 @@ def test_only_clients_with_trusted_certificates_are_admitted(
 
 
 def test_alpn_selects_http2_and_old_tls_versions_are_rejected(server: ServerThread, certificates: Certificates) -> None:
-    context = ssl.create_default_context(cafile=str(certificates.path("ours.pem")))
+    context = default_context(ca=certificates.path("ours.pem"))
     context.set_alpn_protocols(["http/1.1", "h2"])
     with (
         socket.create_connection((HOST, server.port)) as raw,

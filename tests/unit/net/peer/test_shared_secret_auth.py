@@ -98,10 +98,12 @@ def test_replayed_handshake_is_rejected() -> None:
     """The replayed first frame gets a new challenge, which the recorded response does not satisfy."""
     simulation = Simulation()
     recorded: list[bytes] = []
+    writers: list[asyncio.StreamWriter] = []  # Unreferenced streams close.
 
     async def record() -> None:
         async def proxy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             upstream_reader, upstream_writer = await asyncio.open_connection(HOSTS[1], PORT)
+            writers.extend((writer, upstream_writer))
             for _ in range(2):
                 recorded.append(await reader.read(1 << 16))
                 upstream_writer.write(recorded[-1])

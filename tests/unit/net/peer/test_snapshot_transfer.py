@@ -195,8 +195,10 @@ def test_unresponsive_receiver_times_out(last_message: str) -> None:
     """The peer accepts the connection but never reads. In the second case it sends a `HelloAck` first."""
     simulation = Simulation()
     source = SnapshotStore(SimulatedDisk())
+    writers: list[asyncio.StreamWriter] = []  # Unreferenced streams close.
 
     async def stop_reading(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
         if last_message == "welcome":
             writer.write(FrameEncoder().encode(HelloAck("0.1", "", 1, incarnation(1), "", f"{FAULTY_PEER}:{PORT}", {})))
         writer.transport.pause_reading()  # type: ignore[attr-defined]

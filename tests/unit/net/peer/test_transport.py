@@ -196,11 +196,10 @@ def test_silent_connections_do_not_block_peers() -> None:
     node0 = start(simulation, 0, lambda: PeerEndpoint(0))
     outside_machine = simulation.boot("10.0.0.9")
 
-    async def be_silent() -> None:
-        for _ in range(MAX_PENDING_HANDSHAKES + 10):
-            await asyncio.open_connection(HOSTS[0], PORT)
+    async def be_silent() -> list[object]:
+        return [await asyncio.open_connection(HOSTS[0], PORT) for _ in range(MAX_PENDING_HANDSHAKES + 10)]
 
-    simulation.run(outside_machine, be_silent())
+    _streams = simulation.run(outside_machine, be_silent())  # Unreferenced streams close.
     assert len(node0.listener.pending_handshakes) == MAX_PENDING_HANDSHAKES
     node1 = start(simulation, 1, lambda: PeerEndpoint(1))
     wait(simulation, 1)

@@ -29,6 +29,7 @@ class ProbedCluster(ZooKeeperCluster):
         self.start_all()
         self.wait_for(lambda: self.is_settled(1) or None)
         self.peer_reader: asyncio.StreamReader
+        self._writers: list[asyncio.StreamWriter] = []  # Unreferenced streams close.
 
     def handshake(self, **changes: Any) -> HelloAck | HelloReject:
         local = replace(
@@ -37,6 +38,7 @@ class ProbedCluster(ZooKeeperCluster):
 
         async def send_hello() -> HelloAck | HelloReject:
             self.peer_reader, writer = await asyncio.open_connection(node_host(0), PEER_PORT)
+            self._writers.append(writer)
             writer.write(FrameEncoder().encode(make_hello(replace(local, **changes), 0, ConnectionPurpose.MESSAGES)))
             return msgspec.msgpack.decode(
                 await read_frame(self.peer_reader, MAX_HANDSHAKE_FRAME_BYTES), type=HelloAck | HelloReject

@@ -82,7 +82,10 @@ class Channel:
             transport.abort()
             raise NotSentError(Code.UNAVAILABLE, f"{self._authority} does not offer HTTP/2 over TLS")
         try:
-            await asyncio.shield(connection.started)
+            if not connection.started.done():
+                # In Python 3.14, `shield` would log the failure that `abort` causes after a cancellation.
+                await asyncio.wait([connection.started])
+            connection.started.result()
         except BaseException:
             connection.abort()
             raise

@@ -26,6 +26,7 @@ import h11
 
 from quorate.net.http1.client import READ_BYTES, ClientResponse, HttpConnection
 from quorate.net.http1.messages import HEALTH_CHECK_HEADER
+from quorate.net.tls.contexts import default_context
 from quorate.services.consul.agent.resolver import Resolver
 
 MAX_OUTPUT_BYTES: Final = 4096
@@ -157,7 +158,7 @@ async def _connect(
 def _tls_context(skip_verify: bool) -> ssl.SSLContext:
     """Return a shared context, because loading the system's certificates takes many milliseconds."""
     if not skip_verify:
-        return ssl.create_default_context()
+        return default_context()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

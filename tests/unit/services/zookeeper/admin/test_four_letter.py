@@ -164,8 +164,7 @@ def test_long_lists_are_truncated_with_a_marker(monkeypatch: pytest.MonkeyPatch)
 
     async def work() -> None:
         async with Cluster() as cluster:
-            for _ in range(3):
-                await RawClient.open(cluster.endpoints[0])
+            _clients = [await RawClient.open(cluster.endpoints[0]) for _ in range(3)]  # Unreferenced streams close.
             text = await send_command(cluster.endpoints[0], b"dump")
             assert "Global Sessions(3):\n0x" in text
             assert text.count("\t10000ms\n") == 2
@@ -248,7 +247,7 @@ def test_unknown_command_in_the_allow_list_is_a_configuration_error() -> None:
 def test_long_output_is_sent_in_chunks_to_a_client_that_has_closed_its_side() -> None:
     async def work() -> None:
         async with Cluster() as cluster:
-            await RawClient.open(cluster.endpoints[0])
+            _client = await RawClient.open(cluster.endpoints[0])  # An unreferenced stream closes.
             frontend = cluster.nodes[1].frontend
             [watcher] = frontend.connections
             for number in range(20_000):
