@@ -33,6 +33,7 @@ PURE_PATTERN = re.compile(
 PURE_LIBRARIES = {
     *("__future__", "abc", "array", "base64", "bisect", "collections", "copy", "dataclasses", "enum", "functools"),
     *(
+        "datetime",
         "hashlib",
         "heapq",
         "hmac",
@@ -50,7 +51,13 @@ PURE_LIBRARIES = {
     ),
     *("binascii", "unicodedata", "weakref", "zlib", "msgspec", "google_crc32c", "hpack", "google"),  # google.protobuf
 }
-"""External modules that pure modules may import. Modules with a clock, randomness, I/O or threads are excluded."""
+"""External modules that pure modules may import. Apart from `CLOCK_METHODS`, none has a clock, randomness or I/O."""
+
+CLOCK_METHODS = {"now", "utcnow", "today", "fromtimestamp", "timestamp", "astimezone"}
+"""The methods of `datetime` and `date` that read the clock or the local time zone.
+
+A pure module that imports `datetime` must not refer to them, not even as a `default_factory`.
+"""
 
 UNUSED_BY_STORES = {("quorate.services.api", "quorate.runtime.scheduler")}
 """Imports that need not be pure. `FrontendConfig` shares a module with `Store`, and holds the scheduler. A store that
@@ -181,7 +188,9 @@ def pure_closure(modules: Mapping[str, Module] = MODULES) -> dict[str, str]:
 
 
 def find_impurities(module: Module, modules: Mapping[str, Module] = MODULES) -> Iterator[str]:
-    for target, line in imports_of(module, modules):
+    imports = list(imports_of(module, modules))
+    uses_datetime = any(target == "datetime" for target, _ in imports)
+    for target, line in imports:
         top = target.split(".")[0]
         if (
             top != "quorate"
@@ -192,6 +201,8 @@ def find_impurities(module: Module, modules: Mapping[str, Module] = MODULES) -> 
     for node in module.nodes:
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in IMPURE_CALLS:
             yield f"{module.name}:{node.lineno} calls {node.func.id}"
+        if uses_datetime and isinstance(node, ast.Attribute) and node.attr in CLOCK_METHODS:
+            yield f"{module.name}:{node.lineno} uses {node.attr}, which reads the clock or the local time zone"
         if isinstance(node, ast.AsyncFunctionDef) and not is_declaration(node):
             yield f"{module.name}:{node.lineno} {node.name} is asynchronous"
 
@@ -366,12 +377,18 @@ def test_statements_include_every_nested_statement() -> None:
     "text",
     [
         *(f"import {name}" for name in ("asyncio", "socket", "os", "time", "random", "logging", "threading")),
-        *("from pathlib import Path", "import subprocess", "import os.path", "from datetime import datetime"),
+        *("from pathlib import Path", "import subprocess", "import os.path"),
+        *(f"from datetime import datetime\ndatetime.{call}" for call in ("now()", "utcnow()", "fromtimestamp(0)")),
+        *(f"import datetime as d\n{use}" for use in ("d.date.today()", "f(d.datetime.now)", "value.astimezone()")),
         *("def f():\n    import secrets", "open('x')", "print(1)", "hash('x')", "async def f():\n    return 1"),
     ],
 )
 def test_impurity_is_detected(text: str) -> None:
     assert list(find_impurities(Module("quorate.consensus.api.replica", text)))
+
+
+def test_date_classes_are_pure() -> None:
+    assert not list(find_impurities(Module("m", "from datetime import date\ndate(2000, 1, 1).isoformat()")))
 
 
 def test_impurity_is_detected_through_imports() -> None:

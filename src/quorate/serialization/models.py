@@ -11,21 +11,17 @@ import dataclasses
 import enum
 import operator
 from collections.abc import Callable, Mapping
+from datetime import date, datetime
 from functools import partial, reduce
 from types import MappingProxyType, UnionType
 from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 
-import msgspec
-
 _PACKAGES: Final = frozenset({"pydantic", "pydantic_core", "annotated_types"})
-
-_EPOCH: Final = msgspec.msgpack.decode(b"\xd6\xff\0\0\0\0")
-"""A MessagePack timestamp. It supplies the date classes, because deterministic code does not import `datetime`."""
 
 _STORED_AS: Final[Mapping[str, type]] = MappingProxyType(
     {
-        **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), type(_EPOCH)),
-        **dict.fromkeys(("PastDate", "FutureDate"), type(_EPOCH.date())),
+        **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), datetime),
+        **dict.fromkeys(("PastDate", "FutureDate"), date),
     }
 )
 """The classes that pydantic uses only as annotations, and the classes of their values."""
