@@ -290,7 +290,7 @@ class Store:
         """Check that everything that the commit touches is owned and not locked, and that its reads are current."""
         objects, ownership = self.objects, self.ownership
         if not ownership.owns_all or self.locks:
-            completed = [row for task_id in commit.completed_tasks if (row := self.get_task(task_id.encode()))]
+            completed = [found for task_id in commit.completed_tasks if (found := self.get_task(task_id.encode()))]
             for slot, key in (*slots_of(commit), *((task_slot(task), b"") for task in completed)):
                 if not ownership.owns(slot):
                     return Aborted(AbortReason.WRONG_SHARD, key, slot)
