@@ -192,7 +192,6 @@ nav:
       - internals/membership.md
       - internals/etcd.md
       - internals/http2.md
-      - internals/flow-control.md
       - internals/simulator.md
       - internals/bugs.md
       - internals/add-a-service.md

@@ -2,7 +2,19 @@
 
 Each file holds the state of one group at one log index. It consists of a header, one frame for each *slice* (a byte
 string produced by the store, whose order and boundaries are preserved), and an end frame that counts the slices.
-docs/internals/storage.md describes the byte layout.
+
+```text
+ 0-7    "QUORSNAP"
+ 8-11   file version, 1
+12-15   group
+16-23   index
+24-31   term
+32-63   service name
+64-67   checksum of bytes 0-63
+```
+
+Each frame has a length, a kind (1 slice, 2 end) and a checksum of 4 bytes each, and then a body. Numbers are
+little-endian, and checksums are CRC-32C.
 
 A snapshot gets its final name only when all of it is durable. A crash therefore leaves at most a `.partial` file, which
 is removed at the next startup.

@@ -1,12 +1,47 @@
 """Encodes and decodes the headers, blocks and records of a WAL segment.
 
-This module does no I/O. docs/internals/storage.md describes the byte layouts.
+This module does no I/O.
 
 A *block* is the data appended by one write. Its records share one checksum, so a write is recovered either completely
 or not at all. A block stores its own segment number and offset, so bytes copied from elsewhere are never mistaken for a
 block, even if a client stores part of a WAL as a value. A block also records the offset up to which the segment was
 known to be durable when the block was written. Recovery uses this to distinguish a torn tail from corruption (see
 `recovery`).
+
+Numbers are little-endian, checksums are CRC-32C, and unlisted bytes are zero. Blocks follow the segment header, aligned
+to 8 bytes.
+
+```text
+Segment header
+ 0-7    "QUORLOG" and a newline
+ 8-11   file version, 2
+16-23   sequence number
+24-31   file size
+32-39   end offset of the previous segment
+40-47   oldest segment still needed
+60-63   checksum of bytes 0-59
+
+Block
+ 0-3    "QBLK"
+ 4-5    kind: 1 opening, 2 records, 3 closing
+ 8-15   sequence number of its segment
+16-23   its own offset
+24-31   durable offset: how much of the segment was already synced
+32-35   number of records
+36-39   body length
+40-43   checksum of the body
+44-47   checksum of bytes 0-43
+48-     records
+
+Record
+ 0      kind: 1 hard state, 2 entry, 3 truncate from, 4 compacted through, 5 oldest needed segment,
+        6 group metadata, 7 discard group, 8 applied through
+ 1-4    group
+ 5-12   index, or segment number for kind 5
+13-20   term
+21-24   data length
+25-     hard state, entry payload, configuration or metadata
+```
 """
 
 from __future__ import annotations
