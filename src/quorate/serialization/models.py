@@ -96,11 +96,25 @@ def model_fields(model: Any) -> list[ModelField]:
         hint = stored_type(info.annotation)
         if model.model_config.get("use_enum_values"):
             hint = _allow_enum_values(hint)
-        # A factory that reads the other fields cannot fill in a field that is missing from stored data.
-        has_default = not info.is_required() and not info.default_factory_takes_validated_data
-        factory = partial(info.get_default, call_default_factory=True) if has_default else dataclasses.MISSING
-        fields.append(ModelField(name, hint, dataclasses.MISSING, factory))
+        fields.append(_describe_field(name, hint, info))
     return fields
+
+
+def dataclass_fields(cls: Any) -> list[Any]:
+    """Return the fields of a dataclass. A default that is pydantic's `Field(...)` is replaced by the one it holds."""
+    return [
+        _describe_field(field.name, field.type, field.default)
+        if derives_from(type(field.default), "FieldInfo")
+        else field
+        for field in dataclasses.fields(cls)
+    ]
+
+
+def _describe_field(name: str, hint: Any, info: Any) -> ModelField:
+    # A factory that reads the other fields cannot fill in a field that is missing from stored data.
+    has_default = not info.is_required() and not info.default_factory_takes_validated_data
+    factory = partial(info.get_default, call_default_factory=True) if has_default else dataclasses.MISSING
+    return ModelField(name, hint, dataclasses.MISSING, factory)
 
 
 def _allow_enum_values(hint: Any) -> Any:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from quorate.serialization.models import blank_model, check_storable, is_model, model_fields
+from quorate.serialization.models import blank_model, check_storable, dataclass_fields, is_model, model_fields
 from quorate.serialization.type_codecs import (
     DecodedObjects,
     Plain,
@@ -82,7 +82,7 @@ def fields_of(record_type: Any) -> Sequence[Any]:
     return (
         msgspec.structs.fields(record_type)
         if issubclass(record_type, msgspec.Struct)
-        else dataclasses.fields(record_type)
+        else dataclass_fields(record_type)
     )
 
 

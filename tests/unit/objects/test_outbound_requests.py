@@ -149,6 +149,21 @@ def test_listed_name_cannot_lead_to_an_unlisted_internal_address(
     assert answers == ["127.0.0.2"], "the name is resolved only once"
 
 
+def test_proxy_is_trusted_with_addresses_unless_it_is_bypassed(
+    receiver: tuple[int, list[str | None]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    port, received = receiver
+    request = OutboundRequest(1, f"http://localhost:{port}/", b"", (), ("localhost",))
+    monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{port}")
+    monkeypatch.setenv("no_proxy", "a.example")
+    assert send_request(request) == 204
+    for bypassed in ("localhost", f"localhost:{port}", "*"):
+        monkeypatch.setenv("no_proxy", bypassed)
+        with pytest.raises(OutboundRefused, match="internal address"):
+            send_request(request)
+    assert len(received) == 1
+
+
 class Hook(quorate.Object):
     def send(self, url: str) -> None:
         self.later().post(url, None, {"Authorization": Secret("key"), "idempotency-key": "mine"})

@@ -9,6 +9,7 @@ import sys
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
+from math import inf
 from typing import Annotated, Any, Generic, Literal, TypeVar
 
 import msgspec
@@ -25,6 +26,7 @@ from quorate.objects.model.reflection import RemoteFunction, decode_custom_type,
 from quorate.objects.model.schema import incompatible_changes, schema_of
 from quorate.objects.protocol.messages import ObjectName
 from quorate.serialization.type_codecs import SerializationError
+from quorate.services.objects.tasks.task_manager import OPERATOR_ACCESS, TaskQuery
 from tests.support.objects_cluster import Cluster
 
 T = TypeVar("T")
@@ -69,11 +71,11 @@ class Box(BaseModel, Generic[T]):
 
 
 class Cat(BaseModel):
-    kind: Literal["cat"]
+    kind: Literal["cat"] = "cat"
 
 
 class Dog(BaseModel):
-    kind: Literal["dog"]
+    kind: Literal["dog"] = "dog"
 
 
 class Doubled(BaseModel):
@@ -95,6 +97,8 @@ VALUES = [
     (pydantic.RootModel[list[int]], pydantic.RootModel[list[int]]([1])),
     (dict[str, list[Line | None]], {"a": [Line(item="tea"), None]}),
     (list[Cat | Dog], [Dog(kind="dog"), Cat(kind="cat")]),
+    (Cat | Dog, Dog()),
+    (Annotated[Cat | Dog, Field(discriminator="kind")], Dog()),
     (Parcel, Parcel(Line(item="tea"), b"\xff")),
     (SecretStr, SecretStr("hunter2")),
     (AwareDatetime, datetime(2030, 1, 1, tzinfo=UTC)),
@@ -178,6 +182,43 @@ def test_argument_keeps_its_unset_fields() -> None:
     assert send(Order, order).model_fields_set == set()
     order.lines.append(Line(item="tea"))
     assert send(Order, order) == order
+
+
+class Patch(BaseModel):
+    pet: Cat | Dog
+    name: str = ""
+
+
+class Gift(Line):
+    wrapping: str = ""
+
+
+def test_argument_with_a_default_tag_keeps_its_unset_fields() -> None:
+    assert send(Patch, Patch(pet=Dog())).model_fields_set == {"pet"}
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [(Line, Gift(item="tea", wrapping="red")), (list[Gift | Line], [Line(item="a")]), (Parcel, Parcel(Gift(item="a")))],
+)
+def test_argument_that_would_change_its_class_is_refused(hint: Any, value: Any) -> None:
+    with pytest.raises(quorate.InvalidCommand, match="would arrive as"):
+        send(hint, value)
+
+
+def test_infinity_in_a_key_does_not_become_none() -> None:
+    model = pydantic.create_model("Limit", value=(float | None, None))
+    assert from_json_value(json.loads(encode_value(model(value=inf))), model) == model(value=inf)
+
+
+def test_field_added_to_a_pydantic_dataclass_gets_its_default() -> None:
+    def item(**fields: Any) -> Any:
+        namespace = {"__annotations__": dict.fromkeys([*fields, "size"], int), **fields, "size": 1}
+        return pydantic.dataclasses.dataclass(type("Item", (), namespace))
+
+    old = item()
+    assert reload(holder(old), holder(item(count=Field(3, gt=0))), old()).count == 3
+    assert [*incompatible_changes(*(schema_of(UserCode([holder(cls)])) for cls in (old, item(count=Field(gt=0)))))]
 
 
 @pytest.mark.parametrize(
@@ -277,6 +318,38 @@ def test_cluster_commits_models_that_methods_transactions_and_tasks_change() -> 
     cluster.sleep(2)
     basket = object_type_of(Basket).from_json("ann", cluster.run(0, frontend.call(ann, "", b"{}")).value)
     assert basket.order == Order(lines=[Line(item="tea", count=2), Line(item="jam")])
+
+
+class Vault(quorate.Object):
+    password: SecretStr = SecretStr("")
+
+    def rotate(self) -> None:
+        self.later(3600).call(Vault._log_in, self.key, LOGIN)
+        self.later(3600).call(Basket.add, self.key, Line(item="tea"))
+
+    def _log_in(self, login: Login) -> None:
+        self.password = login.password
+
+
+def test_task_list_omits_arguments_with_secrets() -> None:
+    cluster, vault = Cluster(served=(Basket, Vault)), ObjectName("vault", "a")
+    frontend = cluster.frontend(0)
+    assert cluster.run(0, frontend.call(vault, "rotate", b"{}")).problem is None
+    page = cluster.run(0, frontend.task_manager.list(TaskQuery(), OPERATOR_ACCESS, 5))
+    assert [task.body for task in page.tasks] == [None, {"line": {"item": "tea"}}]
+
+
+@pytest.mark.thorough
+def test_queue_and_configuration_keep_every_field() -> None:
+    with quorate.Server() as server, quorate.Client(server.address) as client:
+        queue, config = client.queue("logins", attempts=2), client.config("shop")
+        queue.put(LOGIN)
+        with pytest.raises(KeyError), queue.get(timeout=5):
+            raise KeyError
+        with queue.get(timeout=5) as job:
+            assert job.json(Login) == LOGIN
+        config.update(login=LOGIN)
+        assert Login.model_validate(client.config("shop")["login"]) == LOGIN
 
 
 def test_pydantic_is_not_imported_unless_user_code_imports_it() -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 from urllib.parse import quote
@@ -13,9 +15,9 @@ import msgspec
 from quorate.errors import InvalidCommand
 from quorate.objects.model.base import OWNER_ATTR, PendingTask, UnsupportedOperation, is_transaction
 from quorate.objects.model.outbound import Secret, encode_headers, host_of
-from quorate.objects.model.pydantic_json import encode_input, encode_output
-from quorate.objects.model.reflection import object_type_of
-from quorate.objects.protocol.messages import TaskSpec
+from quorate.objects.model.pydantic_json import check_same_classes, encode_input, encode_output, has_hidden_values
+from quorate.objects.model.reflection import RemoteFunction, object_type_of
+from quorate.objects.protocol.messages import HIDDEN_ARGUMENTS, TaskSpec
 
 P = ParamSpec("P")
 O = TypeVar("O")  # noqa: E741
@@ -95,13 +97,31 @@ def encode_arguments(function: Callable[..., Any], first_arg: Any, args: Any, kw
     try:
         bound = _cached_signature(function).bind(first_arg, *args, **kwargs).arguments
         by_name = dict([*bound.items()][1:])
-        return msgspec.json.encode(by_name, enc_hook=encode_input)
+        try:
+            return msgspec.json.encode(by_name)
+        except TypeError:
+            return _encode_with_models(function, by_name)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise InvalidCommand(f"{function.__qualname__}: {error}") from error
 
 
+def _encode_with_models(function: Callable[..., Any], by_name: dict[str, Any]) -> bytes:
+    """Encode arguments that contain pydantic's types, and check that each model will arrive as its own class."""
+    encoded = msgspec.json.encode(by_name, enc_hook=encode_input)
+    with suppress(msgspec.DecodeError):  # The server reports invalid arguments.
+        args, kwargs = _cached_remote_function(function, function.__name__).decode_arguments(encoded)
+        check_same_classes(by_name, _cached_signature(function).bind(None, *args, **kwargs).arguments)
+    return encoded
+
+
+_cached_remote_function = lru_cache(maxsize=1024)(RemoteFunction)
 _cached_signature = lru_cache(maxsize=1024)(inspect.signature)
 """Signatures are cached because one method may schedule a thousand calls."""
+
+
+def _call_headers(args: Any, kwargs: Any) -> tuple[tuple[str, str], ...]:
+    """Return the `TaskSpec.headers` of a scheduled call or transaction."""
+    return (HIDDEN_ARGUMENTS,) if "pydantic" in sys.modules and has_hidden_values((args, kwargs)) else ()
 
 
 class TaskBuilder:
@@ -164,7 +184,7 @@ class TaskBuilder:
             raise UnsupportedOperation(
                 f"{owner.__name__} is eventually consistent, so a task cannot call it: a retry would repeat the call"
             )
-        self._schedule(*encode_call(method, key, args, kwargs), function=method)
+        self._schedule(*encode_call(method, key, args, kwargs), _call_headers(args, kwargs), method)
 
     def run(
         self,
@@ -190,7 +210,7 @@ class TaskBuilder:
             self.later(60).run(place_order, "ann", "apples", 3)
             ```
         """
-        self._schedule(*encode_transaction(function, args, kwargs), function=function)
+        self._schedule(*encode_transaction(function, args, kwargs), _call_headers(args, kwargs), function)
 
     def post(self, url: str, body: Any = None, headers: Mapping[str, str | Secret] | None = None) -> None:
         """Schedule an HTTP POST request to an external server.

@@ -12,6 +12,7 @@ differ, as they do in pydantic:
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections.abc import Collection, Mapping
 from functools import cache, partial
 from types import NoneType, UnionType
@@ -20,12 +21,14 @@ from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 import msgspec
 
 from quorate.serialization.models import annotate, derives_from, is_from_pydantic, is_model, map_arguments, stored_type
+from quorate.serialization.struct_codecs import fields_of
 
 Mode = Literal["input", "output", "check"]
 """How JSON is decoded. With `check`, the server only confirms that a result has the declared type."""
 
 MAX_REPORTED_ERRORS: Final = 10
 _SECRET_MASK: Final = "**********"
+_SECRETS: Final = ("Secret", "SecretStr", "SecretBytes")
 _SERIALIZERS: Final = ("PlainSerializer", "WrapSerializer", "EncodedBytes", "EncodedStr", "Json")
 
 
@@ -90,7 +93,8 @@ def adapter(hint: Any) -> Any:
 
 def decode(hint: Any, value: Any, mode: Mode) -> Any:
     """Convert parsed JSON to an annotation or a `Delegated` class. Raises `InvalidFields`."""
-    return _validate(hint if mode == "input" else _output_type(hint, mode), msgspec.json.encode(value))
+    data = json.dumps(value).encode()  # A key or a job may contain infinity, which msgspec would turn into null.
+    return _validate(hint if mode == "input" else _output_type(hint, mode), data)
 
 
 def _validate(hint: Any, data: bytes) -> Any:
@@ -206,11 +210,9 @@ def encode_input(value: Any, omit_unset: bool = True) -> msgspec.Raw:
     cls: Any = type(value)
     plain = _as_input(value, omit_unset)
     problem = "validating it again gives a different value; its validators must accept their own results unchanged"
-    # The second form suits a model whose validators accept only what its serializers produce.
-    for encode in (
-        partial(pydantic_core.to_json, plain),
-        partial(adapter(cls).dump_json, value, by_alias=True, round_trip=True),
-    ):
+    # The other forms suit a model whose validators accept only what its serializers produce.
+    dump = partial(adapter(cls).dump_json, value, by_alias=True, round_trip=True)
+    for encode in (partial(pydantic_core.to_json, plain), partial(dump, exclude_unset=omit_unset), dump):
         try:
             if _validate(cls, data := encode()) == value:
                 return msgspec.Raw(data)
@@ -224,7 +226,7 @@ def _as_input(value: Any, omit_unset: bool) -> Any:
     convert = partial(_as_input, omit_unset=omit_unset)
     if is_model(type(value)):
         return convert(value.root) if value.__pydantic_root_model__ else _input_fields(value, omit_unset)
-    if derives_from(type(value), "Secret", "SecretStr", "SecretBytes"):
+    if derives_from(type(value), *_SECRETS):
         if (secret := value.get_secret_value()) in (_SECRET_MASK, _SECRET_MASK.encode()):
             raise ValueError("a secret that was read from an object is masked, and would overwrite the real one")
         return convert(secret)
@@ -244,7 +246,9 @@ def _input_fields(instance: Any, omit_unset: bool) -> dict[str, Any]:
             continue
         value = vars(instance)[name]
         default = info.default_factory() if info.default_factory in (list, dict, set) else info.default
-        if omit_unset and name not in instance.model_fields_set and value == default:
+        # A constant is always sent, because it may be the tag that selects the member of a union.
+        is_constant = get_origin(info.annotation) is Literal and len(get_args(info.annotation)) == 1
+        if omit_unset and name not in instance.model_fields_set and value == default and not is_constant:
             continue
         alias = info.validation_alias if instance.model_config.get("validate_by_alias", True) else None
         alias = getattr(alias, "choices", [alias])[0] or name
@@ -254,6 +258,41 @@ def _input_fields(instance: Any, omit_unset: bool) -> dict[str, Any]:
             target = target.setdefault(parent, {})
         target[key] = _as_input(value, omit_unset)
     return dict(fields)
+
+
+def check_same_classes(sent: Any, received: Any) -> None:
+    """Raise `ValueError` if decoding turned a model into another class, such as its base or a similar union member."""
+    if not is_model(type(received)):
+        received_parts = _parts(received)
+        for key, part in _parts(sent).items():
+            if key in received_parts:
+                check_same_classes(part, received_parts[key])
+    elif is_model(type(sent)) and type(sent) is not type(received) and sent != received:
+        raise ValueError(
+            f"{type(sent).__name__} would arrive as {type(received).__name__}: declare a union of the classes, "
+            "and give each a different Literal field"
+        )
+
+
+def has_hidden_values(value: Any) -> bool:
+    """Return whether a value contains a secret or an excluded field, which its output would not reveal."""
+    cls: Any = type(value)
+    if is_model(cls) and any(info.exclude or getattr(info, "exclude_if", None) for info in cls.model_fields.values()):
+        return True
+    return derives_from(cls, *_SECRETS) or any(map(has_hidden_values, _parts(value).values()))
+
+
+def _parts(value: Any) -> Mapping[Any, Any]:
+    """Return the items or fields of a value, by key, position or name."""
+    if isinstance(value, Mapping):
+        return value
+    if isinstance(value, list | tuple | set | frozenset):
+        return dict(enumerate(value))
+    if is_model(type(value)):
+        return {**vars(value), **(value.model_extra or {})}
+    if isinstance(value, msgspec.Struct) or dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name) for field in fields_of(type(value))}
+    return {}
 
 
 # --- schemas ----------------------------------------------------------------------------------

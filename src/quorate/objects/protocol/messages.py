@@ -82,6 +82,10 @@ def without_shared_positions(state: bytes) -> bytes:
     return msgspec.msgpack.encode(msgspec.msgpack.decode(state, type=list[msgspec.Raw])[:2])
 
 
+HIDDEN_ARGUMENTS: Final = ("quorate:arguments", "hidden")
+"""A header that marks a scheduled call whose arguments contain secrets, so that task lists omit them."""
+
+
 class TaskSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Describes a scheduled task: a method call, a transaction or an outbound HTTP request."""
 

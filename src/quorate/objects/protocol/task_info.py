@@ -25,7 +25,7 @@ class TaskInfo(msgspec.Struct, frozen=True):
     target: str
     """`/CLASS/KEY/METHOD`, `/TRANSACTION`, or the URL of an HTTP request without its credentials and query."""
     body: Any
-    """The arguments or the request body, or `None` if they are larger than 4 KiB."""
+    """The arguments or the request body, or `None` if they are larger than 4 KiB or contain a model's secrets."""
     origin: str | None
     """The object that scheduled the task, as `/CLASS/KEY`, or `None` if a transaction function did."""
     name: str | None

@@ -20,7 +20,7 @@ from typing import Any, Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from quorate.objects.protocol.messages import Catalogue, Problem
+from quorate.objects.protocol.messages import HIDDEN_ARGUMENTS, Catalogue, Problem
 from quorate.objects.protocol.task_info import TASK_GONE, TASK_NOT_FOUND, TaskInfo, TaskPage, TaskState
 from quorate.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.services.objects.execution.result import (
@@ -218,7 +218,8 @@ class TaskManager:
             size_bytes += len((store.tasks.get(key) or (0, b""))[1])
             task = store.find_task(key)
             if task is not None and task.role is not TaskRole.MARKER and store.ownership.owns(task_slot(task)):
-                body = task.spec.body if len(task.spec.body) <= MAX_BODY_BYTES else b""
+                is_shown = len(task.spec.body) <= MAX_BODY_BYTES and HIDDEN_ARGUMENTS not in task.spec.headers
+                body = task.spec.body if is_shown else b""
                 tasks[key] = replace(task, spec=replace(task.spec, body=body, headers=()))
         return ScannedTasks(tasks, last_key, tuple([(first, stop) for first, stop, _ in store.ownership.ranges()]))
 
