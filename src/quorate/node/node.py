@@ -888,6 +888,7 @@ class Node:
                 replace(config, services=directory.filter_services(SERVICES) or config.services)
             ),
             "trusted_cas": {listener: files.trusted_cas for listener, files in self._security.tls.items()},
+            "crls": self._security.crl_status(),
             "certificate_expiry_s": {listener: files.expiry_s for listener, files in self._security.tls.items()},
             "event_loop_max_stall_ms": round(self._monitor.loop_lag.max_stall_ms, 3),
             "endpoints": {

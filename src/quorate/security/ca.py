@@ -4,29 +4,37 @@ Each certificate identifies its holder with a URI among its subject alternative 
 `quorate.security.certificate_identity`). A node's certificate also lists its hosts, and is valid as a server
 certificate for them. The common name of a client's certificate is the client's name, which etcd uses as the user name.
 
+The CA also signs the revocation list `crl.pem`. A renewal keeps the previous certificate in `replaced/`, because it
+stays valid until it expires and may have to be revoked.
+
 Keys use the P-256 curve, which every client supports and with which a handshake takes a tenth of a millisecond.
 """
 
 from __future__ import annotations
 
 import datetime
+import fcntl
 import ipaddress
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quorate.security.certificate_identity import CertificateIdentity, IdentityKind
+from quorate.security.revocation import RevocationList, format_serial
 
 CA_FILE_STEM: Final = "ca"
 """The CA's files are `ca.pem` and `ca.key`."""
+CRL_FILE: Final = "crl.pem"
+REPLACED_DIRECTORY: Final = "replaced"
 MAX_CLOCK_SKEW: Final = datetime.timedelta(hours=1)
 """Certificates are backdated by this much, because the clocks of other machines may be behind."""
 
@@ -47,6 +55,7 @@ class CertificateInfo:
     """`None` for the CA's own certificate and for certificates that Quorate did not issue."""
     hosts: tuple[str, ...]
     not_after: datetime.datetime
+    serial: int
 
 
 class CertificateAuthority:
@@ -83,7 +92,9 @@ class CertificateAuthority:
             .sign(key, hashes.SHA256())
         )
         _write_key_pair(directory, CA_FILE_STEM, certificate, key)
-        return cls(directory, certificate, key)
+        authority = cls(directory, certificate, key)
+        authority._write_crl([], 1)
+        return authority
 
     @classmethod
     def open(cls, directory: Path) -> CertificateAuthority:
@@ -128,8 +139,51 @@ class CertificateAuthority:
             .add_extension(_authority_key_identifier(issuer), critical=False)
             .sign(self._key, hashes.SHA256())
         )
+        path = _pem_path(self.directory, identity.file_stem)
+        _keep_replaced(path)
         _write_key_pair(self.directory, identity.file_stem, certificate, key)
-        return _pem_path(self.directory, identity.file_stem)
+        return path
+
+    def has_issued(self, certificate: x509.Certificate) -> bool:
+        """Return whether this CA signed the certificate."""
+        try:
+            certificate.verify_directly_issued_by(self._certificate)
+        except (ValueError, TypeError, InvalidSignature):
+            return False
+        return True
+
+    def revoke(self, serials: Iterable[int]) -> int:
+        """Add serial numbers to `crl.pem`, creating it if necessary, and return its number of entries.
+
+        Raises:
+            CertificateError: A serial number is that of the CA itself.
+            OSError: The existing list is not this CA's, or the new one could not be written.
+        """
+        new_serials = set(serials)
+        if self._certificate.serial_number in new_serials:
+            raise CertificateError("the CA cannot revoke itself: rotate it instead (docs/operations/tls.md)")
+        path, now = self.directory / CRL_FILE, datetime.datetime.now(datetime.UTC)
+        with (self.directory / f"{CA_FILE_STEM}.key").open("rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)  # Otherwise one of two concurrent revocations could be lost.
+            lists = RevocationList(path, [self._certificate]).lists if path.exists() else []
+            entries = {entry.serial_number: entry for crl in lists for entry in crl}
+            for serial in sorted(new_serials - entries.keys()):
+                entries[serial] = x509.RevokedCertificateBuilder(serial, now).build()
+            extensions = (extension.value for crl in lists for extension in crl.extensions)
+            number = max((value.crl_number for value in extensions if isinstance(value, x509.CRLNumber)), default=0)
+            self._write_crl([*entries.values()], number + 1)
+        return len(entries)
+
+    def _write_crl(self, entries: list[x509.RevokedCertificate], number: int) -> None:
+        """Sign and write the list. It needs no update while the CA is valid, so the CA's key can stay offline."""
+        issuer, issued = self._certificate, datetime.datetime.now(datetime.UTC) - MAX_CLOCK_SKEW
+        crl = (
+            x509.CertificateRevocationListBuilder(issuer.subject, issued, issuer.not_valid_after_utc, [], entries)
+            .add_extension(_authority_key_identifier(issuer), critical=False)
+            .add_extension(x509.CRLNumber(number), critical=False)
+            .sign(self._key, hashes.SHA256())
+        )
+        _write_file(self.directory / CRL_FILE, 0o644, crl.public_bytes(serialization.Encoding.PEM))
 
 
 def check_name(description: str, name: str) -> None:
@@ -168,14 +222,20 @@ def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
 
 
 def list_certificates(directory: Path) -> list[CertificateInfo]:
-    """Describe all certificates in `directory`, sorted by file name. Raises `CertificateError` or `OSError`."""
-    certificates = []
-    for path in sorted(directory.glob("*.pem")):
-        certificate = load_certificate(path)
-        certificates.append(
-            CertificateInfo(path, identity_of(certificate), hosts_of(certificate), certificate.not_valid_after_utc)
-        )
-    return certificates
+    """Describe the certificates in `directory`, and then the replaced ones that have not expired, by file name.
+
+    Raises `CertificateError` or `OSError`.
+    """
+    now = datetime.datetime.now(datetime.UTC)
+    current = [describe_certificate(path) for path in sorted(directory.glob("*.pem")) if path.name != CRL_FILE]
+    replaced = map(describe_certificate, sorted((directory / REPLACED_DIRECTORY).glob("*.pem")))
+    return current + [certificate for certificate in replaced if certificate.not_after > now]
+
+
+def describe_certificate(path: Path) -> CertificateInfo:
+    """Describe the first certificate in a PEM file. Raises `CertificateError` or `OSError`."""
+    cert = load_certificate(path)
+    return CertificateInfo(path, identity_of(cert), hosts_of(cert), cert.not_valid_after_utc, cert.serial_number)
 
 
 # --- internals -----------------------------------------------------------------------------------------
@@ -183,6 +243,17 @@ def list_certificates(directory: Path) -> list[CertificateInfo]:
 
 def _pem_path(directory: Path, name: str) -> Path:
     return directory / f"{name}.pem"
+
+
+def _keep_replaced(path: Path) -> None:
+    """Copy a certificate that is about to be overwritten to `replaced/`, if there is one."""
+    try:
+        serial = load_certificate(path).serial_number
+    except (FileNotFoundError, CertificateError):
+        return
+    directory = path.parent / REPLACED_DIRECTORY
+    directory.mkdir(0o755, exist_ok=True)
+    _write_file(_pem_path(directory, f"{path.stem}-{format_serial(serial)[:12]}"), 0o644, path.read_bytes())
 
 
 def _common_name(certificate: x509.Certificate) -> str:
@@ -259,9 +330,12 @@ def _write_key_pair(directory: Path, name: str, certificate: x509.Certificate, k
         ("key", 0o600, key.private_bytes(pem, pkcs8, no_encryption)),
         ("pem", 0o644, certificate.public_bytes(pem)),
     ):
-        path = directory / f"{name}.{suffix}"
-        temp_path = path.with_name(f".{path.name}.new")
-        temp_path.unlink(missing_ok=True)
-        with open(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, mode), "wb") as file:
-            file.write(content)
-        temp_path.replace(path)
+        _write_file(directory / f"{name}.{suffix}", mode, content)
+
+
+def _write_file(path: Path, mode: int, content: bytes) -> None:
+    temp_path = path.with_name(f".{path.name}.new")
+    temp_path.unlink(missing_ok=True)
+    with open(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, mode), "wb") as file:
+        file.write(content)
+    temp_path.replace(path)

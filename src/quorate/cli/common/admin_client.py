@@ -254,6 +254,17 @@ class BackupStatus(msgspec.Struct, frozen=True):
     problem: str | None = None
 
 
+class CrlStatus(msgspec.Struct, frozen=True):
+    """The certificate revocation list that a listener enforces."""
+
+    digest: str
+    """Equal for two lists that revoke the same certificates."""
+    revoked: int
+    next_update_s: float | None = None
+    error: str = ""
+    """Why the node has refused the file's current content, if it has."""
+
+
 class NodeStatus(msgspec.Struct, frozen=True):
     """The fields of a node's `GET /status` admin response that the CLI uses.
 
@@ -294,6 +305,8 @@ class NodeStatus(msgspec.Struct, frozen=True):
     """Maps each listener to the mechanisms that restrict access to it."""
     trusted_cas: Mapping[str, tuple[str, ...]] = {}
     """Maps each listener to the SHA-256 fingerprints of the CAs that it trusts."""
+    crls: Mapping[str, CrlStatus] = {}
+    """Maps each listener that has `tls.crl` to the revocation list in force."""
     certificate_expiry_s: Mapping[str, float] = {}
     """Maps each listener to the expiry time of its certificate, in Unix time."""
 

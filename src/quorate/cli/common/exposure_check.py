@@ -72,6 +72,38 @@ def extra_ca_warnings(statuses: Sequence[NodeStatus]) -> list[str]:
     return messages
 
 
+def crl_warnings(statuses: Sequence[NodeStatus]) -> list[str]:
+    """Return messages about nodes that may accept a revoked certificate, because their lists differ or were refused."""
+    messages = [
+        f"node {status.node} keeps its previous revocation list, and could not restart: {error}"
+        for status in statuses
+        for error in sorted({crl.error for crl in status.crls.values() if crl.error})
+    ]
+    for listener in sorted({listener for status in statuses for listener in status.crls}):
+        nodes: dict[str, list[int]] = {}
+        for status in statuses:
+            if crl := status.crls.get(listener):
+                nodes.setdefault(f"{crl.digest[:12]} ({crl.revoked} revoked)", []).append(status.node)
+            elif listener in status.certificate_expiry_s:
+                nodes.setdefault("none", []).append(status.node)
+        if len(nodes) > 1:
+            lists = "; ".join(f"{crl_name} on {format_nodes(nodes[crl_name])}" for crl_name in nodes)
+            messages.append(f"the revocation lists differ: {lists}. Install the newest as tls.crl on every node")
+    return list(dict.fromkeys(messages))
+
+
+def outdated_crl_warnings(statuses: Sequence[NodeStatus], now_s: float) -> list[str]:
+    """Return a message if a revocation list is past its next-update time."""
+    nodes = [
+        status.node
+        for status in statuses
+        if any(crl.next_update_s is not None and crl.next_update_s < now_s for crl in status.crls.values())
+    ]
+    if not nodes:
+        return []
+    return [f"the revocation list of {format_nodes(nodes)} is past its next-update time: get a new one from its CA"]
+
+
 def _is_missing(protection: str, listener: str, protections: Collection[str]) -> bool:
     """Return whether a listener lacks `protection` and has no other protection that makes up for it."""
     if protection in protections:

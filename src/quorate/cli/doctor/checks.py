@@ -14,7 +14,12 @@ from functools import partial
 
 from quorate.cli.common.admin_client import Diagnostics, NodeStatus
 from quorate.cli.common.cluster_status import format_expiry, format_nodes
-from quorate.cli.common.exposure_check import extra_ca_warnings, weaker_listener_warnings
+from quorate.cli.common.exposure_check import (
+    crl_warnings,
+    extra_ca_warnings,
+    outdated_crl_warnings,
+    weaker_listener_warnings,
+)
 from quorate.cli.common.tables import format_bytes
 from quorate.cli.doctor.survey import Survey
 from quorate.node.config.config import StorageConfig
@@ -179,6 +184,8 @@ def _check_certificates(
     survey: Survey, own_expiries_s: Mapping[str, Sequence[float]], now_s: float
 ) -> Iterator[Finding]:
     yield from _missing_statuses(survey)
+    yield from _findings(Result.FAIL, crl_warnings(survey.view.statuses()))
+    yield from _findings(Result.WARN, outdated_crl_warnings(survey.view.statuses(), now_s))
     renew, rotate = "renew it with `quorate certs`", "rotate the CA, or stop trusting it"
     # Each entry has a name, the advice, and the expiry times of certificates of which one may be enough.
     entries: list[tuple[str, str, Sequence[float]]] = []

@@ -12,8 +12,18 @@ from click.decorators import FC
 
 from quorate.cli.common.errors import CommandError
 from quorate.cli.common.tables import render_table
-from quorate.security.ca import CA_FILE_STEM, CertificateAuthority, CertificateError, CertificateInfo, list_certificates
+from quorate.security.ca import (
+    CA_FILE_STEM,
+    CRL_FILE,
+    CertificateAuthority,
+    CertificateError,
+    CertificateInfo,
+    describe_certificate,
+    list_certificates,
+    load_certificate,
+)
 from quorate.security.certificate_identity import EXPIRY_WARNING_S, IDENTITY_KINDS, IdentityKind
+from quorate.security.revocation import RevocationList, RevocationListError, format_serial, parse_serial
 
 DEFAULT_CERTS_DIR = Path("quorate-certs")
 CA_VALIDITY_DAYS = 3650
@@ -56,7 +66,7 @@ def days_option(default: int) -> Callable[[FC], FC]:
 
 @click.group(epilog=EPILOG)
 def certs() -> None:
-    """Create certificates for nodes, clients and operators."""
+    """Create and revoke certificates for nodes, clients and operators."""
 
 
 @certs.command()
@@ -72,6 +82,7 @@ def authority(cluster: str, directory: Path, days: int) -> None:
         CertificateAuthority.create(directory, cluster, days)
     click.echo(f"{directory / CA_FILE_STEM}.pem  copy this to every node and client")
     click.echo(f"{directory / CA_FILE_STEM}.key  keep this secret: it signs certificates")
+    click.echo(f"{directory / CRL_FILE} the list of revoked certificates, for tls.crl on every node")
 
 
 @certs.command()
@@ -110,25 +121,85 @@ def operator(name: str, observer: bool, directory: Path, days: int) -> None:
     _issue(directory, "observer" if observer else "operator", name, (), days)
 
 
+@certs.command()
+@click.argument("targets", metavar="[NAME|FILE]...", nargs=-1)
+@click.option(
+    "--serial", "serials", metavar="HEX", multiple=True, help="Revoke the certificate with this serial number."
+)
+@directory_option
+def revoke(targets: tuple[str, ...], serials: tuple[str, ...], directory: Path) -> None:
+    """Add certificates to the revocation list, crl.pem.
+
+    A NAME, such as client-shop or shop, revokes all of that holder's certificates, including those that a renewal has
+    replaced. A FILE or --serial revokes only one. Afterwards, install crl.pem as tls.crl on every node.
+    """
+    if not targets and not serials:
+        raise click.UsageError("Give a name, a certificate file or --serial.")
+    with _translate_errors(directory):
+        ca, known = CertificateAuthority.open(directory), list_certificates(directory)
+        chosen: dict[int, CertificateInfo | None] = {}
+        for text in serials:
+            if (serial := parse_serial(text)) is None:
+                raise click.BadParameter(f"{text!r} is not a hexadecimal serial number", param_hint="--serial")
+            chosen[serial] = next((certificate for certificate in known if certificate.serial == serial), None)
+        for target in targets:
+            chosen |= {certificate.serial: certificate for certificate in _select(ca, known, target)}
+        count = ca.revoke(chosen)
+        revoked = _revoked_serials(directory)
+    for serial, found in chosen.items():
+        holder = f"which is not in {directory}: check the number" if found is None else _format_subject(found)
+        click.echo(f"revoked {format_serial(serial)}, {holder}")
+    holders = {found.identity for found in chosen.values() if found is not None and found.identity is not None}
+    for other in known:
+        if other.identity in holders and other.serial not in revoked:
+            click.echo(f"not revoked: {other.path}, another certificate of {_format_subject(other)}")
+    click.echo(f"Install {directory / CRL_FILE} ({count} revoked in total) as tls.crl on every node.")
+
+
+def _select(ca: CertificateAuthority, known: list[CertificateInfo], target: str) -> list[CertificateInfo]:
+    """Return the certificates that a holder's name or a file stands for."""
+    by_name = [c for c in known if c.identity is not None and target in (c.identity.file_stem, c.identity.name)]
+    if len(names := sorted({c.identity.file_stem for c in by_name if c.identity is not None})) > 1:
+        raise CommandError(f"{target} is ambiguous: use {' or '.join(names)}.")
+    path = next((path for path in (Path(target), ca.directory / target) if path.is_file()), None)
+    candidates = by_name or ([] if path is None else [describe_certificate(path)])
+    if not candidates:
+        raise CommandError(f"{target} is neither a file nor a name in {ca.directory}. See `quorate certs list`.")
+    for certificate in candidates:
+        if not ca.has_issued(load_certificate(certificate.path)):
+            raise CommandError(f"{certificate.path} was not issued by the CA in {ca.directory}.")
+    return candidates
+
+
+def _revoked_serials(directory: Path) -> list[int]:
+    if not (directory / CRL_FILE).exists():
+        return []
+    revocations = RevocationList(directory / CRL_FILE, [load_certificate(directory / f"{CA_FILE_STEM}.pem")])
+    return [entry.serial_number for crl in revocations.lists for entry in crl]
+
+
 @certs.command("list")
 @directory_option
 def list_(directory: Path) -> None:
-    """List certificates and their expiry dates."""
+    """List certificates with their serial numbers, expiry dates and revocations."""
     with _translate_errors(directory):
-        certificates = list_certificates(directory)
+        certificates, revoked = list_certificates(directory), _revoked_serials(directory)
     if not certificates:
         raise CommandError(f"{directory} contains no certificates. Start with `quorate certs authority NAME`.")
     now = datetime.datetime.now(datetime.UTC)
     rows = [
         [
-            certificate.path.name,
+            str(certificate.path.relative_to(directory)),
             _format_subject(certificate),
             ", ".join(certificate.hosts) or "-",
-            _format_expiry(certificate, now),
+            format_serial(certificate.serial),
+            "REVOKED" if certificate.serial in revoked else _format_expiry(certificate, now),
         ]
         for certificate in certificates
     ]
-    click.echo(render_table(["file", "for", "hosts", "valid until"], rows))
+    listed = {certificate.serial for certificate in certificates}
+    rows += [["-", "-", "-", format_serial(serial), "REVOKED"] for serial in revoked if serial not in listed]
+    click.echo(render_table(["file", "for", "hosts", "serial", "valid until"], rows))
 
 
 def _issue(directory: Path, kind: IdentityKind, name: str, hosts: tuple[str, ...], days: int) -> None:
@@ -155,7 +226,7 @@ def _format_expiry(certificate: CertificateInfo, now: datetime.datetime) -> str:
 def _translate_errors(directory: Path) -> Iterator[None]:
     try:
         yield
-    except CertificateError as error:
+    except (CertificateError, RevocationListError) as error:
         raise CommandError(str(error)) from error
     except FileNotFoundError as error:
         raise CommandError(

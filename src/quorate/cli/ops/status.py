@@ -22,7 +22,12 @@ from quorate.cli.common.cluster_status import (
 )
 from quorate.cli.common.endpoints import endpoint_option, fetch_cluster_view
 from quorate.cli.common.errors import EXIT_FAILURE
-from quorate.cli.common.exposure_check import extra_ca_warnings, weaker_listener_warnings
+from quorate.cli.common.exposure_check import (
+    crl_warnings,
+    extra_ca_warnings,
+    outdated_crl_warnings,
+    weaker_listener_warnings,
+)
 from quorate.cli.common.tables import format_bytes, render_table
 from quorate.node.config.protocols import CLUSTER_GROUP, format_protocols
 from quorate.security.certificate_identity import EXPIRY_WARNING_S
@@ -233,6 +238,8 @@ def _collect_warnings(view: ClusterView) -> Iterator[str]:
             yield f"the certificate of node {status.node} {format_expiry(expiry_s, time.time())}: renew it"
     yield from weaker_listener_warnings(view)
     yield from extra_ca_warnings(view.statuses())
+    yield from crl_warnings(view.statuses())
+    yield from outdated_crl_warnings(view.statuses(), time.time())
     yield from view.partition_warnings()
     yield from view.rejection_warnings()
     yield from view.divergence_warnings()

@@ -82,6 +82,7 @@ async def _dial_once(
         reader, writer = await asyncio.open_connection(*address, **tls_options(context))
     try:
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+            handshake.check_revocation(writer.transport)
             client_handshake = ClientHandshake(handshake, to_node, purpose, principal_of(writer.transport))
             encoder = FrameEncoder()
             writer.write(encoder.encode(client_handshake.first_frame))

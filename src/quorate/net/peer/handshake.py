@@ -40,7 +40,7 @@ from quorate.net.peer.handshake_messages import (
 from quorate.net.peer.shared_secret_auth import SharedSecret
 from quorate.net.tls.credentials import TlsContext, TlsCredentials
 from quorate.runtime.format_version import DIRECTORY_FORMAT, NEWEST, OLDEST, UNVERSIONED
-from quorate.security.principal import ANONYMOUS, AuthMethod, Principal
+from quorate.security.principal import ANONYMOUS, AuthMethod, Principal, Transport
 from quorate.storage.datadir.metadata import is_incarnation
 
 WIRE_VERSION: Final = 4
@@ -221,6 +221,13 @@ class Handshake:
                 f"its certificate is for {actual_name}, but must include the URI {expected_uri} among its names: "
                 "create one with `quorate certs node` (docs/operations/tls.md)"
             )
+
+    def check_revocation(self, transport: Transport) -> None:
+        """Raise `HandshakeError` if the certificate of a dialed peer is revoked. `TlsAcceptor` checks callers."""
+        if self.tls is not None and (ssl_object := transport.get_extra_info("ssl_object")) is not None:
+            reason = self.tls.credentials.revocation_reason(ssl_object.getpeercert(binary_form=True))
+            if reason is not None:
+                raise HandshakeError(reason)
 
     def hello(self, to_node: int, purpose: ConnectionPurpose) -> Hello:
         return make_hello(self.authorizer.local_identity(), to_node, purpose)

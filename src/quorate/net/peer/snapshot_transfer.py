@@ -128,7 +128,7 @@ async def _send_file(
     offer = SnapshotOffer(group, term, info.index, info.term, info.size_bytes, info.service)
     try:
         handshake.verify_reply(peer, reply_body)
-        ack = msgspec.msgpack.decode(await _send_chunks(reader, writer, file, offer), type=SnapshotAck)
+        ack = msgspec.msgpack.decode(await _send_chunks(handshake, reader, writer, file, offer), type=SnapshotAck)
     except TimeoutError:
         raise SnapshotTransferError(f"timed out waiting for node {peer}") from None
     except (SnapshotTransferError, HandshakeError):
@@ -144,7 +144,7 @@ async def _send_file(
 
 
 async def _send_chunks(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, file: File, offer: SnapshotOffer
+    handshake: Handshake, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, file: File, offer: SnapshotOffer
 ) -> bytes:
     """Send the offer and all chunks, and return the acknowledgement frame.
 
@@ -158,6 +158,7 @@ async def _send_chunks(
         writer.write(encoder.encode(offer))
         offset = 0
         while offset < offer.size_bytes and not ack_task.done():
+            handshake.check_revocation(writer.transport)
             try:
                 data = file.read_at(offset, CHUNK_BYTES)
             except OSError as error:

@@ -60,6 +60,7 @@ class _OutgoingConnection(FramedConnection):
         super().connection_made(transport)
         link = self.link
         try:
+            link.handshake.check_revocation(transport)
             principal = principal_of(transport)
             self._client_handshake = ClientHandshake(
                 link.handshake, link.peer, ConnectionPurpose.MESSAGES, principal, self.is_replacement
@@ -312,6 +313,12 @@ class PeerLink:
                 return
             if loop.time() - connection.last_received_s > IDLE_TIMEOUT_S:
                 connection.error_message = f"it has been silent for {IDLE_TIMEOUT_S:.0f} s"
+                return
+            try:
+                # Polling also covers a connection that was still in its handshake when the list changed.
+                self.handshake.check_revocation(connection.transport)
+            except HandshakeError as error:
+                connection.error_message = str(error)
                 return
             connection.transport.write(KEEP_ALIVE)
 

@@ -27,6 +27,10 @@ class TlsCredentials:
         """Returns whether a previously accepted certificate (DER) is still trusted."""
         self.change_callbacks: dict[Callable[[], None], None] = {}
         """Called after each `update`."""
+        self.revocation_reason: Callable[[bytes], str | None] = lambda _: None
+        """Returns a message if a certificate (DER) is revoked, and otherwise None."""
+        self.revocation_callbacks: dict[Callable[[], None], None] = {}
+        """Called after each `update_revocations`."""
         self.on_rejected: Callable[[object, str], None] = lambda address, reason: None
         """Called with the address and the reason when a client is rejected."""
 
@@ -37,4 +41,10 @@ class TlsCredentials:
         """
         self.context, self.is_trusted = context, is_trusted
         for callback in list(self.change_callbacks):
+            callback()
+
+    def update_revocations(self, revocation_reason: Callable[[bytes], str | None]) -> None:
+        """Replace the revocation check. Listeners then close the connections of revoked certificates, and no others."""
+        self.revocation_reason = revocation_reason
+        for callback in list(self.revocation_callbacks):
             callback()

@@ -32,6 +32,10 @@ _HANDSHAKE_RECORD_TYPE: Final = b"\x16"
 """The first byte of a TLS handshake. No other supported protocol starts with it."""
 
 
+class _RevokedError(Exception):
+    """The client has completed the handshake with a revoked certificate."""
+
+
 class TlsAcceptor:
     """Wraps a listener's connections in TLS, limits pending handshakes and closes connections that lose trust."""
 
@@ -52,6 +56,7 @@ class TlsAcceptor:
         """
         self.credentials = credentials if isinstance(credentials, TlsCredentials) else TlsCredentials(credentials)
         self.credentials.change_callbacks[self._close_untrusted] = None
+        self.credentials.revocation_callbacks[self._close_revoked] = None
         self.input_scheduler = input_scheduler
         self.protocol_factory = protocol_factory
         self.handshake_timeout_s = handshake_timeout_s
@@ -74,13 +79,22 @@ class TlsAcceptor:
         """Close the connections whose certificates are not trusted after a change of credentials."""
         for tls_protocol, certificate in list(self.client_certificates.items()):
             if not self.credentials.is_trusted(certificate):
-                _log.warning("closing %s: its certificate is no longer trusted", tls_protocol.peer_address())
-                self.credentials.on_rejected(tls_protocol.peer_address(), "its certificate is no longer trusted")
-                tls_protocol.abort()
+                self._disconnect(tls_protocol, "its certificate is no longer trusted")
+
+    def _close_revoked(self) -> None:
+        for tls_protocol, certificate in list(self.client_certificates.items()):
+            if (reason := self.credentials.revocation_reason(certificate)) is not None:
+                self._disconnect(tls_protocol, reason)
+
+    def _disconnect(self, tls_protocol: _TlsProtocol, reason: str) -> None:
+        _log.warning("closing %s: %s", tls_protocol.peer_address(), reason)
+        self.credentials.on_rejected(tls_protocol.peer_address(), reason)
+        tls_protocol.abort()
 
     def close(self) -> None:
         """Abort all pending handshakes and stop watching the credentials."""
         self.credentials.change_callbacks.pop(self._close_untrusted, None)
+        self.credentials.revocation_callbacks.pop(self._close_revoked, None)
         for tls_protocol in list(self.pending_handshakes):
             tls_protocol.abort()
 
@@ -156,6 +170,9 @@ class _TlsProtocol(asyncio.Protocol):
         except ssl.SSLWantReadError:
             self.flush()
             return
+        except _RevokedError as error:
+            self.reject(str(error))
+            return
         except ssl.SSLError as error:
             self.flush()  # Send the TLS alert.
             self.reject(getattr(error, "verify_message", None) or error.reason or str(error))
@@ -204,6 +221,9 @@ class _TlsProtocol(asyncio.Protocol):
         self._tls.do_handshake()
         self._end_handshake_phase()
         if certificate := self._tls.getpeercert(binary_form=True):
+            # A resumed session also reports its certificate here, although OpenSSL has not verified it again.
+            if (reason := self._acceptor.credentials.revocation_reason(certificate)) is not None:
+                raise _RevokedError(reason)
             self._acceptor.client_certificates[self] = certificate
         self._app_protocol = self._acceptor.protocol_factory()
         self._app_protocol.connection_made(_TlsTransport(self, self._transport, self._tls))

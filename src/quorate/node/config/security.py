@@ -52,6 +52,10 @@ class TlsConfig:
     """The path of the CA certificates that sign the certificates of nodes, operators and observers. Connections between
     nodes use TLS only if this is set.
     """
+    crl: Path | None = None
+    """The path of the certificate revocation list, in PEM or DER format, signed by a CA in `ca` or `client_ca`. Clients
+    and nodes with a listed certificate are disconnected and rejected.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +124,9 @@ def _read_tls_section(reader: SettingsReader, settings: Mapping[str, Any], secti
         if name not in settings:
             reader.report_missing(f"{section}.{name}", f"TLS requires {description} as a PEM file")
     cert, key = paths.get("cert"), paths.get("key")
-    return None if cert is None or key is None else TlsConfig(cert, key, paths.get("client_ca"), paths.get("ca"))
+    if cert is None or key is None:
+        return None
+    return TlsConfig(cert, key, paths.get("client_ca"), paths.get("ca"), paths.get("crl"))
 
 
 def read_insecure(reader: SettingsReader) -> tuple[str, ...]:

@@ -7,12 +7,14 @@ import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from quorate.net.tls.credentials import TlsCredentials
 from quorate.node.config.config import NodeConfig
 from quorate.node.security.audit_log import AuditLog
 from quorate.node.security.authorizer import Authorizer
+from quorate.node.security.crl_file import CrlFile
 from quorate.node.security.tls_reloader import TlsFiles, load_tls_files, read_secret
 from quorate.services.registry import SERVICES
 
@@ -31,6 +33,8 @@ class SecurityContext:
     audit: AuditLog | None = None
     config: NodeConfig | None = None
     """The source of the TLS settings. Without it, every listener uses plaintext."""
+    crls: dict[Path, CrlFile] = field(default_factory=dict)
+    """The revocation lists by path. Listeners with the same `tls.crl` share one."""
 
     @classmethod
     def from_config(cls, config: NodeConfig, wall_ms: Callable[[], int] | None = None) -> SecurityContext:
@@ -62,13 +66,22 @@ class SecurityContext:
     def _add(self, listener: str, files: TlsFiles | None) -> None:
         if files is None:
             return
+        if self.config is not None and (tls := self.config.tls_for(listener)) is not None and tls.crl is not None:
+            if tls.crl not in self.crls:
+                self.crls[tls.crl] = CrlFile(tls.crl, self.config)
+            self.crls[tls.crl].enforce(listener, files.credentials)
         self.tls[listener] = files
         if self.audit is not None:
             files.credentials.on_rejected = partial(self.audit.record_rejected_connection, listener)
 
+    def crl_status(self) -> dict[str, dict[str, object]]:
+        """Describe the revocation list of each listener that has one."""
+        return {listener: crl.status() for crl in self.crls.values() for listener in crl.listeners}
+
     def reload(self, *, force: bool = True) -> list[str]:
-        """Reload certificates and tokens, and return the errors. Without `force`, skip unchanged certificates."""
+        """Reload the TLS files and tokens, and return the errors. Without `force`, skip unchanged TLS files."""
         errors = self.authorizer.refresh()
+        errors += [error for crl in self.crls.values() if (error := crl.refresh(force=force))]
         return errors + [error for files in self.tls.values() if (error := files.refresh(force=force))]
 
     async def reload_forever(self, reload_event: asyncio.Event) -> None:

@@ -6,7 +6,7 @@ import enum
 import hashlib
 import logging
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -137,15 +137,7 @@ class TlsFiles:
         return ""
 
     def _stat_files(self) -> list[tuple[int, int, int] | None]:
-        """Return the inode, modification time and size of each file, for detecting changes."""
-        stats: list[tuple[int, int, int] | None] = []
-        for path in (self._tls.cert, self._tls.key, self._ca_path):
-            try:
-                stat = path.stat() if path is not None else None
-            except OSError:
-                stat = None
-            stats.append((stat.st_ino, stat.st_mtime_ns, stat.st_size) if stat is not None else None)
-        return stats
+        return stat_files([self._tls.cert, self._tls.key, self._ca_path])
 
     def _load_contexts(self) -> tuple[ssl.SSLContext, Callable[[bytes], bool], ssl.SSLContext | None]:
         """Return the server context, the trust check and, for the peer listener, the client context. Raises OSError."""
@@ -181,6 +173,18 @@ class TlsFiles:
             return context, _create_trust_check(ca_path), client_context
         except ValueError as error:  # OpenSSL accepts some certificates that `cryptography` rejects
             raise OSError(f"tls.{ca_key}: {ca_path} contains no readable certificate: {error}") from error
+
+
+def stat_files(paths: Iterable[Path | None]) -> list[tuple[int, int, int] | None]:
+    """Return the inode, modification time and size of each file, for detecting changes."""
+    stats: list[tuple[int, int, int] | None] = []
+    for path in paths:
+        try:
+            stat = path.stat() if path is not None else None
+        except OSError:
+            stat = None
+        stats.append((stat.st_ino, stat.st_mtime_ns, stat.st_size) if stat is not None else None)
+    return stats
 
 
 def _fingerprints(context: ssl.SSLContext) -> list[str]:

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from cryptography import x509
 
 from quorate.cli.main import main
-from quorate.security.ca import identity_of, load_certificate
+from quorate.security.ca import identity_of, list_certificates, load_certificate
 from quorate.security.certificate_identity import CertificateIdentity
 
 
@@ -112,7 +112,7 @@ def test_files_are_writable_only_by_owner(tmp_path: Path) -> None:
         certs(tmp_path / "open", "authority", "paris")
     finally:
         os.umask(before)
-    assert [path.stat().st_mode & 0o022 for path in (tmp_path / "open", *(tmp_path / "open").iterdir())] == [0] * 3
+    assert [path.stat().st_mode & 0o022 for path in (tmp_path / "open", *(tmp_path / "open").iterdir())] == [0] * 4
 
 
 def test_rerunning_command_renews_certificate(cert_dir: Path) -> None:
@@ -126,7 +126,7 @@ def test_rerunning_command_renews_certificate(cert_dir: Path) -> None:
 def test_no_certificate_outlives_its_authority(tmp_path: Path) -> None:
     certs(tmp_path / "short", "authority", "brief", "--days", "1")
     certs(tmp_path / "short", "client", "ann")
-    expiry_times = {load_certificate(path).not_valid_after_utc for path in (tmp_path / "short").glob("*.pem")}
+    expiry_times = {certificate.not_after for certificate in list_certificates(tmp_path / "short")}
     assert len(expiry_times) == 1
 
 

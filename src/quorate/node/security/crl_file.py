@@ -1,0 +1,90 @@
+"""Loads the revocation list that `tls.crl` names, and reloads it when it changes.
+
+The list is reloaded independently of the certificates. Otherwise an unusable certificate would delay a revocation, and
+an unusable list would keep a removed CA trusted.
+
+Listeners can have different CAs and share one file, so any CA in the node's TLS settings may sign a list.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from quorate.net.tls.credentials import TlsCredentials
+from quorate.node.config.config import NodeConfig
+from quorate.node.security.tls_reloader import stat_files
+
+if TYPE_CHECKING:
+    from quorate.security.revocation import RevocationList
+
+_log = logging.getLogger(__name__)
+
+
+class CrlFile:
+    """The last usable revocation list in a file, and the listeners that enforce it."""
+
+    def __init__(self, path: Path, config: NodeConfig) -> None:
+        """Load the list. Raises OSError, naming the setting, if it is unusable."""
+        self._path = path
+        sections = [tls for tls in (config.tls, *config.tls_overrides.values()) if tls is not None]
+        # The file of `cert` can include the intermediate CA that issues the cluster's certificates.
+        self._ca_paths = sorted({file for tls in sections for file in (tls.ca, tls.client_ca, tls.cert) if file})
+        self._file_stats = stat_files([path, *self._ca_paths])
+        self._list = self._load()
+        self._error = ""
+        self.listeners: dict[str, TlsCredentials] = {}
+
+    def enforce(self, listener: str, credentials: TlsCredentials) -> None:
+        """Make a listener reject the certificates in this list and in its later versions."""
+        self.listeners[listener] = credentials
+        credentials.update_revocations(self._list.rejection_reason)
+
+    def refresh(self, *, force: bool = False) -> str:
+        """Reload the list if it or a CA has changed, or if `force` is set.
+
+        If it is unusable, keep the old one, and log and return the error. Otherwise return an empty string.
+        """
+        file_stats = stat_files([self._path, *self._ca_paths])
+        if file_stats == self._file_stats and not force:
+            return ""
+        self._file_stats = file_stats
+        try:
+            self._list, self._error = self._load(), ""
+        except OSError as error:
+            _log.error("cannot reload the revocation list, keeping the previous one: %s", error)
+            self._error = str(error)
+            return self._error
+        _log.info("reloaded the revocation list %s, revoked certificates: %d", self._path, self._list.count)
+        for credentials in self.listeners.values():
+            credentials.update_revocations(self._list.rejection_reason)
+        return ""
+
+    def status(self) -> dict[str, object]:
+        """Describe the list in force, for the node's status."""
+        return {
+            "digest": self._list.digest,
+            "revoked": self._list.count,
+            "next_update_s": self._list.next_update_s,
+            "error": self._error,
+        }
+
+    def _load(self) -> RevocationList:
+        from cryptography import x509  # slow to import, and most nodes do not use TLS
+
+        from quorate.security.revocation import RevocationList, RevocationListError
+
+        authorities: list[x509.Certificate] = []
+        for path in self._ca_paths:
+            with contextlib.suppress(OSError, ValueError):  # `TlsFiles` reports it if a listener uses the file.
+                authorities += x509.load_pem_x509_certificates(path.read_bytes())
+        try:
+            revocations = RevocationList(self._path, authorities)
+        except RevocationListError as error:
+            raise OSError(f"tls.crl: {error}") from error
+        if revocations.next_update_s is not None and revocations.next_update_s < time.time():
+            _log.warning("the revocation list %s is past its next-update time, but still applies", self._path)
+        return revocations

@@ -1,0 +1,126 @@
+"""Tests that real nodes disconnect and reject revoked certificates, and that different lists are reported."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import signal
+import socket
+import ssl
+import urllib.request
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from quorate.cli.main import main
+from quorate.node.config.config import TlsConfig, render_config
+from tests.e2e.test_peer_tls import issue_certificates
+from tests.support.e2e.cluster import Cluster, Node, eventually
+from tests.support.fixtures.process_cluster import MakeCluster
+from tests.unit.cli.ops.test_certs import certs
+
+pytestmark = [pytest.mark.processes, pytest.mark.thorough]
+
+SERVICES = ("zookeeper", "etcd", "consul", "objects")
+
+
+def start_with_tls(cluster: Cluster, directory: Path) -> None:
+    """Start the nodes, each with its own copy of the list. Their admin listeners also accept plaintext."""
+    issue_certificates(cluster, directory)
+    for node in cluster.nodes:
+        cert, ca = directory / f"node-{node.node}.pem", directory / "ca.pem"
+        crl = Path(shutil.copy(directory / "crl.pem", node.directory))
+        tls = TlsConfig(cert, cert.with_suffix(".key"), client_ca=ca, ca=ca, crl=crl)
+        node.config_path.write_text(render_config(replace(node.config, tls=tls)))
+        cluster.start_node(node)
+    for node in cluster.nodes:
+        eventually(partial(is_ready, node), "the node is ready")
+
+
+def install_list(node: Node, directory: Path) -> None:
+    since = len(node.log_text())
+    shutil.copy(directory / "crl.pem", node.directory)
+    node.wait_for_log("reloaded the revocation list", since)
+
+
+def connect(address: tuple[str, int], directory: Path, name: str) -> ssl.SSLSocket:
+    context = ssl.create_default_context(cafile=directory / "ca.pem")
+    context.maximum_version = ssl.TLSVersion.TLSv1_2  # In this version, the client sees a rejection in the handshake.
+    context.load_cert_chain(directory / f"{name}.pem", directory / f"{name}.key")
+    return context.wrap_socket(socket.create_connection(address, 10), server_hostname="127.0.0.1")
+
+
+def is_open(connection: ssl.SSLSocket) -> bool:
+    connection.settimeout(0.05)
+    try:
+        return bool(connection.recv(1 << 16)) and is_open(connection)
+    except OSError as error:
+        return isinstance(error, TimeoutError)
+
+
+def run(cluster: Cluster, directory: Path, command: str, name: str = "operator-ann") -> str:
+    files = {"--ca": "ca.pem", "--cert": f"{name}.pem", "--key": f"{name}.key"}
+    options = [f"{option}={directory / file}" for option, file in files.items()]
+    return CliRunner().invoke(main, [command, f"--endpoint={cluster.node(0).config.listen.admin}", *options]).output
+
+
+def test_every_listener_drops_only_the_revoked_certificate(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    code, directory = Path(__file__).parents[2] / "examples/shop/shop.py", tmp_path / "certs"
+    cluster = make_cluster(1, settings={"objects": {"code": str(code)}}, services=SERVICES)
+    start_with_tls(cluster, directory)
+    node = cluster.node(0)
+    addresses = [node.config.listen.admin, *(node.config.listen[name] for name in SERVICES)]
+    certs(directory, "operator", "ann")
+    certs(directory, "operator", "eve")
+    certs(directory, "revoke", "eve")
+    with contextlib.ExitStack() as stack:
+        ann, eve = (
+            [stack.enter_context(connect(address, directory, f"operator-{name}")) for address in addresses]
+            for name in ("ann", "eve")
+        )
+        assert all(map(is_open, ann + eve))
+        shutil.copy(directory / "crl.pem", node.directory)
+        node.send(signal.SIGHUP)
+        node.wait_for_log("its certificate is revoked (CN=eve, serial ")
+        assert all(map(is_open, ann)) and not any(map(is_open, eve))
+    for address in addresses:
+        connect(address, directory, "operator-ann").close()
+        with pytest.raises(OSError):
+            connect(address, directory, "operator-eve")
+    print(run(cluster, directory, "status", "operator-eve"))
+    assert "Traceback" not in node.log_text()
+
+
+def test_revoked_node_is_cut_off_until_it_has_a_new_certificate(make_cluster: MakeCluster, tmp_path: Path) -> None:
+    cluster, directory = make_cluster(), tmp_path / "certs"
+    start_with_tls(cluster, directory)
+    certs(directory, "operator", "ann")
+    eventually(lambda: "all members (3) respond" in run(cluster, directory, "doctor"), "all are linked", every_s=0.5)
+    certs(directory, "revoke", "node-2")
+    node = cluster.node(0)
+    install_list(node, directory)
+    # Node 2 does not have the list, so only node 0 can end the links in both directions.
+    for text in ("lost the link to node 2", "no link to node 2", "closing ("):
+        eventually(partial(has_logged_revocation, node, text), text)
+    for command in ("status", "doctor"):
+        output = " ".join(run(cluster, directory, command).split())
+        assert "the revocation lists differ" in output and "(1 revoked) on node 0; " in output
+    certs(directory, "node", "2", "127.0.0.1")
+    for other in cluster.nodes[1:]:
+        install_list(other, directory)
+    eventually(lambda: "all members (3) respond" in run(cluster, directory, "doctor"), "all are linked", every_s=0.5)
+    assert "revocation" not in run(cluster, directory, "status")
+    assert not any("Traceback" in node.log_text() for node in cluster.nodes)
+
+
+def has_logged_revocation(node: Node, text: str) -> bool:
+    return any(text in line and "is revoked (CN=node-2" in line for line in node.log_text().splitlines())
+
+
+def is_ready(node: Node) -> bool:
+    with contextlib.suppress(OSError), urllib.request.urlopen(f"http://{node.config.listen.admin}/readyz", timeout=5):
+        return True
+    return False
