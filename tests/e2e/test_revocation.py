@@ -90,7 +90,7 @@ def test_every_listener_drops_only_the_revoked_certificate(make_cluster: MakeClu
         connect(address, directory, "operator-ann").close()
         with pytest.raises(OSError):
             connect(address, directory, "operator-eve")
-    print(run(cluster, directory, "status", "operator-eve"))
+    assert "certificate may be revoked" in run(cluster, directory, "status", "operator-eve")
     assert "Traceback" not in node.log_text()
 
 

@@ -636,7 +636,10 @@ async def _translate_errors(request: Awaitable[_T], credentials: Credentials) ->
         ) from error
     except (EmptyResponseError, h11.RemoteProtocolError) as error:
         # A TLS server answers a plaintext request with an alert, or just closes the connection.
-        hint = "" if credentials.tls else "; if it uses TLS, pass the certificate of its CA with --ca"
+        hint = "; if it uses TLS, pass the certificate of its CA with --ca"
+        if credentials.tls is not None:
+            # A node can only check for revocation after the handshake, and so cannot send an alert.
+            hint = "; if this persists, your certificate may be revoked: see the node's log"
         raise AdminRequestError(f"the server did not send a valid HTTP response ({error}){hint}") from error
     except OSError as error:
         os_error_class = (
