@@ -188,7 +188,8 @@ class AsyncClient(AsyncKVClient):
             retry_jitter: Shorten each backoff randomly by up to half, so that jobs that failed together spread out.
 
         Raises:
-            ValueError: `attempts` is less than 1, a delay is negative, or both kinds of delay are given.
+            ValueError: `attempts` is less than 1, a delay is negative, both kinds of delay are given, or
+                `retry_backoff` exceeds `retry_backoff_max`.
         """
         retries = RetryPolicy(attempts, retry_after, retry_backoff, retry_backoff_max, retry_jitter)
         return AsyncQueue(self._context, name, ttl, retries)

@@ -7,19 +7,18 @@ rejected as too old, and it corrects its offset and retries, as it does on any m
 The clock moves from one due task to the next, and stands still while tasks run. A task that schedules itself every
 minute therefore runs exactly 60 times in an hour, however slow the machine is.
 
-Lease deadlines use the monotonic clock, so they are shortened instead. A client that keeps its lease alive would have
-renewed it during the skipped time, so its lease is left alone.
+Lease deadlines use the monotonic clock, so each step shortens them instead. A client that keeps its lease alive would
+have renewed it during the skipped time, so its lease is left alone.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
-from quorate.client.kv.expiry import stop_sharing
 from quorate.client.shared.session import SESSIONS_PREFIX, is_renewed_here
 from quorate.runtime.steps import run_to_completion
 from quorate.services.etcd.lease import Lessor
@@ -59,10 +58,14 @@ async def run_tasks_for(
     duration_ms: int,
     clock: ServerClock,
     schedulers: Sequence[TaskScheduler],
+    before_step: Callable[[int], Awaitable[None]],
     timeout_s: float,
     raise_if_failed: Callable[[], None],
 ) -> None:
-    """Move the clock forward, and run each task at its due time. Raises `TimeoutError` if it cannot move on."""
+    """Move the clock forward, and run each task at its due time. Raises `TimeoutError` if it cannot move on.
+
+    `before_step` receives the milliseconds by which the clock is about to move.
+    """
     with clock.stopped():
         end_ms, deadline_s = clock.now_ms() + duration_ms, time.monotonic() + timeout_s
         while True:
@@ -79,7 +82,9 @@ async def run_tasks_for(
                     )
                 await asyncio.sleep(POLL_INTERVAL_S)
             elif clock.now_ms() < end_ms:
-                clock.move_to(min(next_ms, end_ms))
+                next_ms = min(next_ms, end_ms)
+                await before_step(next_ms - clock.now_ms())
+                clock.move_to(next_ms)
                 deadline_s = time.monotonic() + timeout_s
             else:
                 return
@@ -92,7 +97,6 @@ async def age_leases(duration_ms: int, store: EtcdStore, lessor: Lessor, raise_i
             return
         raise_if_failed()
         await asyncio.sleep(POLL_INTERVAL_S)
-    stop_sharing(store.leases)
     for lease_id in store.leases:
         if not _is_kept_alive(lease_id, store, lessor):
             deadlines.shorten(lease_id, duration_ms)

@@ -252,12 +252,9 @@ class Server:
         due time as `quorate.now()`. Afterwards the clock runs at normal speed again. `advance_time(0)` only waits for
         the tasks that are already due.
 
-        After the tasks have run, etcd leases that no client keeps alive lose the same time. If they expire, their keys
-        are deleted before this returns. A key from `put(ttl=...)` may last 5% longer than its TTL, as in production. A
-        client in another process may give such a key a lease that was already shortened, so that it expires early.
-
-        The expiry of idempotency keys, JWTs and Consul ACL tokens also follows the
-        server's clock.
+        The etcd leases that no client keeps alive lose the same time. If they expire, their keys are deleted before
+        later tasks run. A key from `put(ttl=...)` may last 5% longer than its TTL, as in production. The expiry of
+        idempotency keys, JWTs and Consul ACL tokens also follows the server's clock.
 
         These stay in real time:
 
@@ -266,7 +263,7 @@ class Server:
         - ZooKeeper's sessions and TTL nodes, and Consul's sessions and health checks.
         - Request timeouts, `time.time` and `datetime.now`.
         - Delayed jobs and rate limiters, which use the client's `wall_clock` option. A limiter's stored hits have a
-          TTL, so a jump of more than its window can also reset it.
+          TTL, so a jump can also reset it.
 
         Args:
             duration: Seconds, or a `timedelta`. It is rounded to milliseconds.
@@ -410,12 +407,15 @@ class Server:
         raise_if_failed = partial(_raise_if_failed, node)
         routers = [hosted.router for hosted in node.routers() if isinstance(hosted.router, ObjectsRouter)]
         schedulers = [shard.task_scheduler for router in routers for shard in router.shards.values()]
-        self._is_advancing = True
-        try:
-            await run_tasks_for(duration_ms, self._clock, schedulers, timeout_s, raise_if_failed)
+
+        async def before_step(step_ms: int) -> None:
             for group in node.groups():
                 if isinstance(group.frontend, EtcdFrontend) and isinstance(group.store, EtcdStore):
-                    await age_leases(duration_ms, group.store, group.frontend.lessor, raise_if_failed)
+                    await age_leases(step_ms, group.store, group.frontend.lessor, raise_if_failed)
+
+        self._is_advancing = True
+        try:
+            await run_tasks_for(duration_ms, self._clock, schedulers, before_step, timeout_s, raise_if_failed)
         finally:
             self._is_advancing = False
 

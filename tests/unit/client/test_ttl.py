@@ -58,6 +58,15 @@ def test_writes_share_a_lease_and_replace_a_revoked_one(address: str) -> None:
         assert [entry.key for entry in client.scan("ttl/shared/")] == ["ttl/shared/new"]
 
 
+def test_concurrent_writes_share_one_lease(address: str) -> None:
+    async def scenario() -> None:
+        async with quorate.AsyncClient(address) as client:
+            await asyncio.gather(*(client.put(f"ttl/burst/{number}", 1, ttl=3600) for number in range(20)))
+            assert len({entry.lease async for entry in client.scan("ttl/burst/")}) == 1
+
+    asyncio.run(scenario())
+
+
 @pytest.mark.parametrize("ttl", [0, -1, float("nan"), float("inf"), True, "60", timedelta(0)])
 def test_invalid_ttl_is_rejected(ttl: Any) -> None:
     with quorate.Client() as client, pytest.raises(ValueError, match="expected seconds or a timedelta"):

@@ -33,8 +33,8 @@ class Log(quorate.Object):
         self.later(100, name="cancelled").call(Log.write, self.key, "cancelled")
         self.later(name="cancelled").cancel()
 
-    def notify(self) -> None:
-        self.later().post(URL, {"log": self.key}, {"X-Trace": "7"})
+    def notify(self, delay_s: float = 0) -> None:
+        self.later(delay_s).post(URL, {"log": self.key}, {"X-Trace": "7"})
 
 
 @quorate.transaction
@@ -95,6 +95,20 @@ def test_ttl_counts_from_the_advanced_time(quorate_server: quorate.Server) -> No
         assert (client.get("first"), client.get("second") is not None) == (None, True)
         quorate_server.advance_time(500)
         assert client.get("second") is None
+
+
+def test_keys_expire_between_tasks(quorate_server: quorate.Server, quorate_objects: quorate.Objects) -> None:
+    def respond(request: CapturedRequest) -> int:
+        assert client.get("before") is None
+        client.put("during", "", ttl=600)
+        return 200
+
+    with quorate.Client() as client:
+        client.put("before", "", ttl=60)
+        quorate_server.outbound.respond(respond)
+        quorate_objects.call(Log.notify, "a", 3500)
+        quorate_server.advance_time(3600)
+        assert client.get("during") is not None
 
 
 def test_requests_are_retried_with_backoff(quorate_server: quorate.Server, quorate_objects: quorate.Objects) -> None:

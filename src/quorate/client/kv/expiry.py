@@ -4,22 +4,25 @@ The keys therefore outlive the client that wrote them. A lease stays in the clus
 were overwritten, so a lease for every write would let one frequently written key with a long TTL fill the store.
 Instead, a client's writes with the same TTL share a lease for a short time, by which the lease is made longer. A key
 can thus expire late, but not early.
+
+Before the client reuses a lease, it reads the lease's remaining time from the server. Its own clock misses the time for
+which its machine was suspended, and the time that `Server.advance_time` skipped.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from datetime import timedelta
 from math import ceil
 from typing import Final, TypeAlias
-from weakref import WeakValueDictionary
 
+from quorate.client.shared.batcher import Batcher
 from quorate.client.shared.context import SESSION_TTL_S, ClientContext
 from quorate.client.shared.exactly_once import CommitResult, SessionEnded
 from quorate.errors import OutcomeUnknown, Unavailable
 from quorate.wire.etcd import copying
-from quorate.wire.etcd.etcd_pb2 import Compare, LeaseGrantRequest, PutRequest, RequestOp
+from quorate.wire.etcd.etcd_pb2 import Compare, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest, RequestOp
 
 Duration: TypeAlias = float | timedelta
 """A number of seconds, or a `timedelta`."""
@@ -29,15 +32,6 @@ MAX_TTL_S: Final = 8_000_000_000
 MAX_SHARING_S: Final = 60
 MAX_WRITES_PER_LEASE: Final = 1000
 """The server deletes all keys of a lease in one step, which must stay short."""
-_BY_LEASE: Final[WeakValueDictionary[int, ExpiryLeases]] = WeakValueDictionary()
-"""The leases that this process currently shares between writes, for `stop_sharing` only."""
-
-
-def stop_sharing(leases: Iterable[int]) -> None:
-    """Make this process's clients use new leases instead of these, which `Server.advance_time` has shortened."""
-    for lease in leases:
-        if (source := _BY_LEASE.get(lease)) is not None:
-            source.invalidate()
 
 
 def whole_seconds(name: str, duration: Duration) -> int:
@@ -51,36 +45,50 @@ def whole_seconds(name: str, duration: Duration) -> int:
 class ExpiryLeases:
     """Provides the leases for one client's keys with the same TTL. Get it from `expiry_leases`."""
 
-    def __init__(self, context: ClientContext, durations: bytes) -> None:
-        self._context = context
-        self._ttl_s, self._sharing_s = map(int, durations.split())
+    def __init__(self, context: ClientContext, arguments: bytes) -> None:
+        self._etcd = context.etcd
+        self._ttl_s, self._sharing_s, self._trusts_clock = map(int, arguments.split())
+        self._batcher: Batcher[int, int] = Batcher(
+            context.tasks, self._get_for_batch, MAX_WRITES_PER_LEASE, weight=lambda writes: writes
+        )
         self._lease = 0
         self._use_until_s = 0.0
         self._writes_left = 0
 
     async def get_lease(self, writes: int = 1) -> int:
         """Return a lease that lasts for at least the TTL, counted from the start of this call. Raises `Refused`."""
-        now_s = asyncio.get_running_loop().time()
-        if self._writes_left < writes or now_s >= self._use_until_s:
+        return await self._batcher.submit(writes)
+
+    async def _get_for_batch(self, write_counts: Sequence[int]) -> list[int]:
+        now_s, writes = asyncio.get_running_loop().time(), sum(write_counts)
+        if self._writes_left < writes or now_s >= self._use_until_s or not await self._has_time_left():
             # A grant is as safe to resend as a read, because an unused lease simply expires.
-            etcd = self._context.etcd
-            grant = await etcd.read(etcd.lease_grant, LeaseGrantRequest(TTL=self._ttl_s + self._sharing_s))
-            _BY_LEASE.pop(self._lease, None)
-            _BY_LEASE[grant.ID] = self
+            grant = await self._etcd.read(self._etcd.lease_grant, LeaseGrantRequest(TTL=self._ttl_s + self._sharing_s))
             self._lease, self._use_until_s, self._writes_left = grant.ID, now_s + self._sharing_s, MAX_WRITES_PER_LEASE
         self._writes_left -= writes
-        return self._lease
+        return [self._lease] * len(write_counts)
+
+    async def _has_time_left(self) -> bool:
+        if self._trusts_clock:
+            return True
+        response = await self._etcd.read(self._etcd.lease_time_to_live, LeaseTimeToLiveRequest(ID=self._lease))
+        return self._ttl_s <= response.TTL
 
     def invalidate(self) -> None:
-        """Stop using the current lease, because it has ended or was shortened."""
+        """Stop using the current lease, because it may have ended."""
         self._writes_left = 0
 
 
-def expiry_leases(context: ClientContext, ttl_s: int, sharing_s: int | None = None) -> ExpiryLeases:
-    """Return the leases for keys that expire after `ttl_s`, and at most `sharing_s` later (by default 5% of it)."""
+def expiry_leases(
+    context: ClientContext, ttl_s: int, sharing_s: int | None = None, *, trust_clock: bool = False
+) -> ExpiryLeases:
+    """Return the leases for keys that expire after `ttl_s`, and at most `sharing_s` later (by default 5% of it).
+
+    With `trust_clock`, a lease is reused without reading its remaining time, which saves a round trip.
+    """
     if sharing_s is None:
         sharing_s = min(ttl_s // 20, MAX_SHARING_S)
-    return context.get_shared(ExpiryLeases, b"%d %d" % (ttl_s, sharing_s))
+    return context.get_shared(ExpiryLeases, b"%d %d %d" % (ttl_s, sharing_s, trust_clock))
 
 
 async def commit_expiring(

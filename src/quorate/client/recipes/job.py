@@ -136,6 +136,11 @@ class RetryPolicy:
                 raise ValueError(f"{name}={seconds!r}: expected a number of seconds")
         if self.retry_after and self.retry_backoff:
             raise ValueError("pass either retry_after for a fixed delay, or retry_backoff for a growing one")
+        if self.retry_backoff > self.retry_backoff_max:
+            raise ValueError(
+                f"retry_backoff={self.retry_backoff!r} is above retry_backoff_max={self.retry_backoff_max!r}: "
+                "pass a higher retry_backoff_max"
+            )
 
     def delay_s(self, failures: int, random: RandomSource) -> float:
         """Return the delay after a job's latest failure. The job stores the count, so a crash does not reset it."""

@@ -19,9 +19,9 @@ the job is removed. `job.id` is the same for all attempts, and `job.token` incre
 **Clocks.** Only delays depend on wall clocks. The producer's clock determines when a job is due, and the workers'
 clocks determine whether that time has come. If they differ by a minute, the job is delivered a minute early or late.
 
-**Cost.** A put and a take each need one read and one write, regardless of the number of jobs and workers. Concurrent
-calls from one client are batched. Workers that wait on an empty queue form a wait queue, so a new job wakes only the
-first one.
+**Cost.** A put and a take each need one read and one write, regardless of the number of jobs and workers. A
+deduplication ID adds one lease request. Concurrent calls from one client are batched. Workers that wait on an empty
+queue form a wait queue, so a new job wakes only the first one.
 """
 
 from __future__ import annotations

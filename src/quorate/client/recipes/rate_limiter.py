@@ -66,7 +66,8 @@ class _HitCounts(CasLoop):
     """The minimum time for which the key must survive after a write."""
 
     async def commit(self, puts: Sequence[PutRequest], condition: Compare, on_failure: RequestOp) -> CommitResult:
-        leases = expiry_leases(self.context, self.window_s + LEASE_MARGIN_S, sharing_s=self.window_s)
+        # Another round trip before each compare-and-swap would cause more conflicts.
+        leases = expiry_leases(self.context, self.window_s + LEASE_MARGIN_S, sharing_s=self.window_s, trust_clock=True)
         return await commit_expiring(self.context, [(put, leases) for put in puts], [condition], [on_failure])
 
 

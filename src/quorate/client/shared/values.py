@@ -56,7 +56,12 @@ def to_json_value(value: object) -> Any:
     import msgspec
 
     if isinstance(value, date | time | timedelta | UUID | Decimal):
-        return msgspec.to_builtins(value)
+        try:
+            return msgspec.to_builtins(value)
+        except TypeError:  # msgspec rejects subclasses, such as the datetimes of pendulum, pandas and freezegun
+            if isinstance(value, date | time):
+                return value.isoformat()
+            raise
     from quorate.objects.model import pydantic_json
 
     if pydantic_json.needs_pydantic(type(value)):

@@ -140,3 +140,9 @@ def test_jitter_stays_between_half_and_all_of_the_backoff() -> None:
     assert 300 <= min(delays) < 350 and 550 < max(delays) <= 600
     with pytest.raises(ValueError, match="either retry_after"):
         RetryPolicy(5, 1, 1, 600, True)
+
+
+def test_backoff_above_its_cap_is_rejected() -> None:
+    """Celery silently shortens such a backoff to ten minutes (hypothesis/lms#5511)."""
+    with quorate.Client() as client, pytest.raises(ValueError, match="above retry_backoff_max=600"):
+        client.queue("hourly", retry_backoff=3600)

@@ -55,3 +55,10 @@ def test_job_payload_has_a_typed_read(address: str) -> None:
         client.queue("typed").put({"id": ID, "due": NOON})
         with client.queue("typed").get(timeout=0) as job:
             assert job.value["id"] == str(ID) and job.json(Order) == Order(ID, NOON)
+
+
+def test_subclass_of_datetime_is_stored_like_a_datetime() -> None:
+    class Timestamp(datetime):
+        pass
+
+    assert stored(Timestamp.fromisoformat(NOON.isoformat())).json(datetime) == NOON
