@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import ast
 import dataclasses
 import enum
 import json
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, Final, get_origin
@@ -104,6 +106,39 @@ def _user_defined_names(cls: type) -> set[str]:
 def _format_type(hint: Any) -> str:
     hint = stored_type(hint)
     return hint.__name__ if isinstance(hint, type) else str(hint)
+
+
+def _is_same_type(old: str, new: str) -> bool:
+    """Compare two recorded types, ignoring how unions are spelled.
+
+    Python 3.14 prints `typing.Optional[int]` as `int | None`, and upgrading Python must not look like a code change.
+    """
+    if old == new:
+        return True
+    try:
+        # Quote representations such as `<Color.RED: 1>`, which are not expressions.
+        trees = [ast.parse(re.sub(r"<[^<>]*>", lambda match: repr(match[0]), text), mode="eval") for text in (old, new)]
+    except SyntaxError:
+        return False
+    return _union_members(trees[0].body) == _union_members(trees[1].body)
+
+
+def _union_members(node: ast.expr) -> list[str]:
+    """Return a canonical text for each member of a union, with `None` last. Any other type has one member."""
+    match node:
+        case ast.BinOp(left, ast.BitOr(), right):
+            members = _union_members(left) + _union_members(right)
+        case ast.Subscript(generic, inner):
+            name = ast.unparse(generic)
+            arguments = [*map(_union_members, inner.elts if isinstance(inner, ast.Tuple) else [inner])]
+            if name not in ("typing.Optional", "typing.Union"):
+                return [f"{name}[{', '.join(map(' | '.join, arguments))}]"]
+            members = [member for argument in arguments for member in argument] + ["None"] * (name == "typing.Optional")
+        case ast.Name("NoneType"):
+            members = ["None"]
+        case _:
+            members = [ast.unparse(node)]
+    return sorted(members, key=lambda member: member == "None")
 
 
 def _nested_fields(hints: Iterable[Any], is_eventual: bool) -> Iterator[list[tuple[str, str, bool]]]:
@@ -206,7 +241,7 @@ def has_type_changes(old: StateSchema, new: StateSchema) -> bool:
     if old.is_eventual or new.is_eventual:
         return bool(_eventual_incompatibility(old, new))
     return old.version == new.version and any(
-        new.fields.get(name, old_type) != old_type for name, old_type in old.fields.items()
+        not _is_same_type(old_type, new.fields.get(name, old_type)) for name, old_type in old.fields.items()
     )
 
 
@@ -254,7 +289,7 @@ def _differences(old: StateSchema, new: StateSchema) -> Iterator[str]:
     for name, type_ in old_fields.items():
         if name not in new.fields:
             yield f"{name}: {type_} was removed"
-        elif new.fields[name] != type_ and new.version == old.version:
+        elif new.version == old.version and not _is_same_type(type_, new.fields[name]):
             yield f"{name} changed from {type_} to {new.fields[name]}"
     known_classes = {"", *(name.rpartition(".")[0] for name in old_fields)}
     for name, type_ in new.fields.items():
