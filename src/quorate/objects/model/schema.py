@@ -116,7 +116,7 @@ def _is_same_type(old: str, new: str) -> bool:
     if old == new:
         return True
     try:
-        # Quote representations such as `<Color.RED: 1>`, which are not expressions.
+        # Quote representations such as `<Unit.KG: 1>` in `Annotated`, which are not expressions.
         trees = [ast.parse(re.sub(r"<[^<>]*>", lambda match: repr(match[0]), text), mode="eval") for text in (old, new)]
     except SyntaxError:
         return False

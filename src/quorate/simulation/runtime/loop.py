@@ -299,7 +299,10 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
         *,
         name: object = None,
         context: contextvars.Context | None = None,
+        eager_start: bool | None = None,
     ) -> asyncio.Task[T]:
+        if eager_start:
+            raise NotImplementedError("the simulator does not support eager tasks")
         task: asyncio.Task[T] = asyncio.Task(
             coro,  # type: ignore[arg-type, unused-ignore]  # Newer typesheds reject generators.
             loop=self,

@@ -60,6 +60,12 @@ class SimulatedServer(asyncio.AbstractServer):
         if self._serve_forever_future is not None:
             self._serve_forever_future.cancel()
 
+    def close_clients(self) -> None:
+        raise NotImplementedError("a simulated server does not track its connections")
+
+    def abort_clients(self) -> None:
+        self.close_clients()
+
     async def wait_closed(self) -> None:
         """Return immediately without waiting for connections, like Python 3.11 and unlike 3.12."""
 
