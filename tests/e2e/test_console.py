@@ -11,14 +11,18 @@ import signal
 import subprocess
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 
 import pytest
 
 import quorate
 from quorate.node.config.config import render_config
+from quorate.services.common.browse import KEY_CHANGED, KEY_EXISTS, MAX_VALUE_BYTES
 from quorate.services.common.shard_map import MoveObstacle
 from tests.e2e.test_eventual_objects import call, start_cluster, start_nodes
 from tests.support.consul_http import call_consul
@@ -30,7 +34,7 @@ from tests.support.fixtures.process_cluster import MakeCluster
 from tests.support.paths import ROOT
 
 if TYPE_CHECKING:
-    from playwright.sync_api import Browser, Locator, Page
+    from playwright.sync_api import Browser, Locator, Page, Route
 
 pytestmark = [pytest.mark.processes, pytest.mark.thorough]
 CHROMIUM = shutil.which("chromium")
@@ -137,6 +141,272 @@ def test_operator_deletes_key_after_confirmation(operator: Page, client: quorate
     assert client.get("config/old") is None
 
 
+@pytest.fixture
+def kazoo(up: UpCommand) -> Iterator[Any]:
+    from kazoo.client import KazooClient
+
+    client = KazooClient(hosts=f"127.0.0.1:{up.ports['zookeeper']}")
+    client.start()
+    yield client
+    client.stop()
+    client.close()
+
+
+def open_key(page: Page, service: str, key: str) -> Locator:
+    """Select a key in the Data view, and return its Edit button."""
+    open_view(page, f"data/{service}/{quote(key.encode().decode('latin-1'), safe='')}")
+    page.locator(".detail").get_by_role("heading", name=key, exact=True).wait_for()
+    return page.locator(".detail").get_by_role("button", name="Edit")
+
+
+def save(page: Page, value: str, problem: str = "") -> None:
+    """Submit the open editor, and check that the value is displayed or that the editor keeps it and shows `problem`."""
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("Value").fill(value)
+    dialog.get_by_role("button", name="Save").click()
+    if problem:
+        dialog.get_by_role("alert").get_by_text(problem).wait_for()
+        assert dialog.get_by_label("Value").input_value() == value
+        dialog.get_by_role("button", name="Cancel").click()
+    else:
+        playwright.expect(page.locator("pre.value")).to_have_text(value, timeout=30_000)
+    dialog.wait_for(state="hidden")
+
+
+def create_key(page: Page, service: str, key: str, value: str, problem: str = "") -> None:
+    open_view(page, f"data/{service}")
+    page.locator(".tree [aria-current]", has_text=service).wait_for()
+    page.get_by_role("button", name="New key").click()
+    page.get_by_role("dialog").get_by_label("Key").fill(key)
+    save(page, value, problem)
+
+
+def post(page: Page, path: str, body: object) -> Any:
+    """Send a request with the page's credentials, and return the JSON response."""
+    script = """async ([path, body]) => (await fetch(path, { method: "POST", body: JSON.stringify(body), headers: {
+        "content-type": "application/json", "quorate-key": localStorage.getItem("quorate-change") } })).json()"""
+    return page.evaluate(script, [path, body])
+
+
+@pytest.mark.parametrize("service", ["etcd", "zookeeper", "consul"])
+def test_operator_creates_and_edits_a_key(up: UpCommand, operator: Page, errors: list[object], service: str) -> None:
+    key = "/größe" if service == "zookeeper" else "new/größe"
+    create_key(operator, service, key, "secret-一")
+    operator.get_by_role("treeitem", name="größe", selected=True).wait_for()
+    create_key(operator, service, key, "secret-2", "already exists")
+    with operator.expect_request("**/put") as sent:
+        open_key(operator, service, key).click()
+        save(operator, "secret-3")
+    assert "was changed" in post(operator, "/put", sent.value.post_data_json)["problem"]
+
+    def audited_outcomes() -> list[str]:
+        text = "".join(path.read_text() for path in up.data.rglob("audit.log"))
+        assert "secret-" not in text
+        records = [json.loads(line) for line in text.splitlines() if "POST /put" in line]
+        return [record["outcome"] for record in records if record.get("details", {}).get("service") == service]
+
+    eventually(lambda: audited_outcomes()[-4:] == ["ok", KEY_EXISTS, "ok", KEY_CHANGED], "the writes are audited")
+    assert not errors
+
+
+def test_etcd_edit_keeps_the_lease_and_a_concurrent_change(operator: Page, client: quorate.Client) -> None:
+    client.put("edit/leased", "a\r\nb", ttl=600)
+    open_key(operator, "etcd", "edit/leased").click()
+    lease = operator.locator(".facts div", has_text="Lease").inner_text()
+    save(operator, "a\nc")
+    assert operator.locator("pre.value").text_content() == "a\r\nc"
+    assert operator.locator(".facts div", has_text="Lease").inner_text() == lease
+    open_key(operator, "etcd", "edit/leased").click()
+    client.put("edit/leased", "theirs")
+    save(operator, "mine", "was changed")
+    playwright.expect(operator.locator("pre.value")).to_have_text("theirs")
+
+
+def test_znode_edit_keeps_the_acl_and_a_recreated_znode(operator: Page, kazoo: Any) -> None:
+    from kazoo.security import make_digest_acl
+
+    acl = [make_digest_acl("ann", "password", all=True)]
+    kazoo.add_auth("digest", "ann:password")
+    kazoo.create("/private", b"old", acl)
+    open_key(operator, "zookeeper", "/private").click()
+    kazoo.delete("/private")
+    kazoo.create("/private", b"theirs", acl)
+    save(operator, "mine", "was changed")
+    playwright.expect(operator.locator("pre.value")).to_have_text("theirs")
+    open_key(operator, "zookeeper", "/private").click()
+    save(operator, "mine")
+    create_key(operator, "zookeeper", "/private/child", "new")
+    assert kazoo.get("/private")[0] == b"mine"
+    assert kazoo.get_acls("/private")[0] == kazoo.get_acls("/private/child")[0] == acl
+    create_key(operator, "zookeeper", "/missing/child", "new", "parent znode does not exist")
+
+
+def test_consul_edit_keeps_the_flags_and_the_session(up: UpCommand, operator: Page) -> None:
+    address, flags = f"127.0.0.1:{up.ports['consul']}", 2**64 - 1
+    session = call_consul(address, "PUT", "session/create", {})["ID"]
+    assert call_consul(address, "PUT", f"kv/flagged?flags={flags}&acquire={session}", "old")
+    open_key(operator, "consul", "flagged").click()
+    save(operator, "new")
+    [entry] = call_consul(address, "GET", "kv/flagged")
+    assert (entry["Value"], entry["Flags"], entry["Session"]) == ("bmV3", flags, session)
+    call_consul(address, "PUT", f"session/destroy/{session}")
+
+
+def test_binary_and_truncated_values_cannot_be_edited(operator: Page, client: quorate.Client) -> None:
+    for number, value in enumerate((b"\xff", b"a\0", b"a\r\nb\n", b"x" * (MAX_VALUE_BYTES + 1))):
+        revision = client.put(key := f"opaque/{number}", value)
+        playwright.expect(open_key(operator, "etcd", key)).to_be_disabled()
+        request = {"service": "etcd", "path": key, "value": "text", "revision": str(revision)}
+        assert "cannot edit" in post(operator, "/put", request)["problem"]
+    assert post(operator, "/put", {"service": "etcd", "path": "largest", "value": '"' * MAX_VALUE_BYTES})["done"]
+
+
+def test_lost_response_is_reported_as_an_unknown_outcome(operator: Page) -> None:
+    def drop_response(route: Route) -> None:
+        route.fetch()
+        route.abort()
+
+    operator.route("**/put", drop_response, times=1)
+    create_key(operator, "etcd", "unanswered", "1", "Outcome unknown")
+
+
+def test_write_without_a_quorum_is_reported_as_an_unknown_outcome(make_cluster: MakeCluster, browser: Browser) -> None:
+    cluster = make_cluster(3, {}, services=["etcd"]).start()
+    page = browser.new_context(locale="en-GB").new_page()
+    leader, followers = cluster.leader(), cluster.followers()
+    page.goto(f"http://{leader.config.listen.admin}/#/data")
+
+    def suspend_followers(route: Route) -> None:
+        for node in followers:
+            node.suspend()
+        route.continue_()
+
+    page.route("**/put", suspend_followers)
+    create_key(page, "etcd", "key", "1", "Outcome unknown")
+    for node in followers:
+        node.resume()
+    page.context.close()
+
+
+def expect_contenders(page: Page, name: str, holders: list[str], waiters: list[Any]) -> None:
+    open_view(page, "locks")
+    card = page.locator(".line", has_text=name)
+    playwright.expect(card).to_have_count(1, timeout=30_000)
+    playwright.expect(card.locator(".waits > span")).to_have_text(waiters, timeout=30_000)
+    playwright.expect(card.locator(".holds > span")).to_have_text(holders, timeout=30_000)
+
+
+def test_semaphore_and_rwlock_waiters_are_not_holders(up: UpCommand, operator: Page) -> None:
+    address = f"127.0.0.1:{up.ports['etcd']}"
+    with quorate.Client(address, name="ann") as ann, quorate.Client(address, name="bob") as bob:
+        with (
+            ThreadPoolExecutor() as pool,
+            ann.semaphore("gpu", limit=2),
+            ann.semaphore("gpu", limit=2),
+            ann.rwlock("table").read(),
+        ):
+            pool.submit(bob.semaphore("gpu", limit=2).permit().acquire)
+            pool.submit(bob.rwlock("table").write()(lambda: None))
+            expect_contenders(operator, "gpu", ["ann", "ann"], ["bob"])
+            expect_contenders(operator, "table", ["ann"], ["bob"])
+            pool.submit(ann.rwlock("table").read().acquire)
+            expect_contenders(operator, "table", ["ann"], ["bob", "ann"])
+            with ann.semaphore("gpu", limit=4):
+                expect_contenders(operator, "gpu", ["ann", "ann", "ann"], ["bob"])
+        expect_contenders(operator, "gpu", ["bob"], [])
+
+
+def test_zookeeper_semaphore_waiters_are_not_holders(operator: Page, kazoo: Any) -> None:
+    with ThreadPoolExecutor() as pool, kazoo.Semaphore("/pool", "ann"):
+        pool.submit(kazoo.Semaphore("/pool", "bob").acquire)
+        expect_contenders(operator, "/pool", ["ann"], [re.compile("bob")])  # kazoo stores b'bob'
+    expect_contenders(operator, "/pool", ["bob"], [])
+    # Curator's first waiter holds the internal lock, and has already created its lease.
+    for name, owner in (("leases/x-lease-", b"ann"), ("locks/x-lock-", b"bob"), ("leases/x-lease-", b"bob")):
+        kazoo.create(f"/curator/{name}", owner, ephemeral=True, sequence=True, makepath=True)
+    expect_contenders(operator, "/curator", ["ann"], ["bob"])
+
+
+def test_consul_semaphore_waiters_are_not_holders(up: UpCommand, operator: Page) -> None:
+    put = partial(call_consul, f"127.0.0.1:{up.ports['consul']}", "PUT")
+    sessions = [put("session/create", {"Name": name})["ID"] for name in ("bob", "ann")]
+    for session in sessions:
+        assert put(f"kv/slots/{session}?acquire={session}", "")
+    put("kv/slots/.lock", {"Limit": 1, "Holders": {sessions[1]: True}})
+    expect_contenders(operator, "slots", ["ann"], ["bob"])
+
+
+TASKS_CODE = """
+import quorate
+
+class Invoice(quorate.Object):
+    is_valid: bool = False
+    is_sent: bool = False
+    is_paid: bool = False
+
+    def send(self, note: str) -> None:
+        self.is_sent = True
+        self.later().call(Invoice._charge, self.key, note)
+        self.later(3600).call(Invoice._remind, self.key)
+
+    def fix(self) -> None:
+        self.is_valid = True
+
+    def paid(self) -> bool:
+        return self.is_paid
+
+    def _charge(self, note: str) -> None:
+        if not self.is_valid:
+            raise quorate.ObjectError(f"card expired {note}")
+        self.is_paid = True
+
+    def _remind(self) -> None: ...
+"""
+
+
+def test_operator_retries_and_cancels_tasks(make_cluster: MakeCluster, browser: Browser, tmp_path: Path) -> None:
+    (code := tmp_path / "invoices.py").write_text(TASKS_CODE)
+    cluster = make_cluster(1, {"objects": {"code": str(code)}}, services=["etcd", "zookeeper", "objects"]).start()
+    listen, expect = cluster.node(0).config.listen, playwright.expect
+    expect.set_options(timeout=30_000)
+    page, errors = browser.new_context(locale="en-GB").new_page(), list[object]()
+    page.on("pageerror", lambda error: errors.append(error))
+
+    def invoke(path: str, **arguments: str) -> Any:
+        return page.request.post(f"http://{listen['objects']}/invoice/{path}", data=arguments)
+
+    def task_count(state: str) -> int:
+        return len(cluster.node(0).get_json(f"/tasks?state={state}")["tasks"])
+
+    eventually(lambda: cluster.node(0).require_status().raw["format"] >= 9, "the format keeps dead letters")
+    for key in "12":
+        eventually(lambda: invoke(f"{key}/send", note=XSS_PAYLOAD).ok, "the invoice is sent")  # noqa: B023
+    eventually(lambda: task_count("failed") == 2, "both charges have failed")
+    page.goto(f"http://{listen.admin}/#/data")
+    page.get_by_role("tree", name="objects").wait_for()  # The other services have no data.
+    assert page.get_by_role("button", name="New key").count() == 0
+
+    page.get_by_role("link", name="Tasks").click()
+    failed, pending = (page.get_by_role("region", name=name).locator("tbody tr") for name in ("Dead", "Pending"))
+    expect(failed).to_contain_text([f"card expired {XSS_PAYLOAD}"] * 2)
+    expect(pending).to_have_count(2)
+    failed.first.locator("summary").click()
+    failed.first.get_by_text("Scheduled by").wait_for()
+    assert invoke("1/fix").ok
+    failed.filter(has_text="/invoice/1/").get_by_role("button", name="Retry").click()
+    page.get_by_role("button", name="Retry task").click()
+    eventually(lambda: "true" in invoke("1/paid").text(), "the retry has charged the card")
+    for rows, remaining in ((failed, 0), (pending, 1)):
+        rows.filter(has_text="/invoice/2/").get_by_role("button", name="Cancel").click()
+        page.get_by_role("button", name="Cancel task").click()
+        expect(rows).to_have_count(remaining)
+    assert (task_count("failed"), task_count("pending")) == (0, 1)
+    page.locator("header select").select_option("zh")
+    page.get_by_text("没有死信").wait_for()
+    assert page.locator("img[src=x]").count() == 0 and not errors
+    page.context.close()
+
+
 def test_view_reflects_a_write_that_follows_a_cached_response(operator: Page, client: quorate.Client) -> None:
     fetch_locks = """async () => {
         const { request } = await import(new URL("node.js", document.querySelector("script[src]").src));
@@ -217,11 +487,12 @@ def test_observer_cannot_view_values_or_make_changes(up: UpCommand, browser: Bro
     page.get_by_text("Observer", exact=False).first.wait_for()
     open_view(page, "data/etcd/config%2Fsecret")
     page.get_by_text("Only operators can view values.").wait_for()
-    assert page.get_by_role("button", name="Delete").count() == 0
+    assert page.get_by_role("button", name=re.compile("Delete|Edit|New key")).count() == 0
     # The node rejects these requests regardless of what the page displays.
     status = """async ([path, body]) => (await fetch(path, { method: "POST", body: JSON.stringify(body), headers: {
         "content-type": "application/json", "quorate-key": localStorage.getItem("quorate-change") } })).status"""
     assert page.evaluate(status, ["/delete", {"service": "etcd", "path": "config/secret"}]) == 403
+    assert page.evaluate(status, ["/put", {"service": "etcd", "path": "config/new", "value": ""}]) == 403
     assert page.evaluate(status, ["/unlock", {"service": "etcd", "path": "config/secret", "token": 1}]) == 403
     assert page.evaluate(status, ["/members", {"change": "remove", "node": 2}]) == 403
     assert client.get("config/secret") is not None

@@ -246,6 +246,7 @@ class Node:
             **ShardRoutes(self, self.shard_operations).routes(),
             **TaskRoutes(self).routes(),
             ("GET", "/diagnostics"): diagnostics.respond,
+            ("POST", "/put"): console.put,
             ("POST", "/delete"): console.delete,
             ("POST", "/unlock"): console.unlock,
         }

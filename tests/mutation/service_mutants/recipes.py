@@ -89,10 +89,8 @@ MUTANTS: Final = (
         "A semaphore never exceeds its limit: it grants one permit too many",
         Change(
             _SEMAPHORE,
-            "return AsyncPermit(self._context, description, prefix, self._ttl_s, self._timeout_s, capacity=s"
-            "elf._limit)",
-            "return AsyncPermit(self._context, description, prefix, self._ttl_s, self._timeout_s, capacity=s"
-            "elf._limit + 1)",
+            "capacity=self._limit,",
+            "capacity=self._limit + 1,",
         ),
     ),
     _recipe(

@@ -93,7 +93,11 @@ class AsyncSemaphore:
     def permit(self) -> AsyncPermit:
         """Return a new, unacquired permit, for use with `acquire` and `release` or as a context manager."""
         description, prefix = f"a permit of semaphore {self._name!r}", recipe_prefix("semaphores", self._name)
-        return AsyncPermit(self._context, description, prefix, self._ttl_s, self._timeout_s, capacity=self._limit)
+        # The limit in the key lets the web console tell holders from waiters.
+        tag = f"limit-{self._limit}.".encode()
+        return AsyncPermit(
+            self._context, description, prefix, self._ttl_s, self._timeout_s, capacity=self._limit, claim_tag=tag
+        )
 
     async def holders(self) -> list[Contender]:
         """Return the clients that currently hold a permit, according to this client's `limit`.

@@ -6,11 +6,13 @@
     GET  /-/link       create a login link for another node
     GET  /-/stream     server-sent status events (see `status_stream`)
     GET  /-/data       ?service=etcd&view=entries&path=... (see `services.common.browse`)
+    POST /put          {"service": "etcd", "path": ..., "value": ..., "revision": "812"}
     POST /delete       {"service": "etcd", "path": ...}
     POST /unlock       {"service": "etcd", "path": ..., "token": 812}
 
 The static files, login and logout are public (see `node.security.browser_sessions`). Everything else requires
 authentication. Observers can see key names and lock holders. Values, like backups, are restricted to operators.
+A change responds with {"done": ..., "problem": ...}. Status 503 means that its outcome is unknown.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Annotated, Any, Final, TypeVar
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -48,13 +50,26 @@ from quorate.node.security.authorizer import (
 from quorate.node.security.browser_sessions import SESSION_TTL_S
 from quorate.node.sharding.hosted_router import HostedRouter
 from quorate.security.principal import ANONYMOUS
-from quorate.services.common.browse import CatalogBrowser, DataBrowser, DataUnavailable, as_bytes
+from quorate.services.common.browse import (
+    KEY_CHANGED,
+    MAX_VALUE_BYTES,
+    CatalogBrowser,
+    ChangeInDoubt,
+    DataBrowser,
+    DataUnavailable,
+    KeyDetails,
+    KeyEditor,
+    as_bytes,
+    find_edit_obstacle,
+)
 from quorate.web import load_page
 
 Body = dict[str, Any] | None
+_Request = TypeVar("_Request")
 
 CACHE_TTL_MS: Final = 1_000
 """A view is computed at most once in this time, however many browsers request it."""
+CHANGE_TIMEOUT_S: Final = 15.0
 MAX_CACHED_VIEWS: Final = 100
 MAX_CONCURRENT_VIEWS: Final = 4
 """The maximum number of views that are computed concurrently. Each takes about a millisecond per event loop
@@ -67,6 +82,17 @@ class _LoginRequest(msgspec.Struct, forbid_unknown_fields=True):
 
     link: str = ""
     token: str = ""
+
+
+class _PutRequest(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of the web console's `POST /put`: a key to create or edit."""
+
+    service: str
+    path: Annotated[str, msgspec.Meta(pattern=r"\A[\x00-\xff]+\Z")]
+    value: str
+    """Ordinary text, which is stored as UTF-8."""
+    revision: Annotated[str, msgspec.Meta(pattern=r"\A[0-9]{1,19}\Z")] | None = None
+    """The `KeyDetails.revision` that the operator saw. Without it, the key must not exist."""
 
 
 class _DeleteRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -196,7 +222,7 @@ class Console:
             case "entries":
                 result = browser.entries(as_bytes(path), as_bytes(after), as_bytes(search))
             case "item":
-                result = browser.item(as_bytes(path), include_values)
+                result = _read_item(browser, as_bytes(path), include_values)
             case "locks":
                 result = browser.wait_queues()
             case "sessions":
@@ -225,28 +251,63 @@ class Console:
                 return browser
         raise BadRequestError(f"service {service!r} does not exist or has no data to browse")
 
+    async def put(self, body: Body) -> Response:
+        """Handle `POST /put`: create a key, or edit one that has not changed since. Requires an operator."""
+        request = _parse_body(body, _PutRequest)
+        return await self._change(_put(self._browser(request.service), request))
+
     async def delete(self, body: Body) -> Response:
         """Handle `POST /delete`: delete one item of a service. Requires an operator."""
-        try:
-            request = msgspec.convert(body or {}, _DeleteRequest)
-        except msgspec.ValidationError as error:
-            raise BadRequestError(str(error)) from error
-        problem = await self._browser(request.service).delete(as_bytes(request.path))
-        self._cache.clear()
-        return json_response({"done": problem is None, "problem": problem})
+        request = _parse_body(body, _DeleteRequest)
+        return await self._change(self._browser(request.service).delete(as_bytes(request.path)))
 
     async def unlock(self, body: Body) -> Response:
         """Handle `POST /unlock`: release one lock holder, identified by its key and fencing token.
 
         Requires an operator.
         """
+        request = _parse_body(body, _UnlockRequest)
+        return await self._change(self._browser(request.service).unlock(as_bytes(request.path), request.token))
+
+    async def _change(self, change: Awaitable[str | None]) -> Response:
+        status = HTTPStatus.SERVICE_UNAVAILABLE
         try:
-            request = msgspec.convert(body or {}, _UnlockRequest)
-        except msgspec.ValidationError as error:
-            raise BadRequestError(str(error)) from error
-        problem = await self._browser(request.service).unlock(as_bytes(request.path), request.token)
+            async with asyncio.timeout(CHANGE_TIMEOUT_S):
+                problem, status = await change, HTTPStatus.OK
+        except TimeoutError:
+            problem = "the request timed out; the change may still take effect"
+        except ChangeInDoubt as error:
+            problem = str(error)
         self._cache.clear()
-        return json_response({"done": problem is None, "problem": problem})
+        return json_response({"done": problem is None, "problem": problem}, status)
+
+
+async def _read_item(browser: DataBrowser, path: bytes, with_value: bool) -> KeyDetails | None:
+    item = await browser.item(path, with_value)
+    return None if item is None else replace(item, edit_obstacle=find_edit_obstacle(item))
+
+
+async def _put(browser: DataBrowser, request: _PutRequest) -> str | None:
+    if not isinstance(browser, KeyEditor):
+        raise BadRequestError(f"the data of service {request.service!r} cannot be edited")
+    path, value = as_bytes(request.path), request.value.encode()
+    if len(value) > MAX_VALUE_BYTES:
+        return f"the console saves values of at most {MAX_VALUE_BYTES} bytes, not {len(value)}"
+    if request.revision is None:
+        return await browser.create(path, value)
+    item = await _read_item(browser, path, with_value=True)
+    if item is None or item.revision != request.revision:
+        return KEY_CHANGED
+    if item.edit_obstacle is not None:
+        return f"the console cannot edit a {item.edit_obstacle} value as text"
+    return await browser.update(path, value, int(request.revision))
+
+
+def _parse_body(body: Body, request_type: type[_Request]) -> _Request:
+    try:
+        return msgspec.convert(body or {}, request_type)
+    except msgspec.ValidationError as error:
+        raise BadRequestError(str(error)) from error
 
 
 def _decode_json(body: bytes, request_type: type[_LoginRequest]) -> _LoginRequest:

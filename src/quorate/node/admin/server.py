@@ -45,9 +45,9 @@ from quorate.node.security.authorizer import Authorizer, Caller, Permission
 from quorate.runtime.memory import MemoryBudget
 from quorate.runtime.scheduler import Scheduler
 
-HTTP_OPTIONS: Final = HttpOptions(max_connections=MAX_SUBSCRIBERS + 64, max_body_bytes=64 << 10)
+HTTP_OPTIONS: Final = HttpOptions(max_connections=MAX_SUBSCRIBERS + 64, max_body_bytes=160 << 10)
 """The connection limit stays below `RESERVED_FDS`, the number of file descriptors that client connections may not
-use.
+use. A body has room for the largest value that the console edits, even if JSON escapes double its size.
 """
 
 CACHE_TTL_MS: Final = 100
@@ -209,7 +209,9 @@ class AdminRouter:
             raise
         finally:
             operation = f"{request.method} {request.path}"
-            audit.record("admin", caller.principal, request.client_host, operation, body, outcome)
+            # The audit log never contains stored values.
+            details = body and {name: field for name, field in body.items() if name != "value"}
+            audit.record("admin", caller.principal, request.client_host, operation, details, outcome)
 
     def _no_route_response(self, path: str) -> Response:
         if methods := [method for method, known_path in self._routes if known_path == path]:

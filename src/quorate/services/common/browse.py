@@ -1,4 +1,4 @@
-"""The interface and JSON types through which the web console browses a service's data, deletes keys and frees locks.
+"""The interface and JSON types through which the web console browses a service's data, changes keys and frees locks.
 
 Keys and values are bytes, but JSON only has text. Each byte is therefore sent as one character from U+0000 to U+00FF
 (see `as_text` and `as_bytes`), and the console decodes the result for display.
@@ -9,7 +9,8 @@ client requests.
 
 from __future__ import annotations
 
-from typing import Final, Protocol, runtime_checkable
+import re
+from typing import Final, Literal, Protocol, runtime_checkable
 
 import msgspec
 
@@ -28,6 +29,10 @@ MAX_SERVICES: Final = 200
 MAX_INSTANCES_PER_SERVICE: Final = 25
 
 HOLDER_CHANGED: Final = "this client no longer holds it, so nothing was released"
+KEY_CHANGED: Final = "the key was changed or deleted after it was shown, so this value was not saved"
+KEY_EXISTS: Final = "the key already exists, so this value was not saved"
+
+_CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
 
 
 class ListingEntry(msgspec.Struct, omit_defaults=True):
@@ -69,6 +74,10 @@ class KeyDetails(msgspec.Struct):
     """Service-specific fields. The names of time fields end in `_ms`."""
     history: list[PastVersion] = []
     """The versions of the key, newest first, including the current one."""
+    revision: str = ""
+    """The `revision` argument of `KeyEditor.update`, or empty. It is text because JavaScript rounds 64-bit numbers."""
+    edit_obstacle: Literal["truncated", "binary"] | None = None
+    """The reason why the value cannot be edited as text. The console sets it with `find_edit_obstacle`."""
 
 
 class ClaimView(msgspec.Struct):
@@ -90,7 +99,7 @@ class WaitQueueView(msgspec.Struct):
     name: str
     path: str
     claims: list[ClaimView]
-    """The oldest claims, oldest first."""
+    """The first claims: the holders and then the waiters, each oldest first."""
     holders: int
     """How many claims, counted from the front, are holders."""
     length: int
@@ -174,6 +183,10 @@ class DataUnavailable(Exception):
     """Raised by a `DataBrowser` if part of the data is on other nodes and cannot be reached."""
 
 
+class ChangeInDoubt(Exception):
+    """Raised by a `DataBrowser` or `KeyEditor` if a change may have been applied, or may still be."""
+
+
 class DataBrowser(Protocol):
     """The interface through which the web console inspects a service's data, deletes keys and releases locks."""
 
@@ -216,6 +229,38 @@ class CatalogBrowser(Protocol):
     async def catalog(self, with_output: bool) -> CatalogOverview:
         """Return the registered services. The output of their checks is included only if `with_output` is true."""
         ...
+
+
+@runtime_checkable
+class KeyEditor(Protocol):
+    """The additional interface of a `DataBrowser` whose keys can be created and edited.
+
+    Both methods return None on success, or the reason for a failure. They raise `ChangeInDoubt` if neither is certain.
+    """
+
+    async def create(self, path: bytes, value: bytes) -> str | None:
+        """Create a key unless it exists."""
+        ...
+
+    async def update(self, path: bytes, value: bytes, revision: int) -> str | None:
+        """Replace the value of a key if it was last changed at `revision`. Keep its lease, session, flags and ACL."""
+        ...
+
+
+def find_edit_obstacle(item: KeyDetails) -> Literal["truncated", "binary"] | None:
+    """Return the reason why a text field would not preserve the value of `item`, or None if it would."""
+    if item.value is None:
+        return None
+    if len(item.value) < item.size_bytes:
+        return "truncated"
+    try:
+        text = as_bytes(item.value).decode()
+    except UnicodeDecodeError:
+        return "binary"
+    # A text field turns every line ending into LF. The console restores CRLF only if all lines had it.
+    if text.count("\r\n") == text.count("\n"):
+        text = text.replace("\r\n", "\n")
+    return "binary" if _CONTROL_CHARACTER.search(text) else None
 
 
 def as_text(data: bytes) -> str:

@@ -1,7 +1,8 @@
-"""Lets the web console browse Consul's keys, sessions, locks and catalog, delete keys and release locks.
+"""Lets the web console browse Consul's keys, sessions, locks and catalog, change keys and release locks.
 
 The console has its own roles, so ACL tokens do not apply. A lock is a key that a session has acquired. Consul keeps no
-queue of waiters, so only the holder is shown, with the key's ModifyIndex as its token.
+queue of waiters, so only the holder is shown, with the key's ModifyIndex as its token. Each contender for a
+semaphore acquires the key PREFIX/SESSION, even while it waits, and the key PREFIX/.lock names the holders.
 """
 
 from __future__ import annotations
@@ -10,10 +11,15 @@ from collections import Counter
 from itertools import islice
 from typing import Final
 
+import msgspec
+
 from quorate.runtime.scheduler import Priority
 from quorate.runtime.steps import STEP_ITEMS
 from quorate.services.common.browse import (
     HOLDER_CHANGED,
+    KEY_CHANGED,
+    KEY_EXISTS,
+    MAX_CLAIMS_PER_QUEUE,
     MAX_INSTANCES_PER_SERVICE,
     MAX_KEYS_PER_SESSION,
     MAX_SERVICES,
@@ -22,6 +28,7 @@ from quorate.services.common.browse import (
     MAX_WAIT_QUEUES,
     PAGE_SIZE,
     CatalogOverview,
+    ChangeInDoubt,
     CheckView,
     ClaimView,
     InstanceView,
@@ -32,12 +39,13 @@ from quorate.services.common.browse import (
     SessionOverview,
     SessionView,
     WaitQueueView,
+    as_bytes,
     as_text,
 )
 from quorate.services.consul.backend import Backend
-from quorate.services.consul.errors import ConsulError
+from quorate.services.consul.errors import ConsulError, OutcomeUnknownError
 from quorate.services.consul.store import catalog_rows, kv_rows, sessions
-from quorate.services.consul.store.kv import DeleteKey
+from quorate.services.consul.store.kv import DeleteKey, SetKey
 from quorate.services.consul.store.kv_rows import ENTRIES
 from quorate.services.consul.store.state import Command, prefix_end
 
@@ -49,8 +57,14 @@ ITEM_WORK: Final = 20
 _WORST_FIRST: Final = (catalog_rows.CRITICAL, catalog_rows.WARNING, catalog_rows.PASSING)
 
 
+class _SemaphoreState(msgspec.Struct, rename="pascal"):
+    """The value of a semaphore's `.lock` key. Consul's Go client writes a map of sessions, and others write a list."""
+
+    holders: dict[str, bool] | list[str]
+
+
 class ConsulBrowser:
-    """Computes one view of the web console, or performs one action. Implements `DataBrowser` and `CatalogBrowser`."""
+    """Computes a view or performs an action of the console. Implements `DataBrowser`, `KeyEditor`, `CatalogBrowser`."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
@@ -65,12 +79,14 @@ class ConsulBrowser:
             await self._backend.config.scheduler.turn(Priority.BACKGROUND, self._store)
         await self._backend.readable()
 
-    async def _submit(self, command: Command) -> str | None:
+    async def _submit(self, command: Command, conflict: str | None = None) -> str | None:
+        """Replicate a command. Return None, the reason for its rejection, or `conflict` if its condition was false."""
         try:
-            await self._backend.submit(command)
+            return None if await self._backend.submit(command) else conflict
+        except OutcomeUnknownError as error:
+            raise ChangeInDoubt(error.message) from error
         except ConsulError as error:
             return error.message
-        return None
 
     # --- keys --------------------------------------------------------------------------------
 
@@ -111,7 +127,7 @@ class ConsulBrowser:
         if entry.session:
             metadata["session"] = entry.session
         value = as_text(entry.value[:MAX_VALUE_BYTES]) if with_value else None
-        return KeyDetails(as_text(path), len(entry.value), value, metadata)
+        return KeyDetails(as_text(path), len(entry.value), value, metadata, revision=str(row[0]))
 
     async def delete(self, path: bytes) -> str | None:
         await self._pace()
@@ -119,18 +135,62 @@ class ConsulBrowser:
             return "the key does not exist"
         return await self._submit(DeleteKey(path.decode()))
 
+    async def create(self, path: bytes, value: bytes) -> str | None:
+        try:
+            key = path.decode()
+        except UnicodeDecodeError:
+            return "the key must be UTF-8"
+        if key.startswith("/"):
+            return "a Consul key must not begin with a slash"
+        return await self._set(SetKey(key, value, cas=0), KEY_EXISTS)
+
+    async def update(self, path: bytes, value: bytes, revision: int) -> str | None:
+        await self._pace()
+        row = self._store.get(ENTRIES + path)
+        if row is None or row[0] != revision:
+            return KEY_CHANGED
+        return await self._set(SetKey(path.decode(), value, kv_rows.decode_entry(row[1]).flags, revision), KEY_CHANGED)
+
+    async def _set(self, command: SetKey, conflict: str) -> str | None:
+        if len(command.value) > (limit := self._backend.settings.max_value_bytes):
+            return f"the value is larger than {limit} bytes (consul.max_value_bytes)"
+        return await self._submit(command, conflict)
+
     # --- locks and sessions ------------------------------------------------------------------
 
     async def wait_queues(self) -> list[WaitQueueView]:
         locks = []
+        contenders: dict[str, list[ClaimView]] = {}
         await self._pace()
         for session_id, key in islice(kv_rows.held_locks(self._store), MAX_WAIT_QUEUES):
             session, path = sessions.get_session(self._store, session_id), as_text(key.encode())
             owner = "" if session is None else as_text(session.name[:200].encode())
             claim = ClaimView(owner, path, kv_rows.modify_index(self._store, key), session_id)
-            locks.append(WaitQueueView("lock", path, path, [claim], holders=1, length=1))
+            if key.endswith(f"/{session_id}"):
+                contenders.setdefault(path.removesuffix(session_id), []).append(claim)
+            else:
+                locks.append(_describe_lock(claim))
             await self._pace(ITEM_WORK)
+        for prefix, claims in contenders.items():
+            if (holders := self._semaphore_holders(prefix)) is None:
+                locks += map(_describe_lock, claims)
+            else:
+                claims.sort(key=lambda claim: (claim.session not in holders, claim.token))
+                count = sum(claim.session in holders for claim in claims)
+                locks.append(
+                    WaitQueueView("semaphore", prefix[:-1], prefix, claims[:MAX_CLAIMS_PER_QUEUE], count, len(claims))
+                )
+            await self._pace(ITEM_WORK * len(claims))
         return sorted(locks, key=lambda lock: lock.path)
+
+    def _semaphore_holders(self, prefix: str) -> set[str] | None:
+        """Return the sessions that hold the semaphore at `prefix`, or None if there is no semaphore."""
+        row = self._store.get(ENTRIES + as_bytes(prefix) + b".lock")
+        value = b"" if row is None else kv_rows.decode_entry(row[1]).value[:MAX_VALUE_BYTES]
+        try:
+            return set(msgspec.json.decode(value, type=_SemaphoreState).holders)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            return None
 
     async def unlock(self, path: bytes, token: int) -> str | None:
         # Destroying the session also applies its lock delay, which protects against a holder that has not stopped yet.
@@ -186,6 +246,10 @@ class ConsulBrowser:
         assert node is not None
         checks = [check for own in ("", service.id) for check in catalog_rows.checks_of_service(table, node.name, own)]
         return catalog_rows.Instance(node, service, checks)
+
+
+def _describe_lock(claim: ClaimView) -> WaitQueueView:
+    return WaitQueueView("lock", claim.path, claim.path, [claim], holders=1, length=1)
 
 
 def _describe(instance: catalog_rows.Instance, with_output: bool) -> InstanceView:

@@ -1,4 +1,4 @@
-"""Lets the web console browse and delete etcd keys, inspect leases, watches and queues, and release locks.
+"""Lets the web console browse and change etcd keys, inspect leases, watches and queues, and release locks.
 
 Quorate's own recipes keep their keys under `quorate/`. All other locks and elections follow the layout of Go's
 `concurrency` package, which `etcdctl lock` and the server's Lock and Election services also use. Each holder or waiter
@@ -16,10 +16,13 @@ from types import MappingProxyType
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
+from quorate.net.grpc.status import Code
 from quorate.runtime.scheduler import Priority, Scheduler
 from quorate.runtime.steps import STEP_ITEMS
 from quorate.services.common.browse import (
     HOLDER_CHANGED,
+    KEY_CHANGED,
+    KEY_EXISTS,
     MAX_CLAIMS_PER_QUEUE,
     MAX_KEYS_PER_SESSION,
     MAX_PAST_VALUE_BYTES,
@@ -27,6 +30,7 @@ from quorate.services.common.browse import (
     MAX_VALUE_BYTES,
     MAX_WAIT_QUEUES,
     PAGE_SIZE,
+    ChangeInDoubt,
     ClaimView,
     KeyDetails,
     ListingEntry,
@@ -41,6 +45,7 @@ from quorate.services.common.browse import (
 from quorate.services.etcd.mvcc.key_value import KeyVersion
 from quorate.services.etcd.mvcc.lease_table import Lease
 from quorate.services.etcd.pipeline.proposer import Proposal
+from quorate.services.etcd.pipeline.write_queue import REJECTION_ERRORS
 from quorate.services.etcd.rpc.revision_times import RevisionTimes
 from quorate.services.etcd.store import commands
 from quorate.services.etcd.store.lazy_response import TxnResult
@@ -71,6 +76,8 @@ QUEUES_PREFIX: Final = b"quorate/queues/"
 QUEUE_STATES: Final = ("waiting", "later", "taken", "dead")
 _CLAIM_KEY: Final = re.compile(rb"(.*)/([0-9a-f]{1,16})", re.DOTALL)
 """Matches NAME/LEASE, where LEASE is a lease ID in hexadecimal."""
+_SEMAPHORE_LIMIT: Final = re.compile(rb"limit-(\d{1,18})\.")
+"""Matches the start of the name of a semaphore's claim."""
 
 
 class _ConsoleProposal(Proposal):
@@ -93,9 +100,9 @@ class _ConsoleProposal(Proposal):
 
 
 class EtcdBrowser:
-    """Lets the web console list, search and delete etcd keys, and inspect locks, queues and leases.
+    """Lets the web console list, search and change etcd keys, and inspect locks, queues and leases.
 
-    Implements `quorate.services.common.browse.DataBrowser`. Reads use the local store and may be stale.
+    Implements `DataBrowser` and `KeyEditor`. Reads use the local store and may be stale.
     """
 
     def __init__(
@@ -167,7 +174,7 @@ class EtcdBrowser:
             metadata["lease"] = f"{latest.lease:x}"
         value = as_text(latest.value[:MAX_VALUE_BYTES]) if with_value else None
         past_versions = [self._describe_version(version, with_value) for version in history]
-        return KeyDetails(as_text(path), len(latest.value), value, metadata, past_versions)
+        return KeyDetails(as_text(path), len(latest.value), value, metadata, past_versions, str(latest.mod_revision))
 
     def _history(self, key: bytes) -> list[KeyVersion]:
         """Return up to `MAX_HISTORY` versions of `key`, newest first, back to its creation or the last compaction."""
@@ -194,10 +201,29 @@ class EtcdBrowser:
         outcome = await self._replicate(commands.DELETE_RANGE + pb.DeleteRangeRequest(key=path).SerializeToString())
         return outcome.message if isinstance(outcome, EtcdError) else None
 
+    async def create(self, path: bytes, value: bytes) -> str | None:
+        return await self._put_if(pb.PutRequest(key=path, value=value), 0, KEY_EXISTS)
+
+    async def update(self, path: bytes, value: bytes, revision: int) -> str | None:
+        return await self._put_if(pb.PutRequest(key=path, value=value, ignore_lease=True), revision, KEY_CHANGED)
+
+    async def _put_if(self, put: pb.PutRequest, mod_revision: int, conflict: str) -> str | None:
+        """Apply `put` if its key has `mod_revision`, which is 0 for a missing key. Otherwise return `conflict`."""
+        compare = pb.Compare(key=put.key, target=pb.Compare.MOD, result=pb.Compare.EQUAL, mod_revision=mod_revision)
+        request = pb.TxnRequest(compare=[compare], success=[pb.RequestOp(request_put=put)])
+        outcome = await self._replicate(commands.TXN + request.SerializeToString())
+        if isinstance(outcome, EtcdError):
+            return outcome.message
+        return None if _has_succeeded(outcome) else conflict
+
     async def _replicate(self, command: bytes) -> Result | EtcdError:
         future: asyncio.Future[Result | EtcdError] = asyncio.get_running_loop().create_future()
         self._propose(command, _ConsoleProposal(future))
-        return await future
+        outcome = await future
+        is_unavailable = isinstance(outcome, EtcdError) and outcome.code is Code.UNAVAILABLE
+        if is_unavailable and outcome not in REJECTION_ERRORS.values():
+            raise ChangeInDoubt("the leader was lost or did not respond; the change may still take effect")
+        return outcome
 
     # --- locks, elections, queues ------------------------------------------------------------
 
@@ -232,8 +258,7 @@ class EtcdBrowser:
         )
         outcome = await self._replicate(commands.TXN + request.SerializeToString())
         if isinstance(outcome, Result):
-            assert outcome.lazy_response is not None and isinstance(outcome.lazy_response.content, TxnResult)
-            if not outcome.lazy_response.content.succeeded:
+            if not _has_succeeded(outcome):
                 return HOLDER_CHANGED
             if not holder_watches_key:
                 outcome = await self._replicate(commands.REVOKE + commands.REVOKE_BODY.pack(claim.lease))
@@ -241,6 +266,7 @@ class EtcdBrowser:
 
     def _describe_recipe(self, kind: str, name: bytes, path: bytes, claims: list[KeyVersion]) -> WaitQueueView:
         claims.sort(key=lambda claim: claim.create_revision)
+        holders, waiters = _split_holders(kind, path, claims)
         claim_infos = [
             ClaimView(
                 as_text(claim.value[:200]),
@@ -249,12 +275,10 @@ class EtcdBrowser:
                 f"{claim.lease:x}",
                 self._revision_times.time_ms_of(claim.create_revision),
             )
-            for claim in claims[:MAX_CLAIMS_PER_QUEUE]
+            for claim in (holders + waiters)[:MAX_CLAIMS_PER_QUEUE]
         ]
         counts = self._count_queue_items(path) if kind == "queue" else {}
-        return WaitQueueView(
-            kind, as_text(name), as_text(path), claim_infos, _count_holders(kind, path, claims), len(claims), counts
-        )
+        return WaitQueueView(kind, as_text(name), as_text(path), claim_infos, len(holders), len(claims), counts)
 
     def _idle_queues(self, listed_paths: set[str]) -> list[WaitQueueView]:
         """Return the queues that have no waiting consumer, and so were not found through a lease."""
@@ -296,6 +320,12 @@ class EtcdBrowser:
         return SessionOverview(sessions, len(leases), watches)
 
 
+def _has_succeeded(result: Result) -> bool:
+    """Return whether the compares of a transaction were true."""
+    assert result.lazy_response is not None and isinstance(result.lazy_response.content, TxnResult)
+    return result.lazy_response.content.succeeded
+
+
 def _visible_keys(lease: Lease) -> list[bytes]:
     """Return the keys of `lease`, except those that Quorate's clients use to deduplicate requests."""
     return [key for key in islice([*lease.keys], MAX_CLAIMS) if not key.startswith(b"quorate/sessions/")]
@@ -320,14 +350,22 @@ def _recipe_of(claim: KeyVersion) -> tuple[str, bytes, bytes] | None:
     return "election" if claim.value else "lock", key_match[1], key_match[1] + b"/"
 
 
-def _count_holders(kind: str, path: bytes, claims: list[KeyVersion]) -> int:
-    """Return how many of `claims`, counted from the oldest, currently hold the recipe."""
+def _split_holders(kind: str, path: bytes, claims: list[KeyVersion]) -> tuple[list[KeyVersion], list[KeyVersion]]:
+    """Divide the claims of a recipe, which are sorted by age, into holders and waiters."""
     match kind:
         case "lock" | "election":
-            return 1
+            count = 1
         case "rwlock":
-            return max(sum(1 for _ in takewhile(lambda claim: claim.key.startswith(path + b"read."), claims)), 1)
+            count = max(sum(1 for _ in takewhile(lambda claim: claim.key.startswith(path + b"read."), claims)), 1)
         case "queue":
-            return 0
-    # Only the clients of a semaphore know its capacity, so every claim counts as a holder.
-    return len(claims)
+            count = 0
+        case "semaphore":
+            # Each client applies its own limit. An older client does not record it, and counts as a holder.
+            holders, waiters = list[KeyVersion](), list[KeyVersion]()
+            for position, claim in enumerate(claims):
+                limit = _SEMAPHORE_LIMIT.match(claim.key, len(path))
+                (holders if limit is None or position < int(limit[1]) else waiters).append(claim)
+            return holders, waiters
+        case _:
+            count = len(claims)
+    return claims[:count], claims[count:]

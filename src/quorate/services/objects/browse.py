@@ -14,6 +14,7 @@ from quorate.services.api import ConsistencyLevel
 from quorate.services.common.browse import (
     MAX_VALUE_BYTES,
     PAGE_SIZE,
+    ChangeInDoubt,
     DataUnavailable,
     KeyDetails,
     ListingEntry,
@@ -158,6 +159,8 @@ class ObjectsBrowser:
             result = await await_result(partial(self._frontend.eventual.submit_delete, target, ONE_REPLICA))
         else:
             result = await self._frontend.delete(target)
+        if result.problem is not None and result.problem.code == "unknown":
+            raise ChangeInDoubt(result.problem.message)
         return None if result.problem is None else result.problem.message
 
 

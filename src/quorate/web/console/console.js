@@ -10,10 +10,11 @@ import { hasCatalog, showServices } from "./services.js";
 import { showSessions } from "./sessions.js";
 import { showShards } from "./shards.js";
 import { scheduleRender, canModify, localReport, setRenderer, state } from "./state.js";
+import { hasTasks, showTasks } from "./tasks.js";
 import { LANGUAGES, language, preferredLanguage, loadLanguage, t } from "./words.js";
 
-const VIEWS = { cluster: showCluster, shards: showShards, eventual: showEventual, services: showServices, data: showData, locks: showLocks, sessions: showSessions };
-const IS_LISTED = { eventual: hasEventualObjects, services: hasCatalog };
+const VIEWS = { cluster: showCluster, shards: showShards, eventual: showEventual, services: showServices, data: showData, locks: showLocks, tasks: showTasks, sessions: showSessions };
+const IS_LISTED = { eventual: hasEventualObjects, services: hasCatalog, tasks: hasTasks };
 const LOGIN_LINK = /^#[\w-]{40}$/;
 const SCHEMES = ["auto", "light", "dark"];
 

@@ -1,13 +1,16 @@
-// The data browser: a paginated tree of keys, znodes or objects, with their values and history.
+// The data browser: a paginated tree of keys, znodes or objects, with their values and history, and an editor.
 
 import { make } from "./base.js";
-import { runAction, confirm } from "./dialogs.js";
+import { runAction, confirm, showForm } from "./dialogs.js";
+import { hasEventualObjects } from "./eventual.js";
 import { request } from "./node.js";
-import { scheduleRender, canModify, localReport, serversOf, services, state } from "./state.js";
+import { scheduleRender, canModify, localReport, serversOf, services, shardedRouter, state } from "./state.js";
 import { bytes, number, t, time } from "./words.js";
-import { encode, formatsOf, readable } from "./values.js";
+import { decode, encode, formatsOf, readable } from "./values.js";
 
 const SEARCH_DEBOUNCE_MS = 250; // delay between the last keystroke and the search
+const EDITABLE_SERVICES = ["etcd", "zookeeper", "consul"];
+const BUILT_IN_ZNODES = 4; // the root, /zookeeper and its two children
 const directories = new Map(); // group and path -> { entries, next, isOpen }
 let search = "";
 let searchResults = null; // { entries, next }, or null when not searching
@@ -88,6 +91,41 @@ async function remove() {
   }
 }
 
+// --- the editor --------------------------------------------------------------------------------------
+
+const valueField = (value) => make("textarea", { className: "mono", rows: 12, spellcheck: false, value });
+
+/** Return a function that sends a write to the current service, unless that service has been disabled meanwhile. */
+function writer() {
+  const [shownService, shownGroup] = [service, group];
+  return (fields) => (groupOf(shownService) === shownGroup ? request("/put", { body: { service: shownService, ...fields }, right: "change" }) : { problem: t("edit.disabled") });
+}
+
+async function create() {
+  const parent = item?.path.slice(0, item.path.lastIndexOf("/") + 1) || (service === "zookeeper" ? "/" : "");
+  const name = make("input", { className: "mono", required: true, spellcheck: false, autocomplete: "off", value: decode(parent) ?? "" });
+  const value = valueField("");
+  const fields = [make("label", {}, t("edit.key"), name), make("label", {}, t("edit.value"), value), service === "zookeeper" && make("p", { className: "quiet" }, t("create.znode"))];
+  const write = writer();
+  let path;
+  if (!(await showForm(t("create.title", { service }), fields, () => write({ path: (path = encode(name.value)), value: value.value })))) return;
+  for (const key of [...directories.keys()]) if (keyOf(path).startsWith(key) && key !== keyOf("")) directories.delete(key);
+  await Promise.all([open(path), load(""), runSearch()]);
+  await reveal(path);
+}
+
+async function edit() {
+  const { path, revision } = item;
+  const original = decode(item.value);
+  const value = valueField(original);
+  const lineEnding = original.includes("\r\n") ? "\r\n" : "\n"; // a text field turns CRLF into LF
+  const fields = [make("label", {}, t("edit.value"), value), make("p", { className: "quiet" }, t("edit.text"))];
+  const write = writer();
+  await showForm(t("edit.title", { name: readable(path) }), fields, () => write({ path, revision, value: value.value.replaceAll("\n", lineEnding) }));
+  // After a conflict, this shows the other client's value.
+  if (item?.path === path) await open(path);
+}
+
 // --- the tree ----------------------------------------------------------------------------------------
 
 const directoryOf = (entry) => (entry.path.endsWith("/") ? entry.path : `${entry.path}/`);
@@ -153,10 +191,17 @@ function detail() {
   if (!item) return make("p", { className: "quiet hint" }, t("data.choose"));
   if (item.isMissing) return make("p", { className: "quiet hint" }, t("data.missing", { name: readable(item.path) }));
   const version = historyIndex ? item.history[historyIndex] : item;
+  const mayEdit = canModify() && Boolean(item.revision) && item.value !== null;
   const formats = version.value === null ? {} : formatsOf(version.value);
   const chosen = selectedFormat in formats ? selectedFormat : Object.keys(formats)[0];
   return [
-    make("header", {}, make("h2", { className: "mono" }, readable(item.path)), canModify() && make("button", { type: "button", onclick: remove }, t("delete"))),
+    make(
+      "header",
+      {},
+      make("h2", { className: "mono" }, readable(item.path)),
+      mayEdit && make("button", { type: "button", disabled: Boolean(item.edit_obstacle) || historyIndex > 0, onclick: edit }, t("edit")),
+      canModify() && make("button", { type: "button", onclick: remove }, t("delete")),
+    ),
     version.value === null
       ? make("p", { className: "quiet" }, t("data.hidden"))
       : [
@@ -169,6 +214,7 @@ function detail() {
           make("pre", { className: `value ${chosen}`, tabIndex: 0 }, formats[chosen]()),
           version.size_bytes > version.value.length && make("p", { className: "quiet" }, t("data.cut", { size: bytes(version.value.length) })),
         ],
+    mayEdit && item.edit_obstacle && make("p", { className: "quiet" }, t(`edit.obstacle.${item.edit_obstacle}`)),
     make("dl", { className: "facts" }, Object.entries(item.metadata).map(([name, value]) => make("div", {}, make("dt", {}, t(`fact.${name}`)), make("dd", {}, formatMetadata(name, value))))),
     item.history.length > 1 && [
       make("h3", {}, t("data.history")),
@@ -189,13 +235,20 @@ async function selectService(requestedService, path) {
   item = searchResults = null;
   search = "";
   if (path) open(decodeURIComponent(path));
-  if (!directories.has(keyOf(""))) await load("");
+  await load("");
   if (path) await reveal(decodeURIComponent(path));
+}
+
+function hasData(name) {
+  // This node may hold no replica of the shards that have objects.
+  if (shardedRouter(localReport(), name) || (name === "objects" && hasEventualObjects())) return true;
+  const store = localReport().groups.find((each) => each.service === name)?.store ?? {};
+  return store.keys > 0 || store.objects > 0 || store.znodes > BUILT_IN_ZNODES;
 }
 
 export function showData() {
   const [, requestedService, path] = /^(\w*)\/?(.*)$/.exec(state.subpath);
-  const chosen = [requestedService, service].find((name) => services().includes(name)) ?? services()[0];
+  const chosen = [requestedService, service].find((name) => services().includes(name)) ?? services().find(hasData) ?? services()[0];
   // A path from a disabled service must not select the item with the same path in another service.
   if (chosen !== service || groupOf(chosen) !== group) selectService(chosen, chosen === requestedService ? path : "");
   else if (path && requestedService === service && decodeURIComponent(path) !== item?.path && !item?.isMissing) {
@@ -210,7 +263,7 @@ export function showData() {
     make(
       "div",
       { className: "card tree" },
-      make("div", { className: "tabs" }, services().map((name) => make("a", { href: `#/data/${name}`, "aria-current": name === service ? "true" : null }, name))),
+      make("div", { className: "tabs" }, services().map((name) => make("a", { href: `#/data/${name}`, "aria-current": name === service ? "true" : null }, name)), canModify() && EDITABLE_SERVICES.includes(service) && make("button", { type: "button", className: "create", onclick: create }, t("create"))),
       make("input", { type: "search", placeholder: t("data.search"), "aria-label": t("data.search"), oninput: onSearchInput }),
       make(
         "div",

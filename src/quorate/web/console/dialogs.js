@@ -1,4 +1,4 @@
-// Modal dialogs: confirmation of irreversible actions, action menus and error messages.
+// Modal dialogs: confirmation of irreversible actions, forms, action menus and error messages.
 
 import { $, make } from "./base.js";
 import { t } from "./words.js";
@@ -11,7 +11,7 @@ function openDialog(...content) {
 }
 
 /** Show a confirmation dialog. Resolves to true if the user confirms. */
-export function confirm(title, text, action) {
+export function confirm(title, text, action, dismissal = t("cancel")) {
   return new Promise((resolve) => {
     const dialog = openDialog(
       make("h2", {}, title),
@@ -19,7 +19,7 @@ export function confirm(title, text, action) {
       make(
         "div",
         { className: "buttons" },
-        make("button", { type: "button", autofocus: true, onclick: () => dialog.close() }, t("cancel")),
+        make("button", { type: "button", autofocus: true, onclick: () => dialog.close() }, dismissal),
         make("button", { type: "button", className: "danger", onclick: () => dialog.close("yes") }, action),
       ),
     );
@@ -49,14 +49,43 @@ export function showMessage(title, text) {
   dialog.onclose = null;
 }
 
-/** Run an action and show the reason in a dialog if it fails. Resolves to whether it succeeded. */
-export async function runAction(change) {
+/** Run a change. Resolves to null if it succeeded, otherwise to the title and the text of an error message. */
+async function failureOf(change) {
   try {
     const { problem, danger, done } = await change();
-    if (!done) showMessage(t("not-done"), problem ?? danger ?? t("not-done.why"));
-    return done;
+    return done ? null : [t("not-done"), problem ?? danger ?? t("not-done.why")];
   } catch (error) {
-    showMessage(t("not-done"), error.message);
-    return false;
+    return error.isRejection ? [t("not-done"), error.message] : [t("in-doubt"), t("in-doubt.text", { problem: error.message })];
   }
+}
+
+/** Run an action and show the reason in a dialog if it fails. Resolves to whether it succeeded. */
+export async function runAction(change) {
+  const failure = await failureOf(change);
+  if (failure) showMessage(...failure);
+  return !failure;
+}
+
+/** Show a form that runs `change` when it is submitted, and keeps its input if that fails. Resolves to whether it succeeded. */
+export function showForm(title, fields, change) {
+  return new Promise((resolve) => {
+    const message = make("div", { role: "alert" });
+    const cancel = make("button", { type: "button", onclick: () => dialog.close() }, t("cancel"));
+    const save = make("button", { className: "main" }, t("save"));
+    const onsubmit = async (event) => {
+      event.preventDefault();
+      save.disabled = cancel.disabled = true;
+      message.replaceChildren();
+      const failure = await failureOf(change);
+      save.disabled = cancel.disabled = false;
+      // A browser lets the user close any dialog, even while the request is in flight.
+      if (!dialog.open || !form.isConnected) failure && showMessage(...failure);
+      else if (failure) message.append(make("b", { className: "bad" }, failure[0]), make("p", {}, failure[1]));
+      else dialog.close("yes");
+    };
+    const form = make("form", { className: "editor", onsubmit }, make("h2", {}, title), fields, message, make("div", { className: "buttons" }, cancel, save));
+    const dialog = openDialog(form);
+    dialog.returnValue = "";
+    dialog.onclose = () => resolve(dialog.returnValue === "yes");
+  });
 }

@@ -50,7 +50,7 @@ function card(service, recipe) {
     make("header", {}, make("span", { className: `chip ${recipe.kind}` }, t(`kind.${recipe.kind}`)), make("h2", {}, make("a", { href: `#/data/${service}` }, readable(recipe.name))), make("small", { className: "quiet" }, service)),
     counts.length > 0 && make("dl", { className: "counts" }, counts.map(([name, count]) => make("div", { className: count && name === "dead" ? "bad" : "" }, make("dd", {}, number(count)), make("dt", {}, t(`queue.${name}`))))),
     holders.length > 0 && make("ul", { className: "people" }, holders.map((claim) => claimRow(claim, true, mayUnlock && (() => unlock(service, recipe, claim))))),
-    waiting.length > 0 && [
+    recipe.length > recipe.holders && [
       make("h3", {}, t(recipe.kind === "queue" ? "workers" : "waiting-for", { count: recipe.length - recipe.holders })),
       make("ol", { className: "people" }, waiting.map((claim) => claimRow(claim, false)), hidden > 0 && make("li", { className: "quiet" }, t("others", { count: hidden }))),
     ],

@@ -10,7 +10,10 @@ const RECONNECT_DELAY_MS = 400;
 
 const authHeaders = (permission) => (localStorage.getItem(`quorate-${permission}`) ? { "quorate-key": localStorage.getItem(`quorate-${permission}`) } : {});
 
-/** Send a GET, or a POST if `body` is given, and return the JSON response. Throws the node's error message on failure. */
+/**
+ * Send a GET, or a POST if `body` is given, and return the JSON response. Throws the node's error message on failure.
+ * The error has `isRejection` if the node certainly did not execute the request.
+ */
 export async function request(path, { body, right: permission = "look" } = {}) {
   const headers = authHeaders(permission);
   const options = { headers, cache: "no-store" };
@@ -19,9 +22,9 @@ export async function request(path, { body, right: permission = "look" } = {}) {
     Object.assign(options, { method: "POST", body: JSON.stringify(body) });
   }
   const response = await fetch(path, options);
-  const result = await response.json();
-  if (!response.ok) throw new Error(result.problem ?? response.statusText);
-  return result;
+  if (response.ok) return response.json();
+  const { problem } = await response.json().catch(() => ({}));
+  throw Object.assign(new Error(problem ?? response.statusText), { isRejection: response.status < 500 });
 }
 
 export async function logIn(credentials) {

@@ -4,9 +4,10 @@ import { make } from "./base.js";
 
 const toBytes = (text) => Uint8Array.from(text, (character) => character.charCodeAt(0));
 
-function decode(text) {
+/** Decode a byte string as UTF-8. Returns null if it is invalid. */
+export function decode(text) {
   try {
-    return new TextDecoder("utf-8", { fatal: true }).decode(toBytes(text));
+    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(toBytes(text));
   } catch {
     return null;
   }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import threading
 from collections.abc import Coroutine, Iterator
@@ -11,7 +12,7 @@ import pytest
 from kazoo.client import KazooClient
 
 import quorate
-from quorate.services.common.browse import PAGE_SIZE, DataBrowser, WaitQueueView
+from quorate.services.common.browse import KEY_CHANGED, KEY_EXISTS, PAGE_SIZE, DataBrowser, KeyEditor, WaitQueueView
 from tests.support.e2e.cluster import eventually
 
 T = TypeVar("T")
@@ -95,6 +96,26 @@ def test_key_can_be_viewed_with_its_history_and_deleted(server: quorate.Server, 
     assert hidden is not None and hidden.value is None and {version.value for version in hidden.history} == {None}
     assert browsers.run(browsers.for_service("etcd").delete(b"price")) is None
     assert client.get("price") is None and browsers.run(browsers.for_service("etcd").item(b"price", True)) is None
+
+
+@pytest.mark.parametrize("service", ["etcd", "zookeeper"])
+def test_only_one_of_two_concurrent_edits_succeeds(server: quorate.Server, service: str) -> None:
+    browsers = Browsers(server)
+    browser = browsers.for_service(service)
+
+    async def edit() -> None:
+        assert isinstance(browser, KeyEditor)
+        assert [await browser.create(b"/key", value) for value in (b"0", b"1")] == [None, KEY_EXISTS]
+        shown = await browser.item(b"/key", True)
+        assert shown is not None and shown.value == "0"
+        edits = [browser.update(b"/key", value, int(shown.revision)) for value in (b"a", b"b")]
+        assert {*await asyncio.gather(*edits)} == {None, KEY_CHANGED}
+        assert await browser.delete(b"/key") is None
+        assert await browser.update(b"/key", b"c", int(shown.revision)) == KEY_CHANGED
+        assert await browser.create(b"/key", b"0") is None
+        assert await browser.update(b"/key", b"c", int(shown.revision)) == KEY_CHANGED
+
+    browsers.run(edit())
 
 
 def test_wait_queues_show_holders_and_waiters(server: quorate.Server, client: quorate.Client) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from quorate.services.common.browse import HOLDER_CHANGED, MAX_INSTANCES_PER_SERVICE, PAGE_SIZE
+import asyncio
+
+from quorate.services.common.browse import HOLDER_CHANGED, KEY_CHANGED, KEY_EXISTS, MAX_INSTANCES_PER_SERVICE, PAGE_SIZE
 from quorate.services.consul.browse import ConsulBrowser
 from tests.support.consul_cluster import Cluster
 
@@ -25,6 +27,17 @@ def test_keys_are_listed_in_pages_and_deleted() -> None:
     assert item is not None and (item.value, item.size_bytes) == (None, 6)
     assert cluster.run(0, browser.delete(b"app")) is None and cluster.get("/v1/kv/app").status == 404
     assert cluster.run(0, browser.delete(b"\xff")) == "the key does not exist"
+
+
+def test_only_one_of_two_concurrent_edits_succeeds() -> None:
+    cluster, browser = start()
+    assert [cluster.run(0, browser.create(b"key", value)) for value in (b"0", b"1")] == [None, KEY_EXISTS]
+    revision = cluster.get("/v1/kv/key").json[0]["ModifyIndex"]
+
+    async def edit() -> list[str | None]:
+        return await asyncio.gather(*[browser.update(b"key", value, revision) for value in (b"a", b"b")])
+
+    assert cluster.run(0, edit()) == [None, KEY_CHANGED]
 
 
 def test_only_the_listed_holder_is_unlocked() -> None:

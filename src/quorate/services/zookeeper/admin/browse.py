@@ -1,7 +1,10 @@
-"""Lets the web console browse and delete znodes, inspect sessions, watches, locks and elections, and release locks.
+"""Lets the web console browse and change znodes, inspect sessions, watches, locks and elections, and release locks.
 
 Recipes are recognized by the names that kazoo, Curator and Quorate's own client give to their ephemeral sequential
 znodes. The znode with the lowest sequence number holds the lock.
+
+The waiters of a semaphore queue up in an internal lock, whose holder is only the next to get a lease. kazoo keeps the
+leases under PATH and that lock under PATH-__lock__. Curator uses PATH/leases and PATH/locks.
 """
 
 from __future__ import annotations
@@ -34,13 +37,14 @@ from quorate.services.common.browse import (
     WatchView,
     as_text,
 )
-from quorate.services.zookeeper.admin.delete import close_session, delete
+from quorate.services.zookeeper.admin.changes import close_session, create, delete, update
 from quorate.services.zookeeper.server.connection import Connection
 from quorate.services.zookeeper.server.watches import WatchManager
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, Permission
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.znode import Znode
-from quorate.wire.zookeeper.protocol import STAT
+from quorate.wire.zookeeper.jute import JuteReader
+from quorate.wire.zookeeper.protocol import STAT, Stat
 
 MAX_SCANNED_EPHEMERALS: Final = 50_000
 RECIPE_BY_MARKER: Final[Mapping[bytes, str]] = MappingProxyType(
@@ -56,13 +60,15 @@ RECIPE_BY_MARKER: Final[Mapping[bytes, str]] = MappingProxyType(
 )
 """Maps the text before the sequence number, as kazoo and Curator write it, to the kind of recipe."""
 READ_LOCK_MARKERS: Final = (b"__rlock__", b"__READ__")
+LEASE_MARKER: Final = b"lease-"
+KAZOO_LOCK_SUFFIX: Final = b"-__lock__"
 _CLAIM_PATH: Final = re.compile(rb"(.*)/[^/]*?(" + b"|".join(RECIPE_BY_MARKER) + rb")(\d{10})", re.DOTALL)
 
 
 class ZnodeBrowser:
-    """Shows znodes, locks, sessions and watches in the web console, and lets operators delete znodes or release locks.
+    """Shows znodes, locks, sessions and watches in the web console, and lets operators change znodes or release locks.
 
-    It implements `quorate.services.common.browse.DataBrowser`.
+    It implements `DataBrowser` and `KeyEditor`.
     """
 
     def __init__(
@@ -140,10 +146,17 @@ class ZnodeBrowser:
         if owner:
             metadata["session"] = _format_session_id(owner)
         value = _data(znode)
-        return KeyDetails(as_text(path), len(value), as_text(value[:MAX_VALUE_BYTES]) if with_value else None, metadata)
+        shown_value = as_text(value[:MAX_VALUE_BYTES]) if with_value else None
+        return KeyDetails(as_text(path), len(value), shown_value, metadata, revision=str(mzxid))
 
     async def delete(self, path: bytes) -> str | None:
         return await delete(self._create_connection, path)
+
+    async def create(self, path: bytes, value: bytes) -> str | None:
+        return await create(self._create_connection, self._store, path, value)
+
+    async def update(self, path: bytes, value: bytes, revision: int) -> str | None:
+        return await update(self._create_connection, self._store, path, value, revision)
 
     # --- locks and elections -----------------------------------------------------------------
 
@@ -158,10 +171,36 @@ class ZnodeBrowser:
                     await self._scheduler.turn(Priority.BACKGROUND, self._store)
                 if (match := _CLAIM_PATH.fullmatch(path)) is not None:
                     claims_by_parent.setdefault(match[1], []).append((int(match[3]), match[2], path))
+                elif self._is_kazoo_lease(path):
+                    claims_by_parent.setdefault(path.rpartition(b"/")[0], []).append((0, LEASE_MARKER, path))
+        waiters: dict[bytes, list[bytes]] = {}
+        """The path of a semaphore's leases -> the claims of its internal lock."""
+        for path in [*claims_by_parent]:
+            if (leases_path := self._leases_path(path)) is not None:
+                waiters[leases_path] = [claim_path for _, _, claim_path in sorted(claims_by_parent.pop(path))]
         return [
-            self._build_wait_queue(path, sorted(claims))
-            for path, claims in islice(sorted(claims_by_parent.items()), MAX_WAIT_QUEUES)
+            self._build_wait_queue(path, sorted(claims_by_parent.get(path, ())), waiters.get(path, []))
+            for path in sorted({*claims_by_parent, *waiters})[:MAX_WAIT_QUEUES]
         ]
+
+    def _is_kazoo_lease(self, path: bytes) -> bool:
+        return self._store.tree.get(path.rpartition(b"/")[0] + KAZOO_LOCK_SUFFIX) is not None
+
+    def _leases_path(self, lock_path: bytes) -> bytes | None:
+        """Return the parent of a semaphore's leases if `lock_path` is its internal lock, otherwise None."""
+        for lock_suffix, leases_suffix in ((KAZOO_LOCK_SUFFIX, b""), (b"/locks", b"/leases")):
+            path = lock_path.removesuffix(lock_suffix) + leases_suffix
+            if lock_path.endswith(lock_suffix) and self._store.tree.get(path) is not None:
+                return path
+        return None
+
+    def _is_pending_lease(self, lease_path: bytes, lock_claim_path: bytes) -> bool:
+        """Return whether the holder of Curator's internal lock created this lease, and still waits for its grant."""
+        lease, claim = self._store.tree.get(lease_path), self._store.tree.get(lock_claim_path)
+        if lease is None or claim is None or _CLAIM_PATH.fullmatch(lease_path) is None:
+            return False
+        lease_stat, claim_stat = Stat.decode(JuteReader(lease.stat)), Stat.decode(JuteReader(claim.stat))
+        return lease_stat.ephemeral_owner == claim_stat.ephemeral_owner and lease_stat.czxid > claim_stat.czxid
 
     async def unlock(self, path: bytes, token: int) -> str | None:
         # The locks of kazoo and Curator do not watch their own znode. They only notice that their session has ended.
@@ -175,19 +214,27 @@ class ZnodeBrowser:
     def _claim_owner(self, path: bytes, token: int) -> int:
         """Return the session of the claim that was created at zxid `token`, or 0 if there is no such claim."""
         znode = self._store.tree.get(path)
-        if znode is None or _CLAIM_PATH.fullmatch(path) is None:
+        if znode is None or (_CLAIM_PATH.fullmatch(path) is None and not self._is_kazoo_lease(path)):
             return 0
         zxid, _, _, _, _, _, _, owner, _, _, _ = STAT.unpack(znode.stat)
         return int(owner) if zxid == token else 0
 
-    def _build_wait_queue(self, path: bytes, claims: list[tuple[int, bytes, bytes]]) -> WaitQueueView:
-        markers = [marker for _, marker, _ in claims]
-        kind = "rwlock" if any(marker in READ_LOCK_MARKERS for marker in markers) else RECIPE_BY_MARKER[markers[0]]
-        holders = len(claims) if kind == "semaphore" else 1
-        if kind == "rwlock":
+    def _build_wait_queue(
+        self, path: bytes, claims: list[tuple[int, bytes, bytes]], semaphore_waiters: list[bytes]
+    ) -> WaitQueueView:
+        markers, paths = [marker for _, marker, _ in claims], [claim_path for _, _, claim_path in claims]
+        if semaphore_waiters or markers[0] == LEASE_MARKER:
+            if paths and semaphore_waiters and self._is_pending_lease(paths[-1], semaphore_waiters[0]):
+                paths.pop()
+            kind, holders = "semaphore", len(paths)
+            paths += semaphore_waiters
+        elif any(marker in READ_LOCK_MARKERS for marker in markers):
+            kind = "rwlock"
             holders = max(sum(1 for _ in takewhile(lambda marker: marker in READ_LOCK_MARKERS, markers)), 1)
+        else:
+            kind, holders = RECIPE_BY_MARKER[markers[0]], 1
         listed_claims = []
-        for _, _, claim_path in claims[:MAX_CLAIMS_PER_QUEUE]:
+        for claim_path in paths[:MAX_CLAIMS_PER_QUEUE]:
             if (znode := self._store.tree.get(claim_path)) is not None:
                 zxid, _, created_ms, _, _, _, _, owner, _, _, _ = STAT.unpack(znode.stat)
                 # Observers see this view too, so it shows only data that every ZooKeeper client may read.
@@ -196,7 +243,7 @@ class ZnodeBrowser:
                 listed_claims.append(
                     ClaimView(description, as_text(claim_path), zxid, _format_session_id(owner), created_ms)
                 )
-        return WaitQueueView(kind, as_text(path), as_text(path), listed_claims, holders, len(claims))
+        return WaitQueueView(kind, as_text(path), as_text(path), listed_claims, holders, len(paths))
 
     # --- sessions and watches ----------------------------------------------------------------
 

@@ -1,0 +1,214 @@
+"""Changes a znode or closes a session for an operator, through an in-process connection to the frontend."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, Final, cast
+
+from quorate.runtime.framing import FrameDecoder
+from quorate.services.common.browse import HOLDER_CHANGED, KEY_CHANGED, KEY_EXISTS, ChangeInDoubt
+from quorate.services.zookeeper.server.connection import Connection
+from quorate.services.zookeeper.store.store import Store
+from quorate.services.zookeeper.store.znode import is_valid_path
+from quorate.wire.zookeeper.errors import ErrorCode
+from quorate.wire.zookeeper.jute import JuteReader, pack_buffer
+from quorate.wire.zookeeper.protocol import (
+    PASSWORD_BYTES,
+    REPLY_HEADER,
+    ConnectRequest,
+    Create,
+    Delete,
+    Op,
+    SetData,
+    Stat,
+    read_acl,
+)
+
+TIMEOUT_S: Final = 10.0
+SESSION_TIMEOUT_MS: Final = 10_000
+_NO_PARENT: Final = "the parent znode does not exist; create it first"
+_IN_DOUBT: Final = (ErrorCode.CONNECTION_LOSS, ErrorCode.OPERATION_TIMEOUT, ErrorCode.REQUEST_TIMEOUT)
+
+
+class _LoopbackTransport:
+    """An in-memory transport through which an operator's request reaches this node's ZooKeeper frontend."""
+
+    def __init__(self) -> None:
+        self._decoder = FrameDecoder()
+        self._frames: deque[bytes] = deque()
+        self._readable = asyncio.Event()
+        self._is_closed = False
+
+    async def read_frame(self) -> bytes:
+        """Return the next frame without its length prefix, or empty bytes if the frontend closed the connection."""
+        while not self._frames and not self._is_closed:
+            self._readable.clear()
+            await self._readable.wait()
+        return self._frames.popleft() if self._frames else b""
+
+    # --- the part of asyncio.Transport that connections use ----------------------------------------------
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return ("console", 0) if name == "peername" else default
+
+    def write(self, data: bytes) -> None:
+        self._frames += self._decoder.feed(data)
+        self._readable.set()
+
+    def writelines(self, parts: list[bytes]) -> None:
+        self.write(b"".join(parts))
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None: ...
+
+    def pause_reading(self) -> None: ...
+
+    def resume_reading(self) -> None: ...
+
+    def is_closing(self) -> bool:
+        return self._is_closed
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._readable.set()
+
+    abort = close
+
+
+async def delete(create_connection: Callable[[], Connection], path: bytes) -> str | None:
+    """Delete a znode. Return `None` on success, otherwise the reason."""
+    outcome = await _execute(create_connection, lambda: Delete(path), {})
+    return outcome if isinstance(outcome, str) else None
+
+
+async def create(create_connection: Callable[[], Connection], store: Store, path: bytes, value: bytes) -> str | None:
+    """Create a persistent znode with the ACL of its parent. Return `None` on success, otherwise the reason."""
+    if not is_valid_path(path):
+        return "expected an absolute znode path such as /app/config, without a trailing slash"
+
+    def build_request() -> Create | str:
+        parent = store.tree.get(path.rpartition(b"/")[0])
+        return _NO_PARENT if parent is None else Create(path, value, read_acl(JuteReader(parent.acl)))
+
+    reasons = {ErrorCode.NODE_EXISTS: KEY_EXISTS, ErrorCode.NO_NODE: _NO_PARENT}
+    outcome = await _execute(create_connection, build_request, reasons)
+    return outcome if isinstance(outcome, str) else None
+
+
+async def update(
+    create_connection: Callable[[], Connection], store: Store, path: bytes, value: bytes, mzxid: int
+) -> str | None:
+    """Replace the data of a znode that was last changed at `mzxid`. Return `None` on success, otherwise the reason.
+
+    ZooKeeper can make a write conditional only on the version, which starts again if a znode is deleted and recreated.
+    The zxid is therefore compared just before the write. A recreation during the write itself is reported afterwards.
+    """
+    czxid = 0
+
+    def build_request() -> SetData | str:
+        nonlocal czxid
+        znode = store.tree.get(path)
+        if znode is None or (stat := Stat.decode(JuteReader(znode.stat))).mzxid != mzxid:
+            return KEY_CHANGED
+        czxid = stat.czxid
+        return SetData(path, value, stat.version)
+
+    reasons = {ErrorCode.BAD_VERSION: KEY_CHANGED, ErrorCode.NO_NODE: KEY_CHANGED}
+    outcome = await _execute(create_connection, build_request, reasons)
+    if isinstance(outcome, str):
+        return outcome
+    if Stat.decode(outcome).czxid != czxid:
+        return "a client deleted and recreated the znode during the write, and this value replaced that client's data"
+    return None
+
+
+async def _execute(
+    create_connection: Callable[[], Connection],
+    build_request: Callable[[], Create | SetData | Delete | str],
+    reasons: Mapping[ErrorCode, str],
+) -> JuteReader | str:
+    """Execute one write in a temporary session, and return the body of its reply or the reason for its failure.
+
+    Args:
+        create_connection: Returns a new connection to this node's frontend.
+        build_request: Returns the request, or a reason not to send one. It is called after the session's creation has
+            gone through the log, so this node's store is up to date.
+        reasons: The explanations of error codes.
+
+    Raises:
+        ChangeInDoubt: The request was sent, but its outcome is unknown.
+    """
+    transport, connection = _LoopbackTransport(), create_connection()
+    connection.connection_made(cast(asyncio.Transport, transport))
+    request: Create | SetData | Delete | str = "no leader is accepting writes; try again"
+    reply = b""
+    try:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(TIMEOUT_S):
+                connect = ConnectRequest(0, SESSION_TIMEOUT_MS, 0, bytes(PASSWORD_BYTES))
+                connection.data_received(pack_buffer(connect.encode()))
+                if await transport.read_frame():
+                    request = build_request()
+                    close = pack_buffer(_request_header(2, Op.CLOSE_SESSION))
+                    if isinstance(request, str):
+                        connection.data_received(close)
+                    else:
+                        connection.data_received(pack_buffer(_request_header(1, request.op) + request.encode()) + close)
+                        reply = await transport.read_frame()
+                    await transport.read_frame()
+    finally:
+        connection.connection_lost(None)
+    if isinstance(request, str):
+        return request
+    code = ErrorCode(REPLY_HEADER.unpack_from(reply)[2]) if reply else ErrorCode.CONNECTION_LOSS
+    if code in _IN_DOUBT:
+        raise ChangeInDoubt("the leader was lost or did not respond; the change may still take effect")
+    if code is ErrorCode.OK:
+        return JuteReader(reply, REPLY_HEADER.size)
+    return reasons.get(code, code.name.lower().replace("_", " "))
+
+
+async def close_session(
+    create_connection: Callable[[], Connection], store: Store, session_id: int, is_holder: Callable[[], bool]
+) -> str | None:
+    """Take over a lock holder's session and close it.  Its client is told that the session has expired.
+
+    Args:
+        create_connection: Returns a new connection to this node's frontend.
+        store: This node's store.
+        session_id: The session to close.
+        is_holder: Returns whether the session still holds the lock.
+
+    Returns:
+        None on success, otherwise the reason.
+    """
+    session = store.sessions.get(session_id)
+    if session is None or not is_holder():
+        return HOLDER_CHANGED
+    transport, connection = _LoopbackTransport(), create_connection()
+    connection.connection_made(cast(asyncio.Transport, transport))
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            connect = ConnectRequest(0, session.timeout_ms, session_id, session.password)
+            connection.data_received(pack_buffer(connect.encode()))
+            if not await transport.read_frame():
+                return "the cluster has no leader; try again"
+            # The takeover went through the log, so this node is up to date and the client can no longer write.
+            if not is_holder():
+                return HOLDER_CHANGED
+            connection.data_received(pack_buffer(_request_header(1, Op.CLOSE_SESSION)))
+            await transport.read_frame()
+            return "the session may still be open: check the lock, and try again" if is_holder() else None
+    except TimeoutError:
+        raise ChangeInDoubt("the request timed out; the lock may still be released") from None
+    finally:
+        connection.connection_lost(None)
+
+
+def _request_header(xid: int, op: Op) -> bytes:
+    return xid.to_bytes(4, "big") + int(op).to_bytes(4, "big", signed=True)

@@ -1,0 +1,95 @@
+// The tasks view: the dead letters and pending tasks of objects, which operators can retry or cancel.
+//
+// The lists are not polled, because each request for them is recorded in the audit log.
+
+import { make } from "./base.js";
+import { runAction, confirm } from "./dialogs.js";
+import { request } from "./node.js";
+import { scheduleRender, canModify, services } from "./state.js";
+import { number, t, time } from "./words.js";
+
+const STATES = ["failed", "pending"];
+const COLUMNS = { failed: ["task", "failed", "attempts", "error", "actions"], pending: ["task", "due", "attempts", "error", "actions"] };
+
+let lists = null; // state -> { tasks, next, problem, isLoading }, or null if they must be fetched
+addEventListener("hashchange", () => (lists = null));
+
+export const hasTasks = () => services().includes("objects");
+
+/** Fetch the page of a list that follows the task `after`, or its first page. */
+async function load(taskState, list, after = "") {
+  list.isLoading = true;
+  scheduleRender();
+  try {
+    const page = await request(`/tasks?${new URLSearchParams({ state: taskState, after })}`, { right: "change" });
+    Object.assign(list, { tasks: after ? [...list.tasks, ...page.tasks] : page.tasks, next: page.next, problem: "" });
+  } catch (error) {
+    list.problem = error.message;
+  }
+  list.isLoading = false;
+  scheduleRender();
+}
+
+function refresh() {
+  lists = Object.fromEntries(STATES.map((taskState) => [taskState, { tasks: [], ...lists?.[taskState] }]));
+  for (const taskState of STATES) load(taskState, lists[taskState]);
+}
+
+async function change(action, task) {
+  if (!(await confirm(t(`task.${action}.do`), t(`task.${action}.text`, { target: task.target }), t(`task.${action}.do`), t("close")))) return;
+  await runAction(() => request(`/tasks/${action}`, { body: { id: task.id }, right: "change" }));
+  refresh();
+}
+
+function details(task) {
+  const facts = { id: task.id, origin: task.origin, name: task.name, body: task.body === null ? null : JSON.stringify(task.body, null, 2) };
+  return make(
+    "details",
+    {},
+    make("summary", { className: "mono" }, task.target),
+    make("dl", {}, Object.entries(facts).map(([name, value]) => value !== null && [make("dt", {}, t(`task.${name}`)), make("dd", {}, make("pre", {}, value))])),
+  );
+}
+
+function row(task) {
+  const at = task.due_at ?? task.failed_at;
+  return make(
+    "tr",
+    { "data-key": task.id },
+    make("td", {}, details(task)),
+    make("td", {}, at && time(Date.parse(at))),
+    make("td", {}, number(task.attempts)),
+    make("td", { className: task.state === "failed" ? "bad" : "warn" }, task.error),
+    make(
+      "td",
+      { className: "actions" },
+      (task.state === "failed" || task.attempts > 0) && make("button", { type: "button", onclick: () => change("retry", task) }, t("task.retry")),
+      make("button", { type: "button", onclick: () => change("cancel", task) }, t("cancel")),
+    ),
+  );
+}
+
+function card(taskState) {
+  const list = lists[taskState];
+  const head = make("tr", {}, COLUMNS[taskState].map((name) => make("th", { scope: "col", className: name }, t(`column.${name}`))));
+  return make(
+    "section",
+    { className: "card", "data-key": taskState, "aria-label": t(`tasks.${taskState}`), "aria-busy": String(list.isLoading) },
+    make("h2", {}, t(`tasks.${taskState}`)),
+    list.problem && make("p", { className: "bad", role: "alert" }, t("shards.failed", { problem: list.problem })),
+    list.tasks.length > 0 && make("div", { className: "scrolls" }, make("table", {}, make("thead", {}, head), make("tbody", {}, list.tasks.map(row)))),
+    list.tasks.length === 0 && !list.next && !list.problem && make("p", { className: "quiet" }, t(list.isLoading ? "waiting" : `tasks.${taskState}.none`)),
+    list.next && make("button", { type: "button", disabled: list.isLoading, onclick: () => load(taskState, list, list.next) }, t("more")),
+  );
+}
+
+export function showTasks() {
+  const obstacle = !hasTasks() ? t("tasks.unserved") : !canModify() && t("tasks.hidden");
+  if (!obstacle && !lists) refresh();
+  return make(
+    "section",
+    { className: "tasks", "data-key": "tasks" },
+    make("header", {}, make("h1", {}, t("view.tasks")), !obstacle && make("button", { type: "button", onclick: refresh }, t("refresh"))),
+    obstacle ? make("p", { className: "card hint" }, obstacle) : STATES.map(card),
+  );
+}
