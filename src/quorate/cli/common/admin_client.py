@@ -662,7 +662,8 @@ async def _http_request(
 ) -> tuple[int, bytes]:
     """Send one HTTP request, and return the status code and the body of the response. See `HttpConnection.exchange`."""
     headers = {"Host": str(address), "Accept": "*/*", "Connection": "close"}
-    token = credentials.read_token if method == "GET" and path != "/backup" else credentials.write_token
+    needs_operator = method != "GET" or path.partition("?")[0] in ("/backup", "/tasks")
+    token = credentials.write_token if needs_operator else credentials.read_token
     is_loopback_host = is_loopback(address.host)
     if token and (is_loopback_host or not credentials.is_local):
         if not is_loopback_host and credentials.tls is None:

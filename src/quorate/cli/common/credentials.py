@@ -62,7 +62,7 @@ class Credentials:
     the port of a node that is down.
     """
     write_token: str = ""
-    """The token for changes and backups."""
+    """The token for changes, and for the reads that expose stored values: backups and tasks."""
     is_local: bool = False
     """Whether the tokens belong to a local cluster. Such tokens are sent only to loopback addresses."""
     cli_flags: str = ""

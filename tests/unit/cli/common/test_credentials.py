@@ -83,6 +83,13 @@ def test_token_is_taken_from_option_environment_or_cluster_directory(
     assert tokens_by_request(node.requests) == {"GET /status": read_token, "POST /members": write_token}
 
 
+def test_task_list_uses_operator_token() -> None:
+    node = RecordingNode()
+    with serve_node(node) as admin:
+        run("task", "list", "--endpoint", admin)
+    assert [token for request, token in node.requests if request.startswith("GET /tasks")] == ["of-operators"]
+
+
 def test_backup_uses_operator_token() -> None:
     node = RecordingNode()
     with serve_node(node) as admin:
