@@ -18,11 +18,25 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
-from quorate.cli.common.cluster_dir import load_classes, locked_directory, open_cluster, remove_cluster, save_classes
+from quorate.cli.common.cluster_dir import (
+    ClusterMetadata,
+    load_classes,
+    locked_directory,
+    open_cluster,
+    remove_cluster,
+    save_classes,
+)
 from quorate.cli.common.errors import EXIT_FAILURE, CommandError, InvalidConfigError
 from quorate.cli.common.ports import BasePorts, check_ports
-from quorate.cli.run.local_cluster import ReloadRequested, print_line, program_name, run_cluster, token_flag
-from quorate.cli.run.node import load_node_config, node_variables, run_and_exit, watch_supervisor
+from quorate.cli.run.local_cluster import (
+    ReloadRequested,
+    build_node_config,
+    print_line,
+    program_name,
+    run_cluster,
+    token_flag,
+)
+from quorate.cli.run.node import load_node_config, node_variables, parse_settings, run_and_exit, watch_supervisor
 from quorate.cli.run.reload import CodeWatcher
 from quorate.node.config.config import MAX_MEMBERS, NodeConfig, SettingValue
 from quorate.node.config.variables import variable_for
@@ -37,6 +51,8 @@ DEFAULT_NODES = 3
 PEER_PORT_OFFSET = 1000
 ADMIN_PORT_OFFSET = 2000
 SERVICES = ("objects",)
+OVERRIDABLE_SECTIONS = ("objects", "timing", "limits", "storage", "log")
+"""The configuration sections that --set may change in a local cluster. This command generates the others."""
 LOAD_WARNING_DELAY_S = 10
 """If the user's file takes longer than this to load, print a hint that it may contain code that never returns."""
 
@@ -47,6 +63,8 @@ Examples:
   quorate serve shop.py --nodes 6 --shards 16
                                              divide the objects over six nodes
   quorate serve shop.py --reload             restart the nodes after each edit
+  quorate serve shop.py --set objects.secrets_dir=secrets
+                                             read each quorate.Secret from a file in ./secrets
   quorate serve shop.py --fresh              delete the data of earlier runs
   quorate serve shop.py --config node.toml   run one node of a multi-machine cluster
 
@@ -109,6 +127,13 @@ See docs/guides/objects.md for how to write FILE.
     metavar="ORIGIN",
     help="Let web pages from this origin, such as http://localhost:5173, call the objects. Can be repeated.",
 )
+@click.option(
+    "--set",
+    "overrides",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Override a setting by its dotted name, such as objects.token_file. Can be repeated.",
+)
 @click.option("--stop-with-fd", type=int, hidden=True, help="Stop when the other end of this pipe is closed.")
 def serve(
     file: Path,
@@ -122,20 +147,20 @@ def serve(
     fresh: bool,
     reload: bool,
     cors_origin: tuple[str, ...],
+    overrides: tuple[str, ...],
     stop_with_fd: int | None,
 ) -> None:
     """Serve the classes in FILE as replicated objects."""
+    settings = parse_settings(overrides)
+    if "objects.code" in settings:
+        raise click.BadParameter("objects.code cannot be set here, because FILE names the code", param_hint="--set")
     if config is not None:
         _reject_local_cluster_options(click.get_current_context(), config)
         if stop_with_fd is not None:
             watch_supervisor(stop_with_fd)
-        run_and_exit(_load_single_node_config(file, config, node_variables(stop_with_fd)))
+        run_and_exit(_load_single_node_config(file, config, node_variables(stop_with_fd), settings))
 
-    settings: dict[str, SettingValue] = {"objects.code": str(file.absolute())}
-    if cors_origin:
-        for _, _, requirement in ObjectsConfig(cors_origins=cors_origin).problems(0):
-            raise click.BadParameter(requirement, param_hint="--cors-origin")
-        settings["objects.cors_origins"] = ",".join(cors_origin)
+    settings = _local_cluster_settings(file, cors_origin, settings)
     watcher = CodeWatcher(file) if reload else None
     if watcher is not None and file.exists():
         asyncio.run(watcher.wait_for_new_code())
@@ -146,6 +171,8 @@ def serve(
         peer_port if peer_port is not None else port + PEER_PORT_OFFSET,
         admin_port if admin_port is not None else port + ADMIN_PORT_OFFSET,
     )
+    # Check the settings first, so that a mistake in them does not leave the data deleted by --fresh.
+    build_node_config(data, ClusterMetadata("check", 1, "raft", SERVICES), ports, 0, settings)
     with locked_directory(data):
         if fresh:
             # Check the ports first, so that the data of nodes that are still running is not deleted.
@@ -175,6 +202,22 @@ def serve(
             stopped_cleanly = _run_reloaded(lambda: run(_load_schema(file)), watcher)
     if not stopped_cleanly:
         sys.exit(EXIT_FAILURE)
+
+
+def _local_cluster_settings(
+    file: Path, cors_origins: tuple[str, ...], overrides: Mapping[str, SettingValue]
+) -> dict[str, SettingValue]:
+    """Return the settings that the command line gives to every node of a local cluster."""
+    for name in overrides:
+        if name.partition(".")[0] not in OVERRIDABLE_SECTIONS:
+            sections = ", ".join(f"[{section}]" for section in OVERRIDABLE_SECTIONS)
+            raise click.BadParameter(f"without --config, {name} must be in one of {sections}", param_hint="--set")
+    settings = {**overrides, "objects.code": str(file.absolute())}
+    if cors_origins:
+        for _, _, requirement in ObjectsConfig(cors_origins=cors_origins).problems(0):
+            raise click.BadParameter(requirement, param_hint="--cors-origin")
+        settings["objects.cors_origins"] = ",".join(cors_origins)
+    return settings
 
 
 def _run_reloaded(run: Callable[[], bool], watcher: CodeWatcher) -> bool:
@@ -207,13 +250,15 @@ def _reject_local_cluster_options(context: click.Context, config: Path) -> None:
             )
 
 
-def _load_single_node_config(file: Path, config: Path, variables: Mapping[str, str]) -> NodeConfig:
+def _load_single_node_config(
+    file: Path, config: Path, variables: Mapping[str, str], overrides: Mapping[str, SettingValue]
+) -> NodeConfig:
     """Load the configuration for --config, and check that the code in `file` can read the stored objects.
 
     Raises:
         InvalidConfigError: Either is invalid, so a process supervisor should not retry.
     """
-    settings = load_node_config(config, variables, _config_overrides(config, file, variables))
+    settings = load_node_config(config, variables, {**_config_overrides(config, file, variables), **overrides})
     try:
         schema = _load_schema(file)
         settings.data.mkdir(0o700, parents=True, exist_ok=True)

@@ -69,6 +69,20 @@ def test_local_cluster_options_are_rejected_with_config(file: Path, option: tupl
     assert f"{option[0]} only applies to a local cluster" in result.output
 
 
+@pytest.mark.parametrize(
+    ("setting", "message"),
+    [
+        ("objects.secret_dir=x", "secrets_dir"),
+        ("objects.code=other.py", "FILE names the code"),
+        ("listen.admin=127.0.0.1:1", "must be in one of [objects]"),
+    ],
+)
+def test_invalid_setting_is_rejected_before_data_is_deleted(file: Path, setting: str, message: str) -> None:
+    result = serve(file, "--set", setting, "--fresh", "--data", file.parent / "data")
+    assert result.exit_code != 0 and message in result.output
+    assert not (file.parent / "data").exists()
+
+
 STOCK = "import quorate\nclass Stock(quorate.Object):\n    items: int = 0\n    def add(self) -> None: self.items += 1\n"
 
 
