@@ -15,8 +15,8 @@ import quorate
 
 HOLD_TIME = timedelta(minutes=15)
 PRICE_CENTS = 4500
-TICKETS_URL = os.environ.get("TICKETS_URL", "http://localhost:9000/tickets")
-REFUNDS_URL = os.environ.get("REFUNDS_URL", "http://localhost:9000/refunds")
+TICKETS_URL = os.environ.get("TICKETS_URL", "http://localhost:8090/tickets")
+REFUNDS_URL = os.environ.get("REFUNDS_URL", "http://localhost:8090/refunds")
 
 Status = Literal["free", "held", "sold"]
 Outcome = Literal["accepted", "refunded"]
@@ -60,7 +60,7 @@ class Seat(quorate.Object, allow_delete=False):
             raise SeatTaken(f"seat {self.key} is {self.status}")
         self.status = "held"
         self.hold = Hold(id=hold_id, customer=customer, price_cents=PRICE_CENTS, expires_at=quorate.now() + HOLD_TIME)
-        self.later(HOLD_TIME.total_seconds(), name="expiry").call(Seat._release, self.key)
+        self.later(HOLD_TIME, name="expiry").call(Seat._release, self.key)
         return self.hold
 
     def pay(self, payment: Payment) -> Outcome:

@@ -496,7 +496,7 @@ class AsyncObjects:
             Refused: The task was not retried.
             OutcomeUnknown: The task may have been retried. It is safe to call this again.
         """
-        return await self._change_task("POST", f"/-/tasks/{quote(task_id, safe='')}/retry")
+        return await self._change_task("POST", task_id, "/retry")
 
     async def cancel_task(self, task_id: str) -> bool:
         """Remove a pending task or a dead letter.
@@ -514,11 +514,13 @@ class AsyncObjects:
             Refused: The task was not cancelled.
             OutcomeUnknown: The task may have been cancelled. It is safe to call this again.
         """
-        return await self._change_task("DELETE", f"/-/tasks/{quote(task_id, safe='')}")
+        return await self._change_task("DELETE", task_id)
 
-    async def _change_task(self, method: str, path: str) -> bool:
+    async def _change_task(self, method: str, task_id: str, suffix: str = "") -> bool:
+        if not isinstance(task_id, str):
+            raise TypeError(f"task_id must be a string, such as `task.id`, not {type(task_id).__name__}")
         try:
-            await self._request(method, path, "", {}, b"")
+            await self._request(method, f"/-/tasks/{quote(task_id, safe='')}{suffix}", "", {}, b"")
         except _TaskNotFound:
             return False
         return True

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -31,7 +31,7 @@ async def archive(t: quorate.Transaction, year: int) -> None: ...
 def test_tasks_are_shown_as_the_values_that_were_passed() -> None:
     diary, note = Diary(key="a/b ü", pages=3), Note("hello", quorate.now())
     diary.later(0.5, name="add").call(Diary._add, diary.key, note)
-    diary.later(60).run(archive, year=2020)
+    diary.later(timedelta(minutes=1)).run(archive, year=2020)
     diary.later().post("https://example.com/a", {"pages": diary.pages}, {"X-Trace": "7"})
     diary.later().post("https://example.com/b")
     diary.later(name="add").cancel()
@@ -42,7 +42,7 @@ def test_tasks_are_shown_as_the_values_that_were_passed() -> None:
         ScheduledTask(url="https://example.com/b"),
         ScheduledTask(name="add", cancel=True),
     ]
-    assert repr(scheduled_tasks(diary)[1]) == "ScheduledTask(delay=60, method=archive, arguments={'year': 2020})"
+    assert repr(scheduled_tasks(diary)[1]) == "ScheduledTask(delay=60.0, method=archive, arguments={'year': 2020})"
 
 
 def test_arguments_that_a_server_would_reject_are_reported() -> None:

@@ -6,6 +6,7 @@ import inspect
 import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from functools import lru_cache
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 from urllib.parse import quote
@@ -151,7 +152,9 @@ class TaskBuilder:
         ```
     """
 
-    def __init__(self, tasks: list[PendingTask], delay: float, name: str) -> None:
+    def __init__(self, tasks: list[PendingTask], delay: float | timedelta, name: str) -> None:
+        if isinstance(delay, timedelta):
+            delay = delay.total_seconds()
         if not isinstance(delay, int | float) or not 0 <= delay < 1e10:
             raise ValueError(f"later({delay!r}): the delay must be a number of seconds, at least 0 and less than 1e10")
         if not isinstance(name, str):

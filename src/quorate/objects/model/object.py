@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+from datetime import timedelta
 from types import FunctionType
 from typing import Any, Final, dataclass_transform
 
@@ -122,14 +123,14 @@ class Object(KeyedBase):
         """
         return CALLER.get()
 
-    def later(self, delay: float = 0.0, name: str = "") -> TaskBuilder:
+    def later(self, delay: float | timedelta = 0.0, name: str = "") -> TaskBuilder:
         """Return a builder that schedules a method call, a transaction or an HTTP request.
 
         The task is committed atomically with the method's changes, and is discarded if the method raises an exception.
         Once committed, it runs at least once unless it is replaced or cancelled.
 
         Args:
-            delay: Seconds to wait before the task runs. With 0, it runs as soon as possible after the commit.
+            delay: Seconds or a `timedelta` to wait. With 0, the task runs as soon as possible after the commit.
             name: An optional name, scoped to this object. A named task replaces the pending task with the same name,
                 and can be cancelled.
 
@@ -137,7 +138,7 @@ class Object(KeyedBase):
             A `TaskBuilder`. Nothing is scheduled until one of its methods is called.
 
         Raises:
-            ValueError: `delay` is not a number, or is out of range.
+            ValueError: `delay` is not a duration, or is out of range.
             TypeError: `name` is not a string.
 
         Example:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 import msgspec
@@ -195,11 +196,11 @@ class Transaction:
         tracked.instance, tracked.exists, tracked.was_deleted = None, False, True
         tracked.baseline_state = tracked.stored_state
 
-    def later(self, delay: float = 0.0, name: str = "") -> TaskBuilder:
+    def later(self, delay: float | timedelta = 0.0, name: str = "") -> TaskBuilder:
         """Return a builder that schedules a task as part of this transaction. See also `Object.later`.
 
         Args:
-            delay: Seconds to wait before the task runs. With 0, it runs as soon as possible after the commit.
+            delay: Seconds or a `timedelta` to wait. With 0, the task runs as soon as possible after the commit.
             name: An optional name. A named task replaces the pending task with the same name, and can be cancelled. All
                 transactions share one namespace, so include a key in the name.
 
@@ -207,7 +208,7 @@ class Transaction:
             A `TaskBuilder`. Nothing is scheduled until one of its methods is called.
 
         Raises:
-            ValueError: `delay` is not a number, or is out of range.
+            ValueError: `delay` is not a duration, or is out of range.
             TypeError: `name` is not a string.
 
         Example:

@@ -12,7 +12,7 @@ TaskState: TypeAlias = Literal["pending", "failed"]
 TASK_NOT_FOUND: Final = "TaskNotFound"
 """The `Problem.name` for an id that names no pending task and no dead letter."""
 TASK_GONE: Final = "TaskGone"
-"""Replaces `TASK_NOT_FOUND` if an earlier attempt of the same request may be the reason. Retrying cannot tell."""
+"""Replaces `TASK_NOT_FOUND` if an earlier attempt of the same request may have removed the task."""
 
 
 class TaskInfo(msgspec.Struct, frozen=True):

@@ -50,6 +50,8 @@ def test_client_manages_only_the_tasks_that_the_classes_allow(server: quorate.Se
         for change in (bills.retry_task, bills.cancel_task):
             with pytest.raises(quorate.InvalidCommand, match="allow_delete"):
                 change(kept.id)
+            with pytest.raises(TypeError, match="not TaskInfo"):
+                change(kept)  # type: ignore[arg-type]
         bills.call(Bill.add, "a", 5)
         assert bills.retry_task(first.id)
         eventually(lambda: bills.get(Bill, "a").funds == 4, "the retried task runs")
