@@ -4,8 +4,11 @@ A bucket or a network file system can hang forever, and verifying a backup takes
 stopped, and would compete for the interpreter lock. So each `Job` runs in a process, which the node can kill at any
 point. Its standard input is a socket, on which it receives the backup and responds with one line: a `JobResult`.
 
-A backup is named `CLUSTER-ID-TIME-nodeN.quorate`. Files with other names are never touched. A cluster that was
+A backup is named `CLUSTER-ID-NUMBER-TIME-nodeN.quorate`. Files with other names are never touched. A cluster that was
 restored, recovered or formed again has a new ID, so it cannot delete the backups of the original.
+
+The number orders the backups, because their times cannot: after a fast clock is corrected, old backups would pass for
+new ones as the time catches up with their names.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple
 
 import msgspec
 
@@ -29,8 +32,16 @@ from quorate.storage.disk.fsync import sync_directory
 from quorate.storage.s3 import S3Client, is_url
 
 MAX_CLOCK_SKEW_S: Final = 60
-"""A backup that is dated further in the future is ignored. It would otherwise suspend the schedule and its alert."""
+"""If the newest backup is dated further in the future, its age is unknown, and another one is due."""
 _TIME_FORMAT: Final = "%Y%m%dT%H%M%S%z"
+
+
+class ScheduledBackup(NamedTuple):
+    """A file in the destination. Sorting puts the newest last."""
+
+    number: int
+    time_s: int
+    name: str
 
 
 class Job(msgspec.Struct, frozen=True):
@@ -46,25 +57,28 @@ class Job(msgspec.Struct, frozen=True):
     timeout_s: int
     should_save: bool
 
-    def file_name(self) -> str:
-        return f"{self.prefix}-{datetime.fromtimestamp(self.now_s, UTC):%Y%m%dT%H%M%SZ}-node{self.node}.quorate"
+    def file_name(self, number: int) -> str:
+        time = datetime.fromtimestamp(self.now_s, UTC)
+        return f"{self.prefix}-{number:06}-{time:%Y%m%dT%H%M%SZ}-node{self.node}.quorate"
 
-    def find_backups(self, names: Iterable[str], suffix: str = "") -> Iterator[tuple[int, str]]:
-        """Yield the Unix time and the name of each of this cluster's scheduled backups among `names`."""
-        pattern = re.compile(rf"{re.escape(self.prefix)}-(\d{{8}}T\d{{6}}Z)-node\d+\.quorate{re.escape(suffix)}")
+    def find_backups(self, names: Iterable[str], suffix: str = "") -> Iterator[ScheduledBackup]:
+        """Yield this cluster's scheduled backups among `names`."""
+        pattern = re.compile(rf"{re.escape(self.prefix)}-(\d+)-(\d{{8}}T\d{{6}}Z)-node\d+\.quorate{re.escape(suffix)}")
         for name in names:
             if match := pattern.fullmatch(name):
                 with suppress(ValueError):
-                    yield int(datetime.strptime(match[1], _TIME_FORMAT).timestamp()), name
+                    time_s = int(datetime.strptime(match[2], _TIME_FORMAT).timestamp())
+                    yield ScheduledBackup(int(match[1]), time_s, name)
 
 
 class JobResult(msgspec.Struct, frozen=True):
-    """The outcome of a `Job`. If a backup was saved and the retention failed, both fields are set."""
+    """The outcome of a `Job`. If a backup was saved and the retention failed, `problem` is set too."""
 
     newest_s: int = 0
     """The Unix time of the newest backup, or 0."""
     problem: str = ""
     skipped_nodes: tuple[int, ...] = ()
+    saved_name: str = ""
 
 
 class _Directory:
@@ -84,8 +98,8 @@ class _Directory:
         self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
         sync_directory(self._path.parent)
         # The remains of killed jobs could otherwise fill the disk in a restart loop.
-        for _, partial in self._job.find_backups(self.list_names(), PARTIAL_SUFFIX):
-            self.delete(partial)
+        for partial in self._job.find_backups(self.list_names(), PARTIAL_SUFFIX):
+            self.delete(partial.name)
         receiver = BackupReceiver(self._path / name)
         try:
             while data := stream.read(CHUNK_BYTES):
@@ -125,22 +139,21 @@ class _Bucket:
 
 def run_job(job: Job, stream: BinaryIO) -> JobResult:
     """Run a job to its end, and report any error in the result. Blocks."""
-    saved_s = 0
+    saved = JobResult()
     try:
         destination = _Bucket(job) if is_url(job.destination) else _Directory(job)
+        earlier = sorted(job.find_backups(destination.list_names()), reverse=True)
+        newest = earlier[0] if earlier else ScheduledBackup(0, 0, "")
         if not job.should_save:
-            times = (time_s for time_s, _ in job.find_backups(destination.list_names()))
-            return JobResult(max((time_s for time_s in times if time_s <= job.now_s + MAX_CLOCK_SKEW_S), default=0))
-        info = destination.save(job.file_name(), stream)
-        saved_s = job.now_s
-        # Counting only earlier backups protects the new one from any that are dated in the future.
-        earlier = [backup for backup in job.find_backups(destination.list_names()) if backup[0] < saved_s]
-        for _, name in sorted(earlier, reverse=True)[job.keep - 1 :]:
-            destination.delete(name)
-        return JobResult(saved_s, skipped_nodes=info.skipped_nodes)
+            return JobResult(newest.time_s if newest.time_s <= job.now_s + MAX_CLOCK_SKEW_S else 0)
+        name = job.file_name(newest.number + 1)
+        saved = JobResult(job.now_s, skipped_nodes=destination.save(name, stream).skipped_nodes, saved_name=name)
+        for backup in earlier[job.keep - 1 :]:
+            destination.delete(backup.name)
+        return saved
     except Exception as error:
-        context = "the backup was saved, but older ones were not deleted: " if saved_s else ""
-        return JobResult(saved_s, f"{context}{str(error) or type(error).__name__}")
+        context = "the backup was saved, but older ones were not deleted: " if saved.saved_name else ""
+        return msgspec.structs.replace(saved, problem=f"{context}{str(error) or type(error).__name__}")
 
 
 def main() -> None:

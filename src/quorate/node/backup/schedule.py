@@ -119,7 +119,7 @@ class BackupSchedule:
         self._save_problem = result.problem
         if result.newest_s:
             self._newest_s = result.newest_s
-            _log.info("saved the backup %s to %s", job.file_name(), job.destination)
+            _log.info("saved the backup %s to %s", result.saved_name, job.destination)
         for node in result.skipped_nodes:
             _log.warning("the backup lacks any writes to eventually consistent objects that only node %d held", node)
 

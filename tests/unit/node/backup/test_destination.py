@@ -27,16 +27,16 @@ def run(job: Job, missing_bytes: int = 0) -> JobResult:
 
 def test_retention_deletes_only_the_oldest_scheduled_backups_of_this_cluster(tmp_path: Path) -> None:
     original = create_job(tmp_path, HOUR, prefix=f"shop-{'b' * 32}")
-    old_name = create_job(tmp_path, 1).file_name()
-    others = {original.file_name(), f"{original.file_name()}.partial", "manual.quorate", f"{old_name}.keep"}
+    old_name = create_job(tmp_path, 1).file_name(1)
+    others = {original.file_name(1), f"{original.file_name(1)}.partial", "manual.quorate", f"{old_name}.keep"}
     others |= {f"old-{old_name}", old_name.replace("19700101", "19709999")}
     for name in (*others, f"{old_name}.partial"):
         (tmp_path / name).touch()
     assert run(create_job(tmp_path, 2 * HOUR, should_save=False)) == JobResult(0)
     jobs = [create_job(tmp_path, hours * HOUR) for hours in (2, 3, 4, 5)]
-    for job in jobs:
-        assert run(job) == JobResult(job.now_s)
-    assert {*os.listdir(tmp_path)} == others | {job.file_name() for job in jobs[-2:]}
+    for number, job in enumerate(jobs, 1):
+        assert run(job) == JobResult(job.now_s, saved_name=job.file_name(number))
+    assert {*os.listdir(tmp_path)} == others | {jobs[2].file_name(3), jobs[3].file_name(4)}
     assert run(create_job(tmp_path, 9 * HOUR, should_save=False)) == JobResult(5 * HOUR)
 
 
@@ -54,11 +54,20 @@ def test_backup_from_the_future_neither_counts_nor_displaces_a_new_one(tmp_path:
     run(future)
     assert run(create_job(tmp_path, HOUR, should_save=False)) == JobResult(0)
     run(present)
-    assert {*os.listdir(tmp_path)} == {future.file_name(), present.file_name()}
+    assert os.listdir(tmp_path) == [present.file_name(2)]
+
+
+def test_backups_of_a_fast_clock_do_not_replace_new_ones_when_their_time_comes(tmp_path: Path) -> None:
+    for hours in (11, 12, 13):
+        run(create_job(tmp_path, hours * HOUR))
+    run(create_job(tmp_path, 10 * HOUR))  # The clock has been corrected.
+    assert run(create_job(tmp_path, 13 * HOUR, should_save=False)).newest_s == 10 * HOUR
+    run(create_job(tmp_path, 11 * HOUR))
+    assert not [*tmp_path.glob("*T1[23]0000Z*")]
 
 
 def test_failed_retention_is_reported_with_the_saved_backup(tmp_path: Path) -> None:
-    (tmp_path / create_job(tmp_path, HOUR).file_name()).mkdir()
+    (tmp_path / create_job(tmp_path, HOUR).file_name(1)).mkdir()
     result = run(create_job(tmp_path, 2 * HOUR, keep=1))
     assert result.newest_s == 2 * HOUR and "older ones were not deleted" in result.problem
 
