@@ -31,7 +31,8 @@ def read_backup(reader: SettingsReader) -> BackupConfig:
     config = reader.read_fields("backup", BackupConfig) or BackupConfig()
     destination = config.destination
     for key, url in (("destination", destination), ("s3_endpoint", config.s3_endpoint)):
-        if re.match(r"\w+://[^/]*@", url):  # Observers can read the settings in the node's status.
+        # Observers can read the settings in the node's status. An AWS secret key may contain slashes.
+        if re.match(r"\w+://[^/]*(:.*)?@", url):
             advice = "must not contain credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY instead"
             reader.report_invalid(f"backup.{key}", REDACTED, advice)
             return config

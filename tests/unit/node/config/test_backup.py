@@ -29,6 +29,8 @@ def test_only_a_directory_is_made_absolute(destination: str, expected: str) -> N
         ({"destination": "a", "keep": 0}, "backup.keep = 0"),
         ({"destination": "s3://a", "s3_endpoint": "host:9000"}, "must start with https://"),
         ({"destination": "s3://key:secret@a"}, '"(hidden)": must not contain credentials'),
+        ({"destination": "s3://key:sec/ret@a"}, '"(hidden)": must not contain credentials'),
+        ({"destination": "s3://a", "s3_endpoint": "https://key:sec/ret@a"}, '"(hidden)": must not contain'),
     ],
 )
 def test_invalid_section_is_rejected(section: dict[str, Any], problem: str) -> None:
