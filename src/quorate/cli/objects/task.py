@@ -9,7 +9,7 @@ import click
 import msgspec
 
 from quorate.cli.common.admin_client import AdminRequestError, Endpoints, fetch_tasks
-from quorate.cli.common.endpoints import endpoint_option, find_node, format_command, to_command_error
+from quorate.cli.common.endpoints import endpoint_option, find_node, format_command
 from quorate.cli.common.errors import CommandError
 from quorate.cli.common.tables import render_table
 from quorate.cli.ops.member_change import submit_change
@@ -86,7 +86,7 @@ async def _fetch(endpoints: Endpoints, state: str | None, limit: int, after: str
         try:
             page = await fetch_tasks(address, endpoints.credentials, query, LIST_TIMEOUT_S)
         except AdminRequestError as error:
-            raise to_command_error(error) from error
+            raise CommandError(f"{address} cannot list tasks: {error}") from error
         tasks, next_id = tasks + page.tasks, page.next
     return tasks, next_id
 
