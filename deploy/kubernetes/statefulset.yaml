@@ -9,9 +9,6 @@ spec:
   # No node is ready without its peers, so starting the pods in order would wait forever. Updates still replace one pod
   # at a time.
   podManagementPolicy: Parallel
-  # A replaced pod has a new IP address, and CoreDNS may cache the old one for 30 seconds. Every peer must have found the
-  # new address before the next pod stops.
-  minReadySeconds: 35
   template:
     spec:
       automountServiceAccountToken: false
@@ -44,6 +41,8 @@ spec:
           args: [node]
           envFrom:
             - configMapRef: {name: quorate-settings}
+            # For variables that do not belong in a ConfigMap, such as AWS_SECRET_ACCESS_KEY.
+            - secretRef: {name: quorate-secrets, optional: true}
           # $(NAME) refers only to earlier entries, so a patch must keep this order.
           env:
             - name: POD_NAMESPACE
@@ -85,6 +84,10 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet: {scheme: HTTPS, port: admin, path: /readyz}
+            # A replaced pod has a new IP address, and CoreDNS may cache the old one for 30 seconds. Every peer must
+            # have found the new address before the next pod stops. Evictions would ignore minReadySeconds, and so
+            # would Parallel rollouts in older releases (kubernetes/kubernetes#119234).
+            initialDelaySeconds: 35
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 3  # An election does not remove the pod from the Service.

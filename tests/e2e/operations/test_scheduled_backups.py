@@ -175,6 +175,8 @@ def test_commands_accept_urls(make_cluster: MakeCluster, seaweed: Seaweed, monke
     cluster, url = make_cluster(1).start(), "s3://backups/manual.quorate"
     assert f"saved {url}" in succeed(cluster.command("snapshot", "save", url))
     assert "already exists" in fail(cluster.command("snapshot", "save", url))
+    monkeypatch.delenv("AWS_ENDPOINT_URL")
+    monkeypatch.setenv("QUORATE_BACKUP_S3_ENDPOINT", seaweed.endpoint)  # As in a node's container.
     succeed(cluster.command("snapshot", "save", url, "--force"))
     assert "cannot write s3://_/a" in fail(cluster.command("snapshot", "save", "s3://_/a"))
     assert f"cannot read {url}.absent" in fail(quorate("snapshot", "inspect", f"{url}.absent"))
@@ -232,7 +234,7 @@ def test_restarts_and_failovers_keep_the_schedule(make_cluster: MakeCluster, tmp
     # A backup that became due while the cluster was down is saved at once, not an interval after the start.
     for node in cluster.nodes:
         node.kill()
-    old = first.replace(first.split("-")[2], "20200101T000000Z")
+    old = first.replace(first.split("-")[-2], "20200101T000000Z")
     (directory / first).rename(directory / old)
     started_s = time.time()
     wait_for_backup(cluster_leader(cluster.start()), started_s - 1)

@@ -36,6 +36,7 @@ def test_node_serves_requests_from_the_image(tmp_path: Path) -> None:
     base = tmp_path / "base"
     subprocess.run(["mmdebstrap", "--variant=minbase", "bookworm", base], check=True)
     image = build_image(ROOT / "deploy" / "Containerfile", ROOT, base, tmp_path)
+    assert (image.root / "etc/ssl/certs/ca-certificates.crt").exists(), "outbound HTTPS requests need trusted CAs"
     ports = PortReservation()
     peer, admin, etcd = ports.take(3)
     (image.root / "etc/quorate").mkdir()

@@ -88,7 +88,8 @@ class StatefulSet:
         config_maps = {each["metadata"]["name"]: each["data"] for each in self._of_kind("ConfigMap")}
         variables: dict[str, str] = {}
         for source in self._container["envFrom"]:
-            variables |= config_maps[source["configMapRef"]["name"]]
+            if not source.get("secretRef", {}).get("optional"):
+                variables |= config_maps[source["configMapRef"]["name"]]
         for entry in self._container["env"]:
             if "valueFrom" in entry:
                 variables[entry["name"]] = fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]

@@ -65,8 +65,10 @@ skip_hash_check_option = click.option(
 s3_endpoint_option = click.option(
     "--s3-endpoint",
     default="",
+    envvar="QUORATE_BACKUP_S3_ENDPOINT",
     metavar="URL",
-    help="The S3-compatible server, if FILE is an s3:// URL.  [default: AWS_ENDPOINT_URL, or Amazon S3]",
+    help="The S3-compatible server, if FILE is an s3:// URL.  [default: QUORATE_BACKUP_S3_ENDPOINT, AWS_ENDPOINT_URL, "
+    "or Amazon S3]",
 )
 log_dir_option = click.option(
     "--data-log-dir",
