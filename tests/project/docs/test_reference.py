@@ -122,7 +122,7 @@ def test_every_configuration_key_is_described() -> None:
 
 
 def test_every_environment_variable_is_listed() -> None:
-    variable = re.compile(r"\bQUORATE_[A-Z_]+")
+    variable = re.compile(r"\bQUORATE_[A-Z0-9_]+")
     used = {name for path in (ROOT / "src").rglob("*.py") for name in variable.findall(path.read_text("utf-8"))}
     # The page gives one rule for the variables of all settings.
     assert set(variable.findall(render("configuration.md"))) - KEYS_BY_VARIABLE.keys() == used - KEYS_BY_VARIABLE.keys()
