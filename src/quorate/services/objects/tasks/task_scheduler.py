@@ -8,7 +8,8 @@ Each shard runs the tasks of the slots that it owns. `task_delivery` handles cal
 unreachable shard is postponed without counting the attempt, so it is never abandoned and does not hold up the others.
 
 A failed attempt has no effects and leaves the task pending. A separate `Postpone` then records the error, and turns the
-task into a dead letter if the failure is permanent. If the leader changes in between, the task only runs again.
+task into a dead letter if the failure is permanent. If the leader changes in between, the task only runs again. A
+former leader ignores its late failures, because the task may since have been retried and be about to succeed.
 """
 
 from __future__ import annotations
@@ -142,6 +143,8 @@ class TaskScheduler:
         """For each queue, the position up to which the due tasks could not run."""
         self._running: dict[bytes, int] = {}
         """Maps the id of each running task to its queue."""
+        self._reset_count = 0
+        """Identifies the leadership under which an attempt was started."""
         self._has_backlog = False
         """Whether more calls may be due than are running. If so, they start without waiting for the next tick."""
         self.failed_count = 0
@@ -150,6 +153,7 @@ class TaskScheduler:
     def reset(self) -> None:
         """Stop tracking the running tasks after a leadership change. The leader starts those that are still pending."""
         self._running, self._transaction_start_ms, self._cursors = {}, {}, {}
+        self._reset_count += 1
         self._deliveries.cancel()
 
     def tick(self) -> None:
@@ -226,13 +230,13 @@ class TaskScheduler:
             self._spawn(key, partial(self._check_marker, key, task))
             return
         if spec.url.startswith(OUTBOUND_SCHEMES):
-            work_id = self._worker.register(partial(self._on_outbound_result, key, task))
+            work_id = self._worker.register(partial(self._on_outbound_result, self._reset_count, key, task))
             has_key = any(name.lower() == "idempotency-key" for name, _ in spec.headers)
             headers = spec.headers if has_key else (*spec.headers, ("Idempotency-Key", task_id))
             allow_list, secrets_dir = self._settings.outbound_allow_list, str(self._settings.secrets_dir or "")
             self._worker.send(OutboundRequest(work_id, spec.url, spec.body, headers, allow_list, secrets_dir))
             return
-        on_result = partial(self._on_call_result, key, task)
+        on_result = partial(self._on_call_result, self._reset_count, key, task)
         match [unquote(part) for part in spec.url.split("/")]:
             case ["", type_name, target_key, method]:
                 target = ObjectName(type_name, target_key)
@@ -261,7 +265,7 @@ class TaskScheduler:
         self._deliveries.spawn(run())
 
     async def _deliver(self, key: bytes, task: Task, target: ObjectName, call: Call) -> None:
-        self._on_call_result(key, task, await self._delivery.deliver(key, task, target, call))
+        self._on_call_result(self._reset_count, key, task, await self._delivery.deliver(key, task, target, call))
 
     async def _check_marker(self, key: bytes, marker: Task) -> None:
         """Remove a marker whose task was replaced or cancelled, and make that of a dead letter dormant."""
@@ -278,8 +282,10 @@ class TaskScheduler:
         """Move a task to the end of its queue, without counting the attempt."""
         self._submit(key, Postpone(key.decode(), self._group.wall_ms() + max(delay_ms, RETRY_DELAY_MS), False))
 
-    def _on_call_result(self, key: bytes, task: Task, result: RequestResult) -> None:
+    def _on_call_result(self, reset_count: int, key: bytes, task: Task, result: RequestResult) -> None:
         """Handle the result of a scheduled call or transaction. If it succeeded, its commit has removed the task."""
+        if reset_count != self._reset_count:
+            return
         problem, start_ms = result.problem, self._transaction_start_ms.pop(key, None)
         if problem is not None and self._store.has_task(key):
             if problem.name == OVER_QUOTA:
@@ -311,9 +317,15 @@ class TaskScheduler:
             asyncio.get_running_loop().call_soon(self.tick)
 
     def _on_outbound_result(
-        self, key: bytes, task: Task, response: BatchResult | ReadObject | TransactionResult | OutboundResult | None
+        self,
+        reset_count: int,
+        key: bytes,
+        task: Task,
+        response: BatchResult | ReadObject | TransactionResult | OutboundResult | None,
     ) -> None:
         status = response.status if isinstance(response, OutboundResult) else 0
+        if reset_count != self._reset_count and not 200 <= status < 300:
+            return
         if response is None:
             self._running.pop(key, None)
         elif isinstance(response, OutboundResult) and response.error:
