@@ -867,6 +867,7 @@ class Node:
         return {
             **self._admission.describe(),
             "failure": str(self.failed.result()) if self.failed.done() else None,
+            "stopping": self._stopping,
             "pid": self._environment.process_id,
             "uptime_s": round(self._loop.time() - self._started_s, 3),
             "role": first_group.get("role", self._admission.state.value),

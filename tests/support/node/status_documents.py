@@ -55,6 +55,7 @@ def status(**changes: Any) -> dict[str, Any]:
         "state": "member",
         "waiting_for": None,
         "failure": None,
+        "stopping": False,
         "node": 0,
         "incarnation": "0" * 32,
         "uptime_s": 12.5,

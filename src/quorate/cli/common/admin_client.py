@@ -253,6 +253,10 @@ class BackupStatus(msgspec.Struct, frozen=True):
     """The Unix time of the newest backup that the node has seen, or 0."""
     problem: str | None = None
 
+    def is_overdue(self, now_s: float) -> bool:
+        """Return whether no backup has succeeded for two intervals, as the alert `QuorateBackupOverdue` does."""
+        return not self.last_success_s or now_s - self.last_success_s > 2 * self.interval_s
+
 
 class CrlStatus(msgspec.Struct, frozen=True):
     """The certificate revocation list that a listener enforces."""
@@ -288,6 +292,8 @@ class NodeStatus(msgspec.Struct, frozen=True):
     waiting_for: str | None = None
     failure: str | None = None
     """The error that has halted the node."""
+    stopping: bool = False
+    """The node is shutting down gracefully, during which it still responds and votes."""
     version: str = "?"
     readable_formats: tuple[int, ...] = ()
     """The oldest and the newest format that the node's release reads."""

@@ -12,6 +12,7 @@ from functools import cached_property
 from quorate.cli.common.admin_client import (
     AccessDeniedError,
     AdminRequestError,
+    BackupStatus,
     Endpoints,
     GroupStatus,
     MemberStatus,
@@ -160,6 +161,11 @@ class ClusterView:
         if not membership.pending_groups:
             return []
         return [f"a membership change is in progress (version {membership.version}): see `quorate member list`"]
+
+    def newest_backup(self) -> BackupStatus | None:
+        """Return the report of the node that has seen the newest backup, or None if no backups are scheduled."""
+        backups = [status.backup for status in self.statuses() if status.backup is not None]
+        return max(backups, key=lambda backup: backup.last_success_s, default=None)
 
     def backup_warnings(self) -> list[str]:
         """Return a message for each node that cannot save the scheduled backups, if any are scheduled."""

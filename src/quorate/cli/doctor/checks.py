@@ -10,6 +10,7 @@ import enum
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import partial
 
 from quorate.cli.common.admin_client import Diagnostics, NodeStatus
@@ -72,7 +73,7 @@ class Check:
 def run_checks(survey: Survey, own_expiries_s: Mapping[str, Sequence[float]], now_s: float) -> list[Check]:
     """Run every check. `own_expiries_s` has the expiry times in each of the caller's certificate files, by option."""
     checks: dict[str, Callable[[Survey], Iterator[Finding]]] = {
-        "members": _check_members,
+        "members": partial(_check_members, now_s=now_s),
         "configuration": _check_configuration,
         "version": _check_version,
         "certificates": partial(_check_certificates, own_expiries_s=own_expiries_s, now_s=now_s),
@@ -121,7 +122,7 @@ def _describe_difference(values: Mapping[int, str]) -> str | None:
     return f"{parts[0]} but {' and '.join(parts[1:])}" if len(parts) > 1 else None
 
 
-def _check_members(survey: Survey) -> Iterator[Finding]:
+def _check_members(survey: Survey, now_s: float) -> Iterator[Finding]:
     view = survey.view
     if not view.statuses():
         yield Finding(Result.FAIL, survey.error)
@@ -138,7 +139,12 @@ def _check_members(survey: Survey) -> Iterator[Finding]:
     yield from _findings(
         Result.WARN, [*view.membership_change_warnings(), *view.outbound_warnings(), *view.dead_letter_warnings()]
     )
-    yield from _findings(Result.WARN, view.backup_warnings(), "check the backup destination and settings")
+    backup_warnings = view.backup_warnings()
+    if (backup := view.newest_backup()) is not None and backup.is_overdue(now_s):
+        age = timedelta(seconds=int(now_s) - backup.last_success_s)
+        found = f"the newest is {age} old" if backup.last_success_s else "none was found"
+        backup_warnings.append(f"a backup to {backup.destination} is OVERDUE: {found}")
+    yield from _findings(Result.WARN, backup_warnings, "check the backup destination and settings")
     yield Finding(Result.OK, f"all members ({len(view.nodes)}) respond and have caught up")
 
 

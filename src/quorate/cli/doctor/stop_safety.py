@@ -11,6 +11,8 @@ quorum. This module therefore counts a voter only on positive evidence from both
               without an operator
 
 Whatever is unknown counts against stopping. So does a membership change that some group has not finished.
+
+Eventually consistent objects need no quorum, so a node must also stay while no other replica has its writes.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ def reasons_not_to_stop(survey: Survey, node: int) -> list[str]:
     members = [member.node for member in newest.members]
     if node not in members:
         return [f"there is no node {node}: the cluster has {format_nodes(members)}"]
-    reasons = view.membership_change_warnings()
+    reasons = [*view.membership_change_warnings(), *_only_copy_reasons(survey, node)]
     if view.shard_leaders() and survey.shards is None:
         cause = survey.error or "the cluster group has no leader"
         reasons.append(f"it is unknown whether replicas are moving: {cause}")
@@ -48,6 +50,20 @@ def reasons_not_to_stop(survey: Survey, node: int) -> list[str]:
         if problem := _group_problem(survey, group, node):
             affected.setdefault(problem, []).append(name)
     return reasons + [f"{', '.join(groups)}: {problem}" for problem, groups in affected.items()]
+
+
+def _only_copy_reasons(survey: Survey, node: int) -> Iterator[str]:
+    """Yield a reason if writes to eventually consistent objects would be unavailable without the node."""
+    stats = next((status.eventual_stats() for status in survey.view.statuses() if status.node == node), None)
+    if stats is None:
+        return
+    # An older release only reports whether any replica differs.
+    unreplicated = stats.get("eventual_unreplicated_slots", stats["eventual_divergent_slots"])
+    if count := unreplicated + stats["eventual_handoff_slots"]:
+        yield (
+            f"node {node} may hold the only copy of writes to eventually consistent objects in {count:,} slots: "
+            "wait until another replica has them"
+        )
 
 
 def _group_problem(survey: Survey, group_id: int, stopped: int) -> str | None:
@@ -116,6 +132,8 @@ def _node_fault(survey: Survey, status: NodeStatus) -> str | None:
     report = survey.reports[status.node]
     if status.failure is not None:
         return f"has failed ({status.failure})"
+    if status.stopping:
+        return "is shutting down"
     if status.state != "member":
         return f"is {status.state}"
     if any(member.node == status.node and member.resyncing for member in survey.view.newest_status().members):

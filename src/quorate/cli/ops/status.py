@@ -161,14 +161,12 @@ def format_status(view: ClusterView) -> str:
 
 def _describe_backups(view: ClusterView) -> Iterator[str]:
     """Yield the age of the last scheduled backup and any failures, or nothing if no backups are scheduled."""
-    backups = {status.node: status.backup for status in view.statuses() if status.backup is not None}
-    if not backups:
+    if (newest := view.newest_backup()) is None:
         return
-    newest = max(backups.values(), key=lambda backup: backup.last_success_s)
     if newest.last_success_s:
         saved = datetime.fromtimestamp(newest.last_success_s, UTC)
         age_s = max(0, int(time.time()) - newest.last_success_s)
-        overdue = "; the next one is OVERDUE" if age_s > 2 * newest.interval_s else ""
+        overdue = "; the next one is OVERDUE" if newest.is_overdue(time.time()) else ""
         when = f"{saved:%Y-%m-%d %H:%M:%S} UTC ({timedelta(seconds=age_s)} ago)"
         yield f"last backup: {when} in {newest.destination}{overdue}"
     else:

@@ -66,6 +66,16 @@ def test_problem_affects_only_its_check(name: str, result: Result, damage: Calla
     assert problems(cluster) == {name: result}
 
 
+@pytest.mark.parametrize(
+    ("saved_s", "is_overdue"), [((0, 0, 0), True), ((-201,) * 3, True), ((-900, -199, -900), False)]
+)
+def test_backup_is_overdue_after_two_intervals(saved_s: tuple[int, ...], is_overdue: bool) -> None:
+    cluster = FakeCluster()
+    for node, time_s in enumerate(saved_s):
+        cluster.statuses[node]["backup"] = {"destination": "/backups", "interval_s": 100, "last_success_s": time_s}
+    assert problems(cluster) == ({"members": Result.WARN} if is_overdue else {})
+
+
 def test_own_certificate_is_checked() -> None:
     assert problems(FakeCluster(), {"--cert": [-1]}) == {"certificates": Result.FAIL}
     assert problems(FakeCluster(), {"--ca": []}) == {"certificates": Result.UNKNOWN}

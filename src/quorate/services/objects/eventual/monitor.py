@@ -28,6 +28,8 @@ class _Report:
     ours: list[SlotContext]
     """This node's contexts at that time."""
     is_divergent: bool
+    is_behind: bool
+    """Whether the peer lacked updates that this node held, other than those that may have been in flight."""
 
 
 class ReplicationMonitor:
@@ -74,7 +76,10 @@ class ReplicationMonitor:
             contexts.covers(previous.theirs) and SlotContexts(summary.contexts).covers(previous.ours)
         )
         ours = contexts.ranges(slots.start, slots.end)
-        self._reports[peer, slots.start, slots.end] = _Report(self._host.now_ms(), summary.contexts, ours, is_divergent)
+        now_ms = self._host.now_ms()
+        expected = previous.ours if previous is not None and now_ms - previous.time_ms < SILENCE_MS else ours
+        is_behind = not SlotContexts(summary.contexts).covers(expected)
+        self._reports[peer, slots.start, slots.end] = _Report(now_ms, summary.contexts, ours, is_divergent, is_behind)
         samples = self._samples.get(slots.start)
         confirmed = min([self._confirmed_dot(node, slots) for node in slots.peers], default=0)
         while samples and samples[0][1] <= confirmed:
@@ -103,10 +108,25 @@ class ReplicationMonitor:
             return report.is_divergent
         return report.theirs != self._table.contexts.ranges(slots.start, slots.end)
 
+    def _has_copy(self, peer: NodeId, slots: ReplicatedRange, now_ms: int) -> bool:
+        """Return whether a peer is connected and holds this node's updates of a range, except the last second's."""
+        report = self._reports.get((peer, slots.start, slots.end))
+        if report is None or not self._host.is_connected(peer):
+            return False
+        if now_ms - report.time_ms < SILENCE_MS:
+            return not report.is_behind
+        return SlotContexts(report.theirs).covers(self._table.contexts.ranges(slots.start, slots.end))
+
     def stats(self) -> dict[str, int]:
         now_ms = self._host.now_ms()
         local = [slots for slots in self._placement.ranges if slots.is_local]
         divergent = [slots for slots in local if any(self._is_divergent(peer, slots, now_ms) for peer in slots.peers)]
+        unreplicated = [
+            slots
+            for slots in local
+            if not self._table.contexts.is_empty(slots.start, slots.end)
+            and not any(self._has_copy(peer, slots, now_ms) for peer in slots.peers)
+        ]
         return {
             "eventual_objects": len(self._table.keys),
             "eventual_bytes": self._table.used_bytes,
@@ -114,6 +134,7 @@ class ReplicationMonitor:
                 [self._lag_ms(peer, slots, now_ms) for slots in local for peer in slots.peers], default=0
             ),
             "eventual_divergent_slots": sum([slots.end - slots.start for slots in divergent]),
+            "eventual_unreplicated_slots": sum([slots.end - slots.start for slots in unreplicated]),
             "eventual_writes": self.write_count,
             "eventual_repaired_objects": self.repaired_count,
             "eventual_read_repairs": self.read_repair_count,
