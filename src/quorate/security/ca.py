@@ -29,7 +29,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quorate.security.certificate_identity import CertificateIdentity, IdentityKind
-from quorate.security.revocation import RevocationList, format_serial
+from quorate.security.revocation import RevocationList, crl_number, format_serial
 
 CA_FILE_STEM: Final = "ca"
 """The CA's files are `ca.pem` and `ca.key`."""
@@ -169,9 +169,7 @@ class CertificateAuthority:
             entries = {entry.serial_number: entry for crl in lists for entry in crl}
             for serial in sorted(new_serials - entries.keys()):
                 entries[serial] = x509.RevokedCertificateBuilder(serial, now).build()
-            extensions = (extension.value for crl in lists for extension in crl.extensions)
-            number = max((value.crl_number for value in extensions if isinstance(value, x509.CRLNumber)), default=0)
-            self._write_crl([*entries.values()], number + 1)
+            self._write_crl([*entries.values()], max(map(crl_number, lists), default=0) + 1)
         return len(entries)
 
     def _write_crl(self, entries: list[x509.RevokedCertificate], number: int) -> None:

@@ -37,6 +37,7 @@ class RevocationList:
         self.lists = _read_lists(path)
         self._issuers: dict[int, list[x509.Certificate]] = {}
         """The CAs that have revoked each serial number."""
+        self._path, self._authorities = path, authorities
         entries: set[str] = set()
         for crl in self.lists:
             issuer = _find_signer(path, crl, authorities)
@@ -51,6 +52,28 @@ class RevocationList:
             (crl.next_update_utc.timestamp() for crl in self.lists if crl.next_update_utc is not None), default=None
         )
         """The earliest time by which a CA has promised a newer list, in Unix seconds."""
+
+    def check_replaces(self, previous: RevocationList) -> int:
+        """Return how many certificates of known CAs only `previous` revokes.
+
+        Only a newer list of the same CA may drop entries, as CAs do with expired certificates. Raises
+        `RevocationListError` otherwise, because the file is then stale, truncated or from a second copy of the CA.
+        """
+        dropped = 0
+        for old in previous.lists:
+            signers = (ca for ca in self._authorities if _is_signed_by(old, ca))
+            if (signer := next(signers, None)) is None:
+                continue  # The CA is no longer trusted.
+            lists = [crl for crl in self.lists if _is_signed_by(crl, signer)]
+            missing = {entry.serial_number for entry in old} - {entry.serial_number for crl in lists for entry in crl}
+            if missing and not any(_version(crl) > _version(old) for crl in lists):
+                name = old.issuer.rfc4514_string()
+                problem = "is not newer than the list in force" if lists else f"has no list of the trusted CA {name}"
+                raise RevocationListError(
+                    f"{self._path} {problem}, and would undo the revocation of serial {format_serial(min(missing))}"
+                )
+            dropped += len(missing)
+        return dropped
 
     def revokes(self, certificate: x509.Certificate) -> bool:
         """Return whether the certificate's own CA lists it. Serial numbers are unique only within one CA."""
@@ -78,6 +101,11 @@ class RevocationList:
         except (ValueError, x509.InvalidVersion) as error:  # OpenSSL accepts some that `cryptography` rejects.
             return f"its certificate cannot be checked against tls.crl: {error}"
         return f"its certificate is revoked ({holder}, serial {format_serial(certificate.serial_number)})"
+
+
+def crl_number(crl: x509.CertificateRevocationList) -> int:
+    """Return the sequence number that the CA gave a list, or 0 if it has none."""
+    return next((each.value.crl_number for each in crl.extensions if isinstance(each.value, x509.CRLNumber)), 0)
 
 
 def format_serial(serial: int) -> str:
@@ -115,6 +143,18 @@ def _read_lists(path: Path) -> list[x509.CertificateRevocationList]:
     return lists
 
 
+def _version(crl: x509.CertificateRevocationList) -> tuple[int, float]:
+    """Order the lists of one CA by their numbers, or by their times if they have none."""
+    return (number, 0) if (number := crl_number(crl)) else (0, crl.last_update_utc.timestamp())
+
+
+def _is_signed_by(crl: x509.CertificateRevocationList, authority: x509.Certificate) -> bool:
+    try:
+        return authority.subject == crl.issuer and crl.is_signature_valid(cast(Any, authority.public_key()))
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        return False
+
+
 def _find_signer(
     path: Path, crl: x509.CertificateRevocationList, authorities: Sequence[x509.Certificate]
 ) -> x509.Certificate:
@@ -122,7 +162,7 @@ def _find_signer(
         name = crl.issuer.rfc4514_string()
         candidates = [authority for authority in authorities if authority.subject == crl.issuer]
         for authority in candidates:
-            if crl.is_signature_valid(cast(Any, authority.public_key())):
+            if _is_signed_by(crl, authority):
                 return authority
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:
         raise RevocationListError(f"the signature of {path} cannot be checked: {error}") from error

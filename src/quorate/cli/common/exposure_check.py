@@ -75,7 +75,7 @@ def extra_ca_warnings(statuses: Sequence[NodeStatus]) -> list[str]:
 def crl_warnings(statuses: Sequence[NodeStatus]) -> list[str]:
     """Return messages about nodes that may accept a revoked certificate, because their lists differ or were refused."""
     messages = [
-        f"node {status.node} keeps its previous revocation list, and could not restart: {error}"
+        f"node {status.node} keeps its previous revocation list, so replace the file before a restart: {error}"
         for status in statuses
         for error in sorted({crl.error for crl in status.crls.values() if crl.error})
     ]

@@ -32,8 +32,8 @@ _HANDSHAKE_RECORD_TYPE: Final = b"\x16"
 """The first byte of a TLS handshake. No other supported protocol starts with it."""
 
 
-class _RevokedError(Exception):
-    """The client has completed the handshake with a revoked certificate."""
+class _UntrustedError(Exception):
+    """The client has completed the handshake with a certificate that is revoked, or whose CA was removed meanwhile."""
 
 
 class TlsAcceptor:
@@ -170,7 +170,7 @@ class _TlsProtocol(asyncio.Protocol):
         except ssl.SSLWantReadError:
             self.flush()
             return
-        except _RevokedError as error:
+        except _UntrustedError as error:
             self.reject(str(error))
             return
         except ssl.SSLError as error:
@@ -216,14 +216,18 @@ class _TlsProtocol(asyncio.Protocol):
 
     def _do_handshake(self) -> None:
         """Advance the handshake. Raise `ssl.SSLWantReadError` if it needs more input, or `ssl.SSLError` if it fails."""
+        credentials = self._acceptor.credentials
         if self._tls is None:
-            self._tls = self._acceptor.credentials.context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+            self._tls = credentials.context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._tls.do_handshake()
         self._end_handshake_phase()
         if certificate := self._tls.getpeercert(binary_form=True):
             # A resumed session also reports its certificate here, although OpenSSL has not verified it again.
-            if (reason := self._acceptor.credentials.revocation_reason(certificate)) is not None:
-                raise _RevokedError(reason)
+            if (reason := credentials.revocation_reason(certificate)) is not None:
+                raise _UntrustedError(reason)
+            # A handshake that began before a reload was verified against the previous CAs.
+            if self._tls.context is not credentials.context and not credentials.is_trusted(certificate):
+                raise _UntrustedError("its certificate is no longer trusted")
             self._acceptor.client_certificates[self] = certificate
         self._app_protocol = self._acceptor.protocol_factory()
         self._app_protocol.connection_made(_TlsTransport(self, self._transport, self._tls))

@@ -29,6 +29,10 @@ PROBE_BUDGET_S: Final = 0.5
 PROBE_TIMEOUT_S: Final = 3.0
 PROBE_INTERVAL_S: Final = 0.5
 """The minimum time between the starts of two probes."""
+REST_FACTOR: Final = 9
+"""After a probe, the disk rests this many times as long, so that a slow disk spends at most a tenth on probes."""
+MAX_REST_S: Final = 5.0
+"""Limits the rest after a hung disk has recovered, during which the result is outdated."""
 
 
 class Diagnostics:
@@ -71,11 +75,14 @@ class Diagnostics:
     def _probe_disk(self) -> dict[str, object]:
         """Return the disk's part of the response. This blocks."""
         result: dict[str, object] = {}
+        started_s = self._environment.clock()
         try:
             result["free_bytes"] = self._environment.disk.free_bytes()
             result["fsync_ms"] = round(self._measure_fsync_s() * 1000, 3)
         except OSError as error:
             result["disk_error"] = error.strerror or str(error)
+        now_s = self._environment.clock()
+        self._next_probe_s = max(self._next_probe_s, now_s + min(REST_FACTOR * (now_s - started_s), MAX_REST_S))
         return result
 
     def _measure_fsync_s(self) -> float:

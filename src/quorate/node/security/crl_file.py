@@ -34,7 +34,7 @@ class CrlFile:
         # The file of `cert` can include the intermediate CA that issues the cluster's certificates.
         self._ca_paths = sorted({file for tls in sections for file in (tls.ca, tls.client_ca, tls.cert) if file})
         self._file_stats = stat_files([path, *self._ca_paths])
-        self._list = self._load()
+        self._list = self._load(None)
         self._error = ""
         self.listeners: dict[str, TlsCredentials] = {}
 
@@ -53,7 +53,7 @@ class CrlFile:
             return ""
         self._file_stats = file_stats
         try:
-            self._list, self._error = self._load(), ""
+            self._list, self._error = self._load(self._list), ""
         except OSError as error:
             _log.error("cannot reload the revocation list, keeping the previous one: %s", error)
             self._error = str(error)
@@ -72,7 +72,7 @@ class CrlFile:
             "error": self._error,
         }
 
-    def _load(self) -> RevocationList:
+    def _load(self, previous: RevocationList | None) -> RevocationList:
         from cryptography import x509  # slow to import, and most nodes do not use TLS
 
         from quorate.security.revocation import RevocationList, RevocationListError
@@ -83,8 +83,11 @@ class CrlFile:
                 authorities += x509.load_pem_x509_certificates(path.read_bytes())
         try:
             revocations = RevocationList(self._path, authorities)
+            dropped = 0 if previous is None else revocations.check_replaces(previous)
         except RevocationListError as error:
             raise OSError(f"tls.crl: {error}") from error
+        if dropped:
+            _log.warning("the revocation list %s no longer revokes %d of its previous entries", self._path, dropped)
         if revocations.next_update_s is not None and revocations.next_update_s < time.time():
             _log.warning("the revocation list %s is past its next-update time, but still applies", self._path)
         return revocations

@@ -176,14 +176,14 @@ class TlsFiles:
 
 
 def stat_files(paths: Iterable[Path | None]) -> list[tuple[int, int, int] | None]:
-    """Return the inode, modification time and size of each file, for detecting changes."""
+    """Return the inode, change time and size of each file. The change time also reveals corrected permissions."""
     stats: list[tuple[int, int, int] | None] = []
     for path in paths:
         try:
             stat = path.stat() if path is not None else None
         except OSError:
             stat = None
-        stats.append((stat.st_ino, stat.st_mtime_ns, stat.st_size) if stat is not None else None)
+        stats.append((stat.st_ino, stat.st_ctime_ns, stat.st_size) if stat is not None else None)
     return stats
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import shutil
 import socket
 import ssl
@@ -144,5 +145,81 @@ def test_revoked_certificate_cannot_resume_its_session(directory: Path, version:
             with pytest.raises(OSError):
                 await asyncio.to_thread(connect, port, session)
             assert len(seen) == 2
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("origin", ["backup", "copy of the CA"])
+def test_stale_list_cannot_undo_a_revocation(directory: Path, origin: str) -> None:
+    copy = Path(shutil.copytree(directory, directory / "copy"))
+    certs(directory, "revoke", "ann")
+    security = load(directory)
+    if origin == "copy of the CA":
+        certs(copy, "revoke", "bob")
+    shutil.copy(copy / "crl.pem", directory)
+    [error] = security.reload()
+    assert "not newer" in error and is_revoked(security, directory / "client-ann.pem")
+
+
+def test_newer_list_can_drop_an_entry(directory: Path, caplog: pytest.LogCaptureFixture) -> None:
+    copy = Path(shutil.copytree(directory, directory / "copy"))
+    certs(directory, "revoke", "ann")
+    security = load(directory)
+    certs(copy, "revoke", "bob")
+    certs(copy, "revoke", "bob")
+    shutil.copy(copy / "crl.pem", directory)
+    assert not security.reload() and not is_revoked(security, directory / "client-ann.pem")
+    assert "no longer revokes 1 " in caplog.text
+
+
+def test_list_of_a_ca_is_needed_until_the_ca_is_removed(directory: Path) -> None:
+    new = directory / "new"
+    certs(new, "authority", "paris")
+    certs(directory, "revoke", "ann")
+    for name in ("ca.pem", "crl.pem"):
+        (directory / name).write_bytes((new / name).read_bytes() + (directory / name).read_bytes())
+    security = load(directory)
+    shutil.copy(new / "crl.pem", directory)  # A file that is truncated after its first list is the same.
+    [error] = security.reload(force=False)
+    assert "has no list of" in error and is_revoked(security, directory / "client-ann.pem")
+    shutil.copy(new / "ca.pem", directory)
+    assert not security.reload(force=False) and security.crl_status()["etcd"]["revoked"] == 0
+
+
+def test_list_is_read_again_after_its_permissions_change(directory: Path, caplog: pytest.LogCaptureFixture) -> None:
+    security, path = load(directory), directory / "crl.pem"
+    changed_ns = path.stat().st_ctime_ns
+    while path.stat().st_ctime_ns == changed_ns:  # File times advance in ticks.
+        path.chmod(0o640)
+    with caplog.at_level("INFO"):
+        security.reload(force=False)
+    assert "reloaded the revocation list" in caplog.text
+
+
+@pytest.mark.parametrize("change", ["revocation", "removal of the CA", "renewal"])
+def test_handshake_in_progress_is_checked_against_the_reloaded_files(directory: Path, change: str) -> None:
+    security, incoming, outgoing = load(directory), ssl.MemoryBIO(), ssl.MemoryBIO()
+    tls = ann_client_context(directory).wrap_bio(incoming, outgoing, server_hostname=HOST)
+    if change == "revocation":
+        certs(directory, "revoke", "ann")
+    elif change == "removal of the CA":
+        certs(directory / "new", "authority", "paris")
+        for name in ("ca.pem", "crl.pem"):
+            shutil.copy(directory / "new" / name, directory)
+
+    async def scenario() -> None:
+        async with serving(security.tls["etcd"].credentials) as (port, seen):
+            reader, writer = await asyncio.open_connection(HOST, port)
+            while True:
+                with contextlib.suppress(ssl.SSLWantReadError):
+                    tls.do_handshake()
+                    break
+                writer.write(outgoing.read())
+                incoming.write(await reader.read(1 << 16))
+            assert not security.reload()  # The client has not yet sent its certificate.
+            writer.write(outgoing.read())
+            await reader.read(1)
+            writer.close()
+            assert bool(seen) == (change == "renewal")
 
     asyncio.run(scenario())
