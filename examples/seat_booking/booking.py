@@ -38,7 +38,7 @@ class Payment(BaseModel):
     """A completed payment, as the payment provider reports it. The checkout page supplies the seat and the hold."""
 
     id: str
-    seat: str
+    seat: str = Field(min_length=1, max_length=100)
     hold_id: UUID
     amount_cents: int = Field(gt=0)
 

@@ -141,7 +141,7 @@ def _node_fault(survey: Survey, status: NodeStatus) -> str | None:
     if status.disk_full:
         return "has a full disk"
     if report.diagnostics is None:
-        # The status alone must do for an older release, because a rolling upgrade needs an answer too.
+        # An older release has no diagnostics. Its status must suffice, or no rolling upgrade could begin.
         return None if report.is_old_release else f"did not report on its disk ({report.error})"
     return report.diagnostics.disk_error and f"cannot write to its disk ({report.diagnostics.disk_error})"
 

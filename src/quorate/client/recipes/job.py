@@ -23,6 +23,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from math import inf
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
@@ -32,6 +33,7 @@ from quorate.client.concurrency.handoff import AcquisitionHandoff, Release, curr
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.etcd.errors import EtcdClientError
+from quorate.client.kv.expiry import Duration
 from quorate.client.recipes.wait_queue import REJECTED_RETRY_DELAY_S, recipe_prefix
 from quorate.client.shared.session import Session
 from quorate.client.shared.values import decode_key, from_json_value, to_json_value
@@ -165,8 +167,9 @@ class QueuePolicy:
     def now_ms(self) -> int:
         return int(self._wall_clock() * 1000)
 
-    def waiting_key(self, job_id: bytes, delay_s: float = 0.0) -> bytes:
-        """Return the key for a job that becomes ready after `delay_s` seconds."""
+    def waiting_key(self, job_id: bytes, delay: Duration = 0.0) -> bytes:
+        """Return the key for a job that becomes ready after `delay`."""
+        delay_s = delay.total_seconds() if isinstance(delay, timedelta) else delay
         if delay_s <= 0:
             return self.root + b"waiting/" + job_id
         return self.root + b"later/%015d/" % (self.now_ms() + int(delay_s * 1000)) + job_id
@@ -273,13 +276,13 @@ class AsyncJob:
         """
         await self._finish(delete_job_op(self._item))
 
-    async def requeue(self, delay: float = 0.0) -> None:
+    async def requeue(self, delay: Duration = 0.0) -> None:
         """Return the job to the queue without counting this attempt.
 
         If the cluster rejects the change, the client keeps retrying for as long as it holds the job.
 
         Args:
-            delay: Seconds before a worker can take the job again.
+            delay: Seconds, or a `timedelta`, before a worker can take the job again.
 
         Raises:
             LockLost: This client no longer holds the job.

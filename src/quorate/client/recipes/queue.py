@@ -160,7 +160,7 @@ class AsyncQueue:
         value: Any,
         *,
         priority: int = 0,
-        delay: float = 0.0,
+        delay: Duration = 0.0,
         dedup_id: DedupId | None = None,
         dedup_window: Duration = DEDUP_WINDOW_S,
     ) -> str:
@@ -169,7 +169,7 @@ class AsyncQueue:
         Args:
             value: The payload: bytes, text or any JSON-serializable value, up to 256 KiB when encoded.
             priority: A number from -99 to 99. Jobs with a higher priority are delivered first.
-            delay: Seconds before a worker can take the job.
+            delay: Seconds, or a `timedelta`, before a worker can take the job.
             dedup_id: If a job was added to this queue with the same ID within its window, add nothing. This makes it
                 safe to call `put` again after `OutcomeUnknown`. IDs are compared as text.
             dedup_window: For how many seconds, or which `timedelta`, the cluster remembers `dedup_id`. Duplicates do
@@ -194,7 +194,7 @@ class AsyncQueue:
         values: Iterable[Any],
         *,
         priority: int = 0,
-        delay: float = 0.0,
+        delay: Duration = 0.0,
         dedup_ids: Iterable[DedupId | None] | None = None,
         dedup_window: Duration = DEDUP_WINDOW_S,
     ) -> list[str]:
@@ -207,7 +207,7 @@ class AsyncQueue:
         Args:
             values: The payloads, as in `put`.
             priority: The priority of all the jobs.
-            delay: Seconds before a worker can take the jobs.
+            delay: Seconds, or a `timedelta`, before a worker can take the jobs.
             dedup_ids: A deduplication ID or `None` for each value. With IDs, a failed call can safely be repeated.
             dedup_window: How long the cluster remembers the IDs, as in `put`.
 
@@ -450,7 +450,7 @@ class Queue(SyncWrapper[AsyncQueue]):
         values: Iterable[Any],
         *,
         priority: int = 0,
-        delay: float = 0.0,
+        delay: Duration = 0.0,
         dedup_ids: Iterable[DedupId | None] | None = None,
         dedup_window: Duration = DEDUP_WINDOW_S,
     ) -> list[str]:

@@ -1,4 +1,4 @@
-"""Loads a user's file and prints which of the user's files it needs, for `quorate serve --reload`.
+"""Imports a user's file and prints the local modules that it needs, for `quorate serve --reload`.
 
     python -m quorate.objects.worker.user_files FILE
 

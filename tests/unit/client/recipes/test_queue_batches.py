@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import pickle
 from collections.abc import Iterator
+from datetime import timedelta
 from random import Random
 from uuid import UUID
 
@@ -132,6 +133,13 @@ def test_backoff_doubles_up_to_its_cap_and_continues_after_a_crash(address: str)
             (delayed,) = client.scan("quorate/queues/backoff/later/")
             now_s += delay_s
             assert int(delayed.key.split("/")[4]) == now_s * 1000
+
+
+def test_delay_can_be_a_timedelta(address: str) -> None:
+    with quorate.Client(address, wall_clock=lambda: 1_700_000_000) as client:
+        client.queue("timedelta").put("reminder", delay=timedelta(minutes=1))
+        (delayed,) = client.scan("quorate/queues/timedelta/later/001700000060000/")
+        assert delayed.json()["value"] == "reminder"
 
 
 def test_jitter_stays_between_half_and_all_of_the_backoff() -> None:
