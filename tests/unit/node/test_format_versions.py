@@ -60,8 +60,8 @@ def test_unknown_format_is_named_in_the_error_and_no_file_changes(monkeypatch: p
     for constant, message in FORMATS.items():
         with monkeypatch.context() as release:
             if constant == "quorate.runtime.format_version.NEWEST":
-                release.setattr("quorate.runtime.format_version.OLDEST", 9)
-            release.setattr(constant, (9,) if constant.endswith("VERSIONS") else 9)
+                release.setattr("quorate.runtime.format_version.OLDEST", NEWEST + 1)
+            release.setattr(constant, (NEWEST + 1,) if constant.endswith("VERSIONS") else NEWEST + 1)
             cluster.start(0)
             cluster.pass_time(1)
         with pytest.raises(UnknownFormatError, match=f"{message}, but Quorate .* use an older release first"):

@@ -13,7 +13,7 @@ from quorate.services.api import RestorableStore
 from quorate.services.etcd.store.store import CompactedError
 from quorate.services.etcd.store.store import Store as EtcdStore
 from quorate.services.membership.commands import Add, Promote
-from quorate.services.objects.store.commands import EnableOutbound
+from quorate.services.objects.store.commands import EnableOutbound, RetryTask
 from quorate.services.objects.store.store import Store as ObjectsStore
 from quorate.wire.etcd import etcd_pb2 as pb
 from tests.formats.service_samples import NOW_MS, SERVICES
@@ -64,6 +64,9 @@ def test_objects_get_new_revisions_and_outbound_requests_are_paused() -> None:
     original.prepare_restore(1000)
     store = reload_from_snapshot(original)
     assert store.objects.get(b"stock\0apples") == (revision + 1000, b"10")
+    assert store.stats()["dead_letters"] == 1
+    store.cluster_format = NEWEST
+    store.apply([msgspec.msgpack.encode(RetryTask(f"{NOW_MS}-00000001.1"))], NOW_MS)
     assert (store.stats()["outbound_paused"], store.stats()["outbound_requests"]) == (1, 1)
     store.apply([msgspec.msgpack.encode(EnableOutbound())], NOW_MS)
     store = reload_from_snapshot(store)

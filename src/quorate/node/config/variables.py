@@ -45,6 +45,8 @@ CLIENT_VARIABLES: Final = frozenset(
     }
 )
 """The variables of the clients and of the other commands, which often run in a node's container."""
+_TEST_PREFIXES: Final = (f"{PREFIX}COMPILED", f"{PREFIX}TEST_")
+"""The variables of Quorate's own build and test suite, which starts nodes."""
 _SERVICE_LINK: Final = re.compile(r"\w+_(SERVICE_HOST=|SERVICE_PORT(_\w+)?=|PORT_\d+_(TCP|UDP|SCTP)|PORT=\w+://)")
 """Matches `NAME=VALUE` for the variables that Kubernetes derives from a Service."""
 _ENVIRONMENT: Final = "environment"
@@ -95,7 +97,7 @@ def ignored_variables(variables: Mapping[str, str]) -> list[str]:
 def _unknown(variables: Mapping[str, str]) -> Iterator[str]:
     for name, value in sorted(variables.items()):
         is_known = name in KEYS_BY_VARIABLE or name in CLIENT_VARIABLES or _SERVICE_LINK.match(f"{name}={value}")
-        if name.startswith(PREFIX) and not is_known:
+        if name.startswith(PREFIX) and not is_known and not name.startswith(_TEST_PREFIXES):
             yield name
 
 

@@ -193,7 +193,7 @@ def test_unsupported_format_error_names_versions_and_remedy(version: int, advice
         0, b'{"crc32c": %d, "identity": %b}' % (value(content), content)
     )
     with pytest.raises(
-        UnknownFormatError, match=rf"format {version}, but Quorate .* reads formats 2, 3, 4, 5, 6, 7 and 8\..*{advice}"
+        UnknownFormatError, match=rf"format {version}, but Quorate .* reads formats 2, 3, .* and {NEWEST}\..*{advice}"
     ):
         Identity.load(disk)
 
