@@ -46,3 +46,12 @@ class TaskPage(msgspec.Struct, frozen=True):
     tasks: list[TaskInfo]
     next: str | None
     """The `after` parameter for the next page, or `None` if this is the last one."""
+
+
+def redact_url(url: str) -> str:
+    """Return a task's URL for listings and logs, without the user name, the password and the query (often a token)."""
+    if url.startswith("/"):  # a method or a transaction
+        return url
+    scheme, separator, rest = url.partition("?")[0].partition("://")
+    authority, slash, path = rest.partition("/")
+    return f"{scheme}{separator}{authority.rpartition('@')[2]}{slash}{path}"

@@ -63,6 +63,7 @@ from quorate.objects.protocol.messages import (
     TransactionResult,
 )
 from quorate.objects.protocol.slots import extend_to_slot
+from quorate.objects.protocol.task_info import redact_url
 from quorate.objects.worker.outbound import OutboundError, OutboundRefused, check_host
 from quorate.serialization.type_codecs import SerializationError
 
@@ -178,7 +179,7 @@ class UserCodeExecutor:
             result = OutboundResult(request.work_id, 0, str(error), isinstance(error, OutboundRefused))
         except (MemoryError, RuntimeError) as error:
             # User code has left no memory for another thread.
-            _log.error("%s: cannot send the request: %s", request.url, error)
+            _log.error("%s: cannot send the request: %s", redact_url(request.url), error)
             result = OutboundResult(request.work_id)
         self._send_to_node(result)
 

@@ -122,12 +122,15 @@ def cluster_with(*specs: TaskSpec) -> Cluster:
     return cluster
 
 
-def test_rejected_webhook_is_retried_with_its_idempotency_key_and_reveals_no_secret() -> None:
+def test_rejected_webhook_is_retried_with_its_idempotency_key_and_reveals_no_secret(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     url = "https://ann:hunter2@example.com/hook?key=hunter2"
     cluster = cluster_with(TaskSpec(0, url, b"[1]", (("authorization", "hunter2"),)))
     [task] = list_tasks(cluster, state="failed")
     assert (task.target, task.body, task.attempts) == ("https://example.com/hook", [1], 1)
     assert "401" in str(task.error) and "hunter2" not in repr(task)
+    assert "giving up on task https://example.com/hook," in caplog.text and "hunter2" not in caplog.text
     assert all(cluster.shard(node).is_idle() for node in range(3))
     assert change(cluster, "retry", task) is None
     cluster.sleep(0.5)

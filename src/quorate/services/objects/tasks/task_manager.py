@@ -21,7 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from quorate.objects.protocol.messages import HIDDEN_ARGUMENTS, Catalogue, Problem
-from quorate.objects.protocol.task_info import TASK_GONE, TASK_NOT_FOUND, TaskInfo, TaskPage, TaskState
+from quorate.objects.protocol.task_info import TASK_GONE, TASK_NOT_FOUND, TaskInfo, TaskPage, TaskState, redact_url
 from quorate.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.services.objects.execution.result import (
     STRONG_READ,
@@ -43,7 +43,7 @@ from quorate.services.objects.store.commands import (
     TaskRole,
     parse_object_key,
 )
-from quorate.services.objects.store.task_index import OUTBOUND_SCHEMES, is_dead_letter, task_slot
+from quorate.services.objects.store.task_index import is_dead_letter, task_slot
 from quorate.services.sharded import RouterHost
 
 MAX_BODY_BYTES: Final = 4 << 10
@@ -250,7 +250,7 @@ def _describe(key: bytes, task: StoredTask) -> TaskInfo:
     return TaskInfo(
         id=key.decode(),
         state=_state_of(task),
-        target=_without_credentials(spec.url) if spec.url.startswith(OUTBOUND_SCHEMES) else spec.url,
+        target=redact_url(spec.url),
         body=body,
         origin=object_path(task.origin) if task.origin else None,
         name=spec.name or None,
@@ -259,13 +259,6 @@ def _describe(key: bytes, task: StoredTask) -> TaskInfo:
         error=None if failure is None else failure.error,
         failed_at=None if failure is None else _to_datetime(failure.time_ms),
     )
-
-
-def _without_credentials(url: str) -> str:
-    """Remove the user name, the password and the query, which often holds a token."""
-    scheme, _, rest = url.partition("?")[0].partition("://")
-    authority, slash, path = rest.partition("/")
-    return f"{scheme}://{authority.rpartition('@')[2]}{slash}{path}"
 
 
 def _to_datetime(time_ms: int) -> datetime:

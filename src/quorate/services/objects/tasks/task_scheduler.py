@@ -36,6 +36,7 @@ from quorate.objects.protocol.messages import (
     TransactionResult,
 )
 from quorate.objects.protocol.slots import key_slot
+from quorate.objects.protocol.task_info import redact_url
 from quorate.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.services.api import Group, RejectReason
 from quorate.services.objects.config import ObjectsConfig
@@ -306,7 +307,7 @@ class TaskScheduler:
                 self._defer(key, min(max(self._group.now_ms() - start_ms, MIN_DEFERRAL_MS), MAX_DEFERRAL_MS))
                 return
         elif problem is not None:
-            _log.warning("task %s was rejected: %s: %s", task.spec.url, problem.name, problem.message)
+            _log.warning("task %s was rejected: %s: %s", redact_url(task.spec.url), problem.name, problem.message)
         self._running.pop(key, None)
         if problem is None:
             self._continue_backlog()
@@ -347,7 +348,7 @@ class TaskScheduler:
 
     def _schedule_retry(self, key: bytes, task: Task, reason: str) -> None:
         delay_ms = min(INITIAL_BACKOFF_MS << task.attempts, MAX_BACKOFF_MS)
-        _log.info("task %s will be retried in %d s: %s", task.spec.url, delay_ms // 1000, reason)
+        _log.info("task %s will be retried in %d s: %s", redact_url(task.spec.url), delay_ms // 1000, reason)
         failure = TaskFailure(reason[:MAX_ERROR_CHARS], self._group.wall_ms())
         self._submit(key, Postpone(key.decode(), failure.time_ms + delay_ms, failure=failure))
 
@@ -355,10 +356,12 @@ class TaskScheduler:
         """Fail a task permanently. Clients can read `reason`, so it must not contain secrets."""
         self.failed_count += 1
         if not self._keeps_dead_letters():
-            _log.error("giving up on task %s: %s", task.spec.url, reason)
+            _log.error("giving up on task %s: %s", redact_url(task.spec.url), reason)
             self._submit(key, Commit((), completed_tasks=(key.decode(),)))
             return
-        _log.error("giving up on task %s, which becomes dead letter %s: %s", task.spec.url, key.decode(), reason)
+        _log.error(
+            "giving up on task %s, which becomes dead letter %s: %s", redact_url(task.spec.url), key.decode(), reason
+        )
         failure = TaskFailure(reason[:MAX_ERROR_CHARS], self._group.wall_ms(), is_permanent=True)
         self._submit(key, Postpone(key.decode(), failure.time_ms, failure=failure))
 
