@@ -77,10 +77,10 @@ def test_status_exit_code_reports_quorum(cluster: Cluster) -> None:
     followers[1].kill()
     # A leader notices the loss of its quorum within one election timeout.
     result = eventually(
-        lambda: attempt if (attempt := quorate_status(cluster, leader.node)).returncode else None, "no quorum"
+        lambda: attempt if "NO QUORUM" in (attempt := quorate_status(cluster, leader.node)).stdout else None,
+        "no quorum",
     )
     assert result.returncode == 1
-    assert "NO QUORUM" in result.stdout
 
     leader.kill()
     assert quorate_status(cluster, leader.node).returncode == 1

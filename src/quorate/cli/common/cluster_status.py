@@ -302,24 +302,44 @@ class ClusterView:
         return None
 
     def is_quorum_unknown(self) -> bool:
-        """Return whether a quorum is unconfirmed only because running nodes use other TLS settings or credentials.
+        """Return whether a quorum is unconfirmed only because this command could not query nodes that are running.
 
-        This happens while TLS is enabled node by node. The nodes that did respond must know a leader for each service.
+        This happens behind `kubectl port-forward`, and while TLS is enabled node by node.
         """
-        unconfirmed = [group for group in self.group_ids() if group != CLUSTER_GROUP and self.leadership(group) is None]
-        return bool(unconfirmed) and all(map(self._may_have_quorum, unconfirmed))
+        return bool(self.leaders()) and not self.all_services_have_leader() and not self.groups_without_quorum()
 
-    def _may_have_quorum(self, group_id: int) -> bool:
-        """Return whether a reported leader would have a quorum if the nodes that rejected the query follow it too."""
-        unqueried = [view.node for view in self.nodes if view.lacks_tls or view.is_denied]
+    def groups_without_quorum(self) -> list[str]:
+        """Return the names of the client-facing groups whose lack of a quorum the responses show."""
+        return [
+            name
+            for group, name in self.group_names.items()
+            if group != CLUSTER_GROUP and not self.may_have_quorum(group)
+        ]
+
+    def unqueried_nodes(self) -> list[int]:
+        """Return the nodes whose status this command could not get."""
+        return [view.node for view in self.nodes if view.response is None]
+
+    def may_have_quorum(self, group_id: int) -> bool:
+        """Return whether a reported leader has a quorum, or would have one if the unqueried nodes follow it too.
+
+        An unqueried node counts only if it is known to be running: it rejected the query, or a peer is connected to it.
+        """
+        unqueried = self.unqueried_nodes()
+        connected = {member.node for status in self.statuses() for member in status.members if member.connected}
+        rejecting = {view.node for view in self.nodes if view.lacks_tls or view.is_denied}
+        running = [node for node in unqueried if node in connected or node in rejecting]
         groups = self.replicas(group_id)
+        if not groups:  # a shard that only unqueried nodes hold
+            return bool(running)
         for group in groups.values():
             followers = [node for node, g in groups.items() if (g.leader, g.term) == (group.leader, group.term)]
-            possible = followers + unqueried
-            is_possible = unqueried and group.voters and group.leader in possible
+            # An unqueried leader may be connected to nodes that its followers cannot reach.
+            possible = followers + (unqueried if group.leader in running else running)
+            is_possible = running and group.voters and group.leader in possible
             if is_possible and group_quorum(group).phase_2.is_quorum(possible):
                 return True
-        return False
+        return self.leadership(group_id) is not None
 
     def voters(self) -> tuple[int, ...]:
         """Return the voters of the first group on all members, according to its most up-to-date replica.

@@ -16,6 +16,7 @@ from quorate.cli.common.cluster_status import (
     ClusterView,
     NodeQueryResult,
     format_expiry,
+    format_nodes,
     format_shards,
     shard_of,
     term_heading,
@@ -200,12 +201,13 @@ def _format_headline(view: ClusterView, cluster: str, protocol: str) -> str:
     if voters and voters != count:
         nodes += f", {voters} of them voting"
     leaders = {name: leadership for name, leadership in view.leaders().items() if shard_of(name) is None}
-    leaderless = [service for service, leadership in leaders.items() if leadership is None]
+    without_quorum = view.groups_without_quorum()
+    leaderless = [service for service in leaders if service in without_quorum]
     has_many = len(view.services()) > 1
     if not voters:
         summary = "NO QUORUM: the cluster is not formed yet"
     elif view.is_quorum_unknown():
-        summary = "a leader is reported, but too few nodes could be queried to confirm its quorum"
+        summary = f"quorum unknown: this command could not reach {format_nodes(view.unqueried_nodes())}"
     elif leaderless:
         affected = f" for {' and '.join(leaderless)}" if has_many else ""
         required = "a quorum" if ":" in protocol else f"{voters // 2 + 1} of {voters} voter{'s' if voters > 1 else ''}"
@@ -220,9 +222,9 @@ def _format_headline(view: ClusterView, cluster: str, protocol: str) -> str:
         )
     parts = [summary] if summary else []
     for service, shards in view.shard_leaders().items() if not view.is_quorum_unknown() else ():
-        if down := [shard for shard, leadership in shards.items() if leadership is None]:
+        if down := [shard for shard in shards if f"{service}/{shard}" in without_quorum]:
             parts.insert(0, f"NO QUORUM for {format_shards(down)} of {service} ({len(down)} of {len(shards)})")
-        else:
+        elif None not in shards.values():
             parts.append(f"every shard of {service} has a leader ({len(shards)} of {len(shards)})")
     return f"cluster {cluster} ({nodes}, {protocol}): {'; '.join(parts)}"
 
@@ -244,7 +246,7 @@ def _collect_warnings(view: ClusterView) -> Iterator[str]:
     yield from view.code_mismatch_warnings()
     yield from view.dead_letter_warnings()
     yield from view.outbound_warnings()
-    if view.all_services_have_leader() and view.leadership(CLUSTER_GROUP) is None:
+    if view.all_services_have_leader() and not view.may_have_quorum(CLUSTER_GROUP):
         yield "the cluster group has no leader with a quorum, so the membership cannot be changed now"
     yield from view.resync_warnings()
     yield from view.membership_change_warnings()

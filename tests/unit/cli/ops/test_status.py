@@ -139,8 +139,35 @@ def test_one_node_down_is_shown_and_a_majority_is_enough() -> None:
     assert json.loads(as_json.output)["nodes"][2]["status"] is None
 
 
+@pytest.mark.parametrize("leader", [0, 1])
+def test_one_reachable_node_of_a_healthy_cluster_leaves_the_quorum_unknown(leader: int) -> None:
+    """This is the view through `kubectl port-forward`."""
+    with fake_cluster(lambda node, admins: None if node else make_node_status(node, admins, leader=leader)) as admins:
+        result = run_status(admins[0])
+        as_json = run_status(admins[0], as_json=True)
+        can_stop = CliRunner().invoke(main, ["doctor", "--endpoint", admins[0], "--can-stop", "2"])
+    assert result.exit_code == 1 and "NO QUORUM" not in result.output
+    assert "quorum unknown: this command could not reach nodes 1, 2" in result.output
+    assert json.loads(as_json.output)["quorum"] is None
+    assert can_stop.exit_code == 1 and "no ready leader with a confirmed quorum" in can_stop.output
+
+
+def test_no_quorum_names_only_the_services_that_are_known_to_lack_one() -> None:
+    def status(node: int, admins: list[str]) -> Any:
+        return None if node else with_etcd(make_node_status(node, admins), leader=None)
+
+    with fake_cluster(status) as admins:
+        assert "NO QUORUM for etcd:" in run_status(admins[0]).output
+
+
 def test_two_nodes_down_is_no_quorum() -> None:
-    with fake_cluster(lambda node, admins: None if node else make_node_status(node, admins)) as admins:
+    def status(node: int, admins: list[str]) -> Any:
+        body = make_node_status(node, admins)
+        for member in body["members"][1:]:
+            member["connected"] = False
+        return None if node else body
+
+    with fake_cluster(status) as admins:
         result = run_status(admins[0])
         as_json = run_status(admins[0], as_json=True)
     assert result.exit_code == 1
@@ -164,7 +191,7 @@ def test_nodes_with_other_tls_settings_leave_the_quorum_unknown(error: type[Exce
         result = run_status(admins[0])
         as_json = run_status(admins[0], as_json=True)
     assert result.exit_code == 1
-    assert ("NO QUORUM" if leader is None else "a leader is reported, but too few nodes") in result.output
+    assert ("NO QUORUM" if leader is None else "quorum unknown") in result.output
     assert json.loads(as_json.output)["quorum"] is (False if leader is None else None)
 
 
