@@ -229,6 +229,14 @@ class Handshake:
             if reason is not None:
                 raise HandshakeError(reason)
 
+    def check_trust(self, transport: Transport) -> None:
+        """Raise `HandshakeError` if a peer was dialed before a reload, and no current CA has signed its certificate."""
+        if self.tls is None or (ssl_object := transport.get_extra_info("ssl_object")) is None:
+            return
+        was_reloaded = ssl_object.context is not self.tls.client_context
+        if was_reloaded and not self.tls.credentials.is_trusted(ssl_object.getpeercert(binary_form=True)):
+            raise HandshakeError("its certificate is no longer trusted")
+
     def hello(self, to_node: int, purpose: ConnectionPurpose) -> Hello:
         return make_hello(self.authorizer.local_identity(), to_node, purpose)
 

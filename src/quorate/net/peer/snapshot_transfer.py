@@ -159,6 +159,7 @@ async def _send_chunks(
         offset = 0
         while offset < offer.size_bytes and not ack_task.done():
             handshake.check_revocation(writer.transport)
+            handshake.check_trust(writer.transport)
             try:
                 data = file.read_at(offset, CHUNK_BYTES)
             except OSError as error:

@@ -21,7 +21,7 @@ from quorate.net.peer.connection import (
     PeerEventHandler,
 )
 from quorate.net.peer.dialer import TLS_MISMATCH_ERRORS, ClientHandshake, dial_contexts, tls_options
-from quorate.net.peer.handshake import Handshake, NodeTls
+from quorate.net.peer.handshake import Handshake
 from quorate.net.peer.handshake_messages import ConnectionPurpose, HandshakeError
 from quorate.net.tls.credentials import TlsContext
 from quorate.runtime.framing import KEEP_ALIVE, FrameEncoder, FrameError
@@ -80,6 +80,8 @@ class _OutgoingConnection(FramedConnection):
             if self.transport is not None:
                 self.transport.write(FrameEncoder().encode(response))
             return
+        if self.transport is not None:
+            self.link.handshake.check_trust(self.transport)  # `reconnect` skips a link that is not connected yet.
         ack = self.link.handshake.verify_reply(self.link.peer, body)
         self.link.peer_formats = ack.formats
         self.peer_incarnation = ack.incarnation
@@ -192,9 +194,12 @@ class PeerLink:
             return  # The old connection has already ended, and `run` uses the result.
         if replacement_task.result() is None:
             self._replacement_task = None
-            if _is_trusted(connection, self.handshake.tls):
+            try:
+                if connection.transport is not None:
+                    self.handshake.check_trust(connection.transport)
                 return
-            connection.error_message = "its certificate is no longer trusted"
+            except HandshakeError as error:
+                connection.error_message = str(error)
         connection.abort()
 
     def cancel(self) -> None:
@@ -333,12 +338,6 @@ class PeerLink:
             _log.log(
                 logging.INFO if is_expected or self.is_local_node_stopping else logging.WARNING, "%s", error_message
             )
-
-
-def _is_trusted(connection: _OutgoingConnection, tls: NodeTls | None) -> bool:
-    """Return whether the certificate that the peer presented on this connection is still trusted."""
-    ssl_object = None if connection.transport is None else connection.transport.get_extra_info("ssl_object")
-    return ssl_object is None or tls is None or tls.credentials.is_trusted(ssl_object.getpeercert(binary_form=True))
 
 
 class PeerTransport:

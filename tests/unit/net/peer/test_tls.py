@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from quorate.net.peer.connection import Direction
-from quorate.net.peer.handshake_messages import HandshakeError
+from quorate.net.peer.dialer import dial
+from quorate.net.peer.handshake_messages import ConnectionPurpose, HandshakeError
 from quorate.net.peer.probe import probe
+from quorate.net.peer.snapshot_transfer import SnapshotOffer, _send_chunks
 from quorate.net.tls.contexts import peer_client_context, server_context
 from quorate.net.tls.credentials import TlsContext, TlsCredentials
 from quorate.security.ca import CertificateAuthority
@@ -177,6 +181,53 @@ def test_reconnect_replaces_connection_without_disconnect(run: Callable[[Work], 
                 await node0.wait_for("connected", 1)
                 assert node0.events == [("renewed", 1, Direction.OUTGOING), ("connected", 1)]
                 await send_and_wait(node0, node1, "still here")
+
+    run(work)
+
+
+@on_real_loops
+@pytest.mark.parametrize("is_trusted", [False, True])
+def test_ca_removal_applies_to_a_link_that_is_still_in_its_handshake(
+    run: Callable[[Work], None], certificates: Path, is_trusted: bool
+) -> None:
+    async def work() -> None:
+        config = load_tls(certificates, "node-0")
+        renewed = load_tls(certificates / "strangers", "node-0")
+        reloaded = asyncio.Event()
+
+        def reload_during_handshake(certificate: bytes) -> None:
+            config.client_context = renewed.client_context
+            config.credentials.is_trusted = lambda _: is_trusted
+            reloaded.set()
+
+        config.credentials.revocation_reason = reload_during_handshake  # The link calls this once TLS is established.
+        peer = load_tls(certificates, "node-1")
+        peer.client_context = renewed.client_context  # It cannot dial node 0, whose listener would reload too early.
+        async with running_endpoints(config, peer) as (node0, _):
+            await reloaded.wait()
+            node0.events.clear()  # The first dial may have preceded the peer's start.
+            await node0.wait_for("connected" if is_trusted else "error", 1)
+            assert node0.transport.links[1].is_connected == is_trusted
+
+    run(work)
+
+
+@on_real_loops
+def test_ca_removal_stops_an_outgoing_snapshot(run: Callable[[Work], None], certificates: Path) -> None:
+    async def work() -> None:
+        config = load_tls(certificates, "node-0")
+
+        def read_and_reload(offset: int, size: int) -> bytes:
+            config.client_context = load_tls(certificates / "strangers", "node-0").client_context
+            config.credentials.is_trusted = lambda _: False
+            return b"x"
+
+        async with running_endpoints(config, load_tls(certificates, "node-1")) as (node0, node1):
+            handshake = node0.transport.links[1].handshake
+            reader, writer, _ = await dial(handshake, (HOST, node1.port), 1, ConnectionPurpose.SNAPSHOT)
+            offer = SnapshotOffer(1, 1, 1, 1, 2, "etcd")
+            with closing(writer), pytest.raises(HandshakeError, match="no longer trusted"):
+                await _send_chunks(handshake, reader, writer, Mock(read_at=read_and_reload), offer)
 
     run(work)
 
