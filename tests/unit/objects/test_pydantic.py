@@ -9,7 +9,7 @@ import sys
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
-from math import inf
+from math import inf, nan
 from typing import Annotated, Any, Generic, Literal, TypeVar
 
 import msgspec
@@ -204,6 +204,16 @@ def test_argument_with_a_default_tag_keeps_its_unset_fields() -> None:
 def test_argument_that_would_change_its_class_is_refused(hint: Any, value: Any) -> None:
     with pytest.raises(quorate.InvalidCommand, match="would arrive as"):
         send(hint, value)
+
+
+@pytest.mark.parametrize("number", [inf, -inf, nan])
+def test_infinity_in_a_result_is_refused(number: float) -> None:
+    model = pydantic.create_model("Limit", values=(list[float | None], ...), hidden=(float, Field(inf, exclude=True)))
+    assert receive(model, model(values=[1.5, None])).values == [1.5, None]
+    with pytest.raises(TypeError, match="infinity or NaN"):
+        receive(list[model], [model(values=[number])])  # type: ignore[valid-type]
+    as_text = pydantic.create_model("Text", __base__=model, __cls_kwargs__={"ser_json_inf_nan": "strings"})
+    assert str(receive(as_text, as_text(values=[number, None])).values) == str([number, None])
 
 
 def test_infinity_in_a_key_does_not_become_none() -> None:

@@ -194,6 +194,26 @@ def encode_output(value: Any) -> msgspec.Raw:
     return msgspec.Raw(adapter(cls).dump_json(value, by_alias=True))
 
 
+def encode_result(value: Any) -> msgspec.Raw:
+    """Encode like `encode_output`, but raise `TypeError` if infinity or NaN in a float field would become null."""
+    cls: Any = type(value)
+    encoded = encode_output(value)
+    if b"null" in (data := bytes(encoded)):
+        dumped = adapter(cls).dump_python(value, mode="json", by_alias=True, warnings=False)
+        if _loses_float(dumped, json.loads(data)):
+            raise TypeError(f"the returned {cls.__name__} contains infinity or NaN, which JSON cannot represent")
+    return encoded
+
+
+def _loses_float(dumped: Any, decoded: Any) -> bool:
+    """Return whether a float in `dumped` is None at the same position in `decoded`."""
+    if isinstance(dumped, dict) and isinstance(decoded, dict):
+        return any(map(_loses_float, dumped.values(), decoded.values()))
+    if isinstance(dumped, list) and isinstance(decoded, list):
+        return any(map(_loses_float, dumped, decoded))
+    return decoded is None and isinstance(dumped, float)
+
+
 def encode_input(value: Any, omit_unset: bool = True) -> msgspec.Raw:
     """Encode an argument so that validation restores it. This is an `enc_hook` for msgspec.
 

@@ -423,7 +423,7 @@ def encode_custom_type(value: Any) -> Any:
     if isinstance(value, CRDT):
         return value.to_plain()
     if is_from_pydantic(type(value)):
-        return pydantic_json.encode_output(value)
+        return pydantic_json.encode_result(value)
     raise TypeError(f"the return value contains a {type(value).__name__}, which cannot be encoded as JSON")
 
 
