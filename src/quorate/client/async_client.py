@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from quorate.client.kv.expiry import Duration, to_seconds
 from quorate.client.kv.keys import AsyncKVClient
 from quorate.client.recipes.barrier import AsyncBarrier
 from quorate.client.recipes.config import AsyncConfig
@@ -168,14 +169,15 @@ class AsyncClient(AsyncKVClient):
         *,
         ttl: float = DEFAULT_TTL_S,
         attempts: int = 5,
-        retry_after: float = 0.0,
-        retry_backoff: float = 0.0,
-        retry_backoff_max: float = 600.0,
+        retry_after: Duration = 0.0,
+        retry_backoff: Duration = 0.0,
+        retry_backoff_max: Duration = 600.0,
         retry_jitter: bool = True,
     ) -> AsyncQueue:
         """Return a distributed job queue with at-least-once delivery.
 
         The options matter only to clients that take jobs. After a crash, those of the worker that finds the job apply.
+        Each retry delay can also be a `timedelta`.
 
         Args:
             name: Identifies the queue across all clients of the cluster.
@@ -191,7 +193,9 @@ class AsyncClient(AsyncKVClient):
             ValueError: `attempts` is less than 1, a delay is negative, both kinds of delay are given, or
                 `retry_backoff` exceeds `retry_backoff_max`.
         """
-        retries = RetryPolicy(attempts, retry_after, retry_backoff, retry_backoff_max, retry_jitter)
+        retries = RetryPolicy(
+            attempts, to_seconds(retry_after), to_seconds(retry_backoff), to_seconds(retry_backoff_max), retry_jitter
+        )
         return AsyncQueue(self._context, name, ttl, retries)
 
     def limiter(self, name: str, *, limit: int, per: float) -> AsyncLimiter:

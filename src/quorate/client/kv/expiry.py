@@ -34,9 +34,14 @@ MAX_WRITES_PER_LEASE: Final = 1000
 """The server deletes all keys of a lease in one step, which must stay short."""
 
 
+def to_seconds(duration: Duration) -> float:
+    """Convert a `timedelta` to seconds, and return a number unchanged."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
 def whole_seconds(name: str, duration: Duration) -> int:
     """Round the argument `name` up to whole seconds, as leases require. Raises `ValueError` unless it is positive."""
-    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    seconds = to_seconds(duration)
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= MAX_TTL_S:
         raise ValueError(f"{name}={duration!r}: expected seconds or a timedelta, more than 0 and at most {MAX_TTL_S} s")
     return ceil(seconds)

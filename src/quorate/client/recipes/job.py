@@ -23,7 +23,6 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import timedelta
 from math import inf
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
@@ -33,7 +32,7 @@ from quorate.client.concurrency.handoff import AcquisitionHandoff, Release, curr
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking
 from quorate.client.etcd.errors import EtcdClientError
-from quorate.client.kv.expiry import Duration
+from quorate.client.kv.expiry import Duration, to_seconds
 from quorate.client.recipes.wait_queue import REJECTED_RETRY_DELAY_S, recipe_prefix
 from quorate.client.shared.session import Session
 from quorate.client.shared.values import decode_key, from_json_value, to_json_value
@@ -135,7 +134,7 @@ class RetryPolicy:
             raise ValueError(f"attempts={self.attempts!r}: expected at least 1 attempt")
         for name in "retry_after", "retry_backoff", "retry_backoff_max":
             if not isinstance(seconds := getattr(self, name), int | float) or not 0 <= seconds < inf:
-                raise ValueError(f"{name}={seconds!r}: expected a number of seconds")
+                raise ValueError(f"{name}={seconds!r}: expected seconds or a timedelta, at least 0")
         if self.retry_after and self.retry_backoff:
             raise ValueError("pass either retry_after for a fixed delay, or retry_backoff for a growing one")
         if self.retry_backoff > self.retry_backoff_max:
@@ -169,7 +168,7 @@ class QueuePolicy:
 
     def waiting_key(self, job_id: bytes, delay: Duration = 0.0) -> bytes:
         """Return the key for a job that becomes ready after `delay`."""
-        delay_s = delay.total_seconds() if isinstance(delay, timedelta) else delay
+        delay_s = to_seconds(delay)
         if delay_s <= 0:
             return self.root + b"waiting/" + job_id
         return self.root + b"later/%015d/" % (self.now_ms() + int(delay_s * 1000)) + job_id

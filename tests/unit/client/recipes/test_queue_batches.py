@@ -142,6 +142,18 @@ def test_delay_can_be_a_timedelta(address: str) -> None:
         assert delayed.json()["value"] == "reminder"
 
 
+def test_retry_delays_and_dedup_window_can_be_timedeltas(address: str) -> None:
+    minute = timedelta(minutes=1)
+    with quorate.Client(address, wall_clock=lambda: 1_700_000_000) as client:
+        fixed = client.queue("fixed", retry_after=minute)
+        growing = client.queue("growing", retry_backoff=minute, retry_backoff_max=2 * minute, retry_jitter=False)
+        for name, jobs in ("fixed", fixed), ("growing", growing):
+            jobs.put("fragile", dedup_id="once", dedup_window=minute)
+            with pytest.raises(OSError, match="down"), jobs.get(timeout=TIMEOUT_S):
+                raise OSError("down")
+            assert len([*client.scan(f"quorate/queues/{name}/later/001700000060000/")]) == 1
+
+
 def test_jitter_stays_between_half_and_all_of_the_backoff() -> None:
     policy, random = RetryPolicy(5, 0, 1, 600, True), Random(1)
     delays = [policy.delay_s(10**6, random) for _ in range(100)]
