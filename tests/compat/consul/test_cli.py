@@ -140,6 +140,14 @@ def test_services_register_from_a_file(consul: Cli, tmp_path: Path) -> None:
     assert consul.agent.get("catalog/service/from-file") == []
 
 
+def test_services_register_names_script_checks_as_unsupported(consul: Cli, server: str, tmp_path: Path) -> None:
+    """The CLI drops `args`, so Consul takes the rest for a TTL check."""
+    path = tmp_path / "service.json"
+    path.write_text(json.dumps({"service": {"name": "scripted", "check": {"args": ["true"], "interval": "10s"}}}))
+    expected = "TTL must be > 0" if server == "consul" else "Script checks are not supported"
+    assert expected in consul("services register", path, code=1)
+
+
 def test_members_and_raft_peers(consul: Cli) -> None:
     assert re.search(rf"{consul.node} .* alive +server .* dc1", consul("members"))
     assert re.search(rf"{consul.node} .* leader +true", consul("operator raft list-peers"))

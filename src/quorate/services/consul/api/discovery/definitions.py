@@ -119,6 +119,10 @@ class AgentCheckBody(ProbeBody):
             raise ConsulError(400, "Invalid check: Interval and TTL cannot both be specified")
         if is_probe and not definition.interval_ns:
             raise ConsulError(400, "Invalid check: Interval must be > 0 for Script, HTTP, or TCP checks")
+        if not is_probe and definition.interval_ns:
+            # `consul services register` drops the `args` of a script check, and sends only its interval.
+            message = "Script checks are not supported, and a check with an Interval needs HTTP or TCP"
+            raise ConsulError(400, f"Invalid check: {message}")
         if not is_probe and not definition.ttl_ns:
             raise ConsulError(400, "Invalid check: TTL must be > 0 for TTL checks")
         if self.http:
