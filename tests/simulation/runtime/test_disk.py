@@ -10,7 +10,7 @@ from random import Random
 from typing import TypeAlias
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from quorate.simulation.runtime.disk import GROW_LATENCY_S, SECTOR_BYTES, SYNC_LATENCY_S, WRITE_LATENCY_S, SimulatedDisk
@@ -296,6 +296,10 @@ def take_step(disk: SimulatedDisk, model: ModelDirectory, step: tuple[str, str, 
 
 @settings(deadline=None)
 @given(st.lists(STEPS, max_size=14), st.integers(0, 1 << 32))
+@example(
+    [("resize", "c", 1, 0), ("rename", "c", 1, 0), ("rename", "b", 0, 0), ("power", "a", 0, 0), ("resize", "a", 0, 0)],
+    1659,
+)
 def test_disk_matches_model(steps: list[tuple[str, str, int, int]], seed: int) -> None:
     random = Random(seed)
     disk, model = SimulatedDisk(), ModelDirectory()
@@ -304,7 +308,9 @@ def test_disk_matches_model(steps: list[tuple[str, str, int, int]], seed: int) -
             disk.lose_power(random)
             after = contents(disk)
             assert model.may_become(after)
-            model.names = {name: ModelFile(data) for name, data in after.items()}
+            # If only the second of two renames survives, one file has two names.
+            files = {id(disk._files[name]): ModelFile(data) for name, data in after.items()}
+            model.names = {name: files[id(disk._files[name])] for name in after}
             model.durable_names, model.name_changes = dict(model.names), []
         take_step(disk, model, step, fill)
         assert contents(disk) == {name: model.names[name].cached_content() for name in sorted(model.names)}
