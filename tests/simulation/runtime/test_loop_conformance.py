@@ -89,8 +89,9 @@ def test_timers_run_in_deadline_order_unless_cancelled(build: LoopFactory) -> No
 def test_timer_can_cancel_another_due_timer(build: LoopFactory) -> None:
     async def main() -> None:
         loop, order = asyncio.get_running_loop(), list[str]()
-        other = loop.call_later(0.004, order.append, "cancelled")
-        loop.call_later(0.002, other.cancel)
+        now = loop.time()
+        other = loop.call_at(now + 0.004, order.append, "cancelled")
+        loop.call_at(now + 0.002, other.cancel)
         await asyncio.sleep(0.008)
         assert order == []
 
@@ -441,16 +442,18 @@ def test_pending_tasks_continue_when_loop_runs_again(build: LoopFactory) -> None
     with asyncio.Runner(loop_factory=build) as runner:
         loop = runner.get_loop()
         assert not loop.is_running() and not loop.is_closed()
-        task = loop.create_task(asyncio.sleep(0.004, "whole"))
+        release = asyncio.Event()
+        task = loop.create_task(release.wait())
         with pytest.raises(LookupError):
             runner.run(raise_later(LookupError("passed on")))
         assert not task.done()
 
-        async def wait() -> str:
+        async def wait() -> bool:
             assert asyncio.get_running_loop() is loop and loop.is_running()
+            release.set()
             return await task
 
-        assert runner.run(wait()) == "whole"
+        assert runner.run(wait())
     assert loop.is_closed()
 
 
