@@ -41,9 +41,9 @@ def start_with_tls(cluster: Cluster, directory: Path) -> None:
 
 
 def install_list(node: Node, directory: Path) -> None:
-    since = len(node.log_text())
+    """Install the list with one entry. A node also reloads its old, empty list when its certificate changes."""
     shutil.copy(directory / "crl.pem", node.directory)
-    node.wait_for_log("reloaded the revocation list", since)
+    node.wait_for_log("revoked certificates: 1")
 
 
 def connect(address: tuple[str, int], directory: Path, name: str) -> ssl.SSLSocket:
@@ -64,7 +64,11 @@ def is_open(connection: ssl.SSLSocket) -> bool:
 def run(cluster: Cluster, directory: Path, command: str, name: str = "operator-ann") -> str:
     files = {"--ca": "ca.pem", "--cert": f"{name}.pem", "--key": f"{name}.key"}
     options = [f"{option}={directory / file}" for option, file in files.items()]
-    return CliRunner().invoke(main, [command, f"--endpoint={cluster.node(0).config.listen.admin}", *options]).output
+    return (
+        CliRunner()
+        .invoke(main, [*command.split(), f"--endpoint={cluster.node(0).config.listen.admin}", *options])
+        .output
+    )
 
 
 def test_every_listener_drops_only_the_revoked_certificate(make_cluster: MakeCluster, tmp_path: Path) -> None:
@@ -106,14 +110,30 @@ def test_revoked_node_is_cut_off_until_it_has_a_new_certificate(make_cluster: Ma
     for text in ("lost the link to node 2", "no link to node 2", "closing ("):
         eventually(partial(has_logged_revocation, node, text), text)
     for command in ("status", "doctor"):
-        output = " ".join(run(cluster, directory, command).split())
-        assert "the revocation lists differ" in output and "(1 revoked) on node 0; " in output
+        eventually(partial(reports_different_lists, cluster, directory, command), f"{command} warns", every_s=0.5)
     certs(directory, "node", "2", "127.0.0.1")
     for other in cluster.nodes[1:]:
         install_list(other, directory)
     eventually(lambda: "all members (3) respond" in run(cluster, directory, "doctor"), "all are linked", every_s=0.5)
-    assert "revocation" not in run(cluster, directory, "status")
+    # Node 1 can be stopped only if node 2 has caught up and is linked to node 0, and vice versa.
+    for stopped in (0, 1):
+        eventually(partial(can_stop, cluster, directory, stopped), "node 2 counts as a voter", every_s=0.5)
+    eventually(partial(has_clean_status, cluster, directory), "the lists are equal", every_s=0.5)
     assert not any("Traceback" in node.log_text() for node in cluster.nodes)
+
+
+def reports_different_lists(cluster: Cluster, directory: Path, command: str) -> bool:
+    output = " ".join(run(cluster, directory, command).split())
+    return "the revocation lists differ" in output and "(1 revoked) on node 0; " in output
+
+
+def can_stop(cluster: Cluster, directory: Path, node: int) -> bool:
+    return f"node {node} can be stopped" in run(cluster, directory, f"doctor --can-stop {node}")
+
+
+def has_clean_status(cluster: Cluster, directory: Path) -> bool:
+    output = run(cluster, directory, "status")
+    return " leads " in output and "unreachable" not in output and "revocation" not in output
 
 
 def has_logged_revocation(node: Node, text: str) -> bool:
