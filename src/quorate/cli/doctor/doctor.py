@@ -50,6 +50,9 @@ def doctor(endpoints: Endpoints, node: int | None, as_json: bool) -> None:
 
     Checks the members, configuration, versions, certificates, disk latency, free space and clock skew. Prints one line
     for each check, which says what to do about any problem.
+
+    --can-stop reserves nothing: simultaneous checks of two nodes can both pass although stopping both is unsafe. Check
+    and stop one node at a time.
     """
     survey = asyncio.run(survey_cluster(endpoints, with_shards=node is not None))
     if node is not None:
