@@ -244,6 +244,10 @@ def test_caller_comes_from_token_or_certificate_and_secret_is_not_stored(
     ports.release()
     authority = CertificateAuthority.create(tmp_path / "certs", "shop", 1)
     authority.issue("node", "0", ["127.0.0.1"], 1)
+    staging = CertificateAuthority.create(tmp_path / "staging", "staging", 1)
+    (tmp_path / "both.pem").write_text(
+        "".join((tmp_path / name / "ca.pem").read_text() for name in ("certs", "staging"))
+    )
     named, unnamed = "1" * 16, "2" * 16
     for name, text in (("tokens", f"eve {named}\n{unnamed}\n"), ("bell", "hunter2\n"), ("door.py", CALLER_CODE)):
         (tmp_path / name).write_text(text)
@@ -256,13 +260,16 @@ def test_caller_comes_from_token_or_certificate_and_secret_is_not_stored(
         members = {{0 = "127.0.0.1:{peer}"}}
         listen = {{admin = "127.0.0.1:{admin}", objects = "127.0.0.1:{port}"}}
         objects = {{token_file = "tokens", secrets_dir = ".", outbound_allow_list = ["localhost", "127.0.0.1"]}}
-        tls = {{cert = "certs/node-0.pem", key = "certs/node-0.key", ca = "certs/ca.pem", client_ca = "certs/ca.pem"}}
+        tls = {{cert = "certs/node-0.pem", key = "certs/node-0.key", ca = "certs/ca.pem", client_ca = "both.pem"}}
         """
     )
 
+    certificates = {name: authority.issue("client", name, [], 1) for name in ("ann", "bob")}
+    certificates |= {"staging": staging.issue("client", "ann", [], 1), "node": tmp_path / "certs/node-0.pem"}
+
     def post(client: str, token: str, path: str, **arguments: str) -> Any:
         context = ssl.create_default_context(cafile=tmp_path / "certs/ca.pem")
-        certificate = authority.issue("client", client, [], 1)
+        certificate = certificates[client]
         context.load_cert_chain(certificate, certificate.with_suffix(".key"))
         headers = {"content-type": "application/json", "authorization": f"Bearer {token}", "quorate-caller": "root"}
         request = urllib.request.Request(f"https://127.0.0.1:{port}{path}", json.dumps(arguments).encode(), headers)
@@ -276,6 +283,8 @@ def test_caller_comes_from_token_or_certificate_and_secret_is_not_stored(
             for path in ("/door/a/who", "/who"):
                 callers = [post("ann", unnamed, path), post("bob", unnamed, path), post("bob", named, path)]
                 assert callers == ["ann", "bob", "eve"]
+                assert post("staging", unnamed, path) == "quorate://staging/client/ann"
+                assert post("node", unnamed, path) == "quorate://shop/node/0"
             post("ann", named, "/door/a/ring", url=f"http://localhost:{receiver[0]}/")
             assert eventually(lambda: receiver[1], "the request arrives") == ["Bearer hunter2"]
         finally:

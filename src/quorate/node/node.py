@@ -378,6 +378,7 @@ class Node:
             limits=config.limits,
             lease_margin_ms=2 * config.timing.election_timeout_ms,
             cluster_id=self._identity.cluster_id,
+            cluster_name=config.cluster,
             cluster=ClusterApi(self, hosted.service.name, self._security.authorizer),
             metrics=self._monitor.metrics,
             scheduler=self._scheduler,

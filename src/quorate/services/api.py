@@ -861,6 +861,8 @@ class FrontendConfig:
     """
     cluster_id: str = ""
     """The unique ID of the cluster, which is the same on all of its nodes."""
+    cluster_name: str = ""
+    """The configured name of the cluster, as its certificates state it."""
     cluster: ClusterAdmin | None = None
     """Cluster administration. It is None only in tests of frontends that do not use it."""
     credentials: TlsCredentials | None = None

@@ -118,8 +118,11 @@ class Object(KeyedBase):
     def caller(self) -> str | None:
         """The authenticated name of the client that made the current call, or that started the current transaction.
 
-        It is the name of the client's bearer token if that has one, and otherwise the name in its certificate. It is
-        `None` for a client with neither, and in a scheduled task. Pass the name as an argument if a task needs it.
+        It is the name of the client's bearer token if that has one, and otherwise the name in its certificate. For
+        the certificate of a node or of another cluster, it is the whole URI, such as `quorate://staging/client/ann`.
+
+        It is `None` for a client with neither, in a scheduled task, and for a call through a node of an older release.
+        Never grant access to `None`. Pass the name as an argument if a task needs it.
         """
         return CALLER.get()
 

@@ -279,9 +279,14 @@ class HttpListener:
         Connections share parsed headers, so the result must not be cached with them.
         """
         owner = None if self._authenticate is None else self._token_owner(request)
-        if owner is None or (not owner and request.principal.name):
-            return request.principal
-        return Principal(owner, AuthMethod.TOKEN)
+        principal = request.principal
+        if owner is not None and (owner or not principal.name):
+            return Principal(owner, AuthMethod.TOKEN)
+        holder = principal.identity
+        if holder is not None and (holder.cluster != self._config.cluster_name or holder.kind == "node"):
+            # Methods authorize by name. Neither another cluster's "ann" nor node 1 may pass for a user of that name.
+            return Principal(holder.uri, principal.auth_method, holder)
+        return principal
 
     def _check_headers(self, request: Request) -> None:
         """Raise `RequestError` unless the host, bearer token and content type are acceptable.
