@@ -124,7 +124,7 @@ async def run_until_stopped(
         connections=connections,
     )
     try:
-        security = SecurityContext.from_config(config, environment.wall_ms)
+        security = SecurityContext.from_config(config, disk, environment.wall_ms)
         services = [build_service(name, config, security.authorizer) for name in config.services]
         if is_url(config.backup.destination):
             require_s3fs()

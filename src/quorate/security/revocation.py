@@ -34,7 +34,8 @@ class RevocationList:
 
     def __init__(self, path: Path, authorities: Sequence[x509.Certificate]) -> None:
         """Load the lists, each of which one of `authorities` must have signed. Raises `RevocationListError`."""
-        self.lists = _read_lists(path)
+        self.content = _read_file(path)
+        self.lists = parse_lists(path, self.content)
         self._issuers: dict[int, list[x509.Certificate]] = {}
         """The CAs that have revoked each serial number."""
         self._path, self._authorities = path, authorities
@@ -53,14 +54,14 @@ class RevocationList:
         )
         """The earliest time by which a CA has promised a newer list, in Unix seconds."""
 
-    def check_replaces(self, previous: RevocationList) -> int:
-        """Return how many certificates of known CAs only `previous` revokes.
+    def check_replaces(self, previous: Sequence[x509.CertificateRevocationList]) -> int:
+        """Return how many certificates of known CAs only the `previous` lists revoke.
 
         Only a newer list of the same CA may drop entries, as CAs do with expired certificates. Raises
         `RevocationListError` otherwise, because the file is then stale, truncated or from a second copy of the CA.
         """
         dropped = 0
-        for old in previous.lists:
+        for old in previous:
             signers = (ca for ca in self._authorities if _is_signed_by(old, ca))
             if (signer := next(signers, None)) is None:
                 continue  # The CA is no longer trusted.
@@ -121,7 +122,7 @@ def parse_serial(text: str) -> int | None:
     return serial if 0 < serial < 1 << 159 else None
 
 
-def _read_lists(path: Path) -> list[x509.CertificateRevocationList]:
+def _read_file(path: Path) -> bytes:
     try:
         with path.open("rb") as file:
             content = file.read(MAX_CRL_BYTES + 1)
@@ -129,6 +130,11 @@ def _read_lists(path: Path) -> list[x509.CertificateRevocationList]:
         raise RevocationListError(f"{path} cannot be read: {error.strerror}") from error
     if len(content) > MAX_CRL_BYTES:
         raise RevocationListError(f"{path} is larger than {MAX_CRL_BYTES >> 20} MiB")
+    return content
+
+
+def parse_lists(path: Path, content: bytes) -> list[x509.CertificateRevocationList]:
+    """Parse the content of the file at `path`, without checking signatures. Raises `RevocationListError`."""
     try:
         blocks = content.split(_PEM_START)[1:]
         lists = [x509.load_pem_x509_crl(_PEM_START + block) for block in blocks] or [x509.load_der_x509_crl(content)]

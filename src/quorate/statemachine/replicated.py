@@ -211,10 +211,6 @@ class AsyncReplicated(Generic[M]):
 
     async def _start(self) -> None:
         try:
-            security = SecurityContext.from_config(self._config)
-        except OSError as error:
-            raise CannotStart(f"node {self._config.node} cannot start: {error}") from error
-        try:
             disk = PosixDisk(self._config.data)
         except OSError as error:
             raise CannotStart(f"the data directory {self._config.data} cannot be used: {error}") from error
@@ -223,6 +219,7 @@ class AsyncReplicated(Generic[M]):
         hosted = HostedService(GROUP_ID, service, "", 0)
         try:
             self._disk = disk
+            security = SecurityContext.from_config(self._config, disk)
             self._node = await start_node(
                 self._config, disk, lambda settings: Node(settings, environment, [hosted], security=security)
             )

@@ -17,6 +17,7 @@ from quorate.node.security.authorizer import Authorizer
 from quorate.node.security.crl_file import CrlFile
 from quorate.node.security.tls_reloader import TlsFiles, load_tls_files, read_secret
 from quorate.services.registry import SERVICES
+from quorate.storage.disk.api import Disk
 
 RELOAD_INTERVAL_S: Final = 5.0
 
@@ -33,18 +34,20 @@ class SecurityContext:
     audit: AuditLog | None = None
     config: NodeConfig | None = None
     """The source of the TLS settings. Without it, every listener uses plaintext."""
+    disk: Disk | None = None
+    """The data directory, which keeps a copy of each revocation list. It is set if `config` is."""
     crls: dict[Path, CrlFile] = field(default_factory=dict)
     """The revocation lists by path. Listeners with the same `tls.crl` share one."""
 
     @classmethod
-    def from_config(cls, config: NodeConfig, wall_ms: Callable[[], int] | None = None) -> SecurityContext:
+    def from_config(cls, config: NodeConfig, disk: Disk, wall_ms: Callable[[], int] | None = None) -> SecurityContext:
         """Load all configured files. An audit log is created only if `wall_ms` is given.
 
         Raises OSError, naming the setting, if a file is unusable.
         """
         tls = {name: load_tls_files(config, name) for name in (*config.services, "peer", "admin")}
         secret, authorizer = read_secret(config), Authorizer(config)
-        context = cls(authorizer, {}, secret, AuditLog(config, wall_ms) if wall_ms is not None else None, config)
+        context = cls(authorizer, {}, secret, AuditLog(config, wall_ms) if wall_ms is not None else None, config, disk)
         for listener, files in tls.items():
             context._add(listener, files)
         return context
@@ -68,7 +71,8 @@ class SecurityContext:
             return
         if self.config is not None and (tls := self.config.tls_for(listener)) is not None and tls.crl is not None:
             if tls.crl not in self.crls:
-                self.crls[tls.crl] = CrlFile(tls.crl, self.config)
+                assert self.disk is not None
+                self.crls[tls.crl] = CrlFile(tls.crl, self.config, self.disk)
             self.crls[tls.crl].enforce(listener, files.credentials)
         self.tls[listener] = files
         if self.audit is not None:

@@ -15,6 +15,7 @@ from quorate.node.main import build_service
 from quorate.node.security import context
 from quorate.node.security.context import SecurityContext
 from quorate.security.ca import CertificateAuthority
+from quorate.storage.disk.memory import MemoryDisk
 
 
 def zookeeper_only(**settings: Any) -> NodeConfig:
@@ -24,7 +25,7 @@ def zookeeper_only(**settings: Any) -> NodeConfig:
 
 def test_tls_files_of_a_later_service_are_loaded_on_first_use(tmp_path: Path) -> None:
     files = {"cert": str(tmp_path / "node-0.pem"), "key": str(tmp_path / "node-0.key")}
-    security = SecurityContext.from_config(zookeeper_only(tls={"etcd": files}))
+    security = SecurityContext.from_config(zookeeper_only(tls={"etcd": files}), MemoryDisk())
     with pytest.raises(OSError, match="cannot be read"):
         security.credentials("etcd")
     CertificateAuthority.create(tmp_path, "lab", 2).issue("node", "0", ["127.0.0.1"], 1)
@@ -42,7 +43,7 @@ def test_later_service_is_not_exposed_in_plaintext() -> None:
 def test_later_service_loads_its_keys_outside_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first certificate or JWT key imports `cryptography`, which stalled every node for about 100 ms."""
     config, threads = zookeeper_only(), []
-    security = SecurityContext.from_config(config)
+    security = SecurityContext.from_config(config, MemoryDisk())
     for module, name in ((main, "build_service"), (context, "load_tls_files")):
         monkeypatch.setattr(module, name, lambda *_: threads.append(threading.current_thread()))
     asyncio.run(main._find_service(config, security, "etcd"))

@@ -16,6 +16,9 @@ from quorate.node.config.config import make_config
 from quorate.node.security.context import SecurityContext
 from quorate.security.ca import load_certificate
 from quorate.security.revocation import format_serial
+from quorate.simulation.runtime.disk import SimulatedDisk
+from quorate.storage.disk.api import Disk
+from quorate.storage.disk.memory import MemoryDisk
 from tests.unit.cli.ops.test_certs import certs, certs_error
 from tests.unit.net.test_tls import HOST, ann_client_context, serving
 
@@ -27,11 +30,13 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def load(directory: Path, client_ca: str = "ca.pem") -> SecurityContext:
+def load(directory: Path, client_ca: str = "ca.pem", disk: Disk | None = None) -> SecurityContext:
     files = {"cert": "node-0.pem", "key": "node-0.key", "ca": "ca.pem", "client_ca": client_ca, "crl": "crl.pem"}
     settings = {"cluster": "paris", "node": 0, "data": str(directory / "data"), "members": {"0": f"{HOST}:3181"}}
     tls = {name: str(directory / file) for name, file in files.items()}
-    return SecurityContext.from_config(make_config({**settings, "services": ["etcd"], "tls": tls}))
+    return SecurityContext.from_config(
+        make_config({**settings, "services": ["etcd"], "tls": tls}), disk or MemoryDisk()
+    )
 
 
 def is_revoked(security: SecurityContext, path: Path) -> bool:
@@ -161,6 +166,35 @@ def test_stale_list_cannot_undo_a_revocation(directory: Path, origin: str) -> No
     assert "not newer" in error and is_revoked(security, directory / "client-ann.pem")
 
 
+@pytest.mark.parametrize("loaded_by", ["start", "reload"])
+def test_stale_list_is_refused_after_a_restart(directory: Path, loaded_by: str) -> None:
+    disk, path = MemoryDisk(), directory / "crl.pem"
+    stale, security = path.read_bytes(), load(directory, disk=disk)
+    certs(directory, "revoke", "ann")
+    if loaded_by == "reload":
+        assert not security.reload()
+    else:
+        load(directory, disk=disk)
+    newest = path.read_bytes()
+    path.write_bytes(stale)
+    with pytest.raises(OSError, match=r"tls\.crl: .*would undo the revocation") as raised:
+        load(directory, disk=disk)
+    [copy] = disk.list("")
+    assert f"delete {directory}/data/{copy} " in str(raised.value)
+    path.write_bytes(newest)
+    assert is_revoked(load(directory, disk=disk), directory / "client-ann.pem")
+    path.write_bytes(stale)
+    disk.remove(copy)
+    assert not is_revoked(load(directory, disk=disk), directory / "client-ann.pem")
+
+
+def test_list_is_enforced_although_the_disk_is_full(directory: Path, caplog: pytest.LogCaptureFixture) -> None:
+    security = load(directory, disk=SimulatedDisk(capacity_bytes=0))
+    certs(directory, "revoke", "ann")
+    assert not security.reload() and is_revoked(security, directory / "client-ann.pem")
+    assert "a restart may accept an older revocation list" in caplog.text
+
+
 def test_newer_list_can_drop_an_entry(directory: Path, caplog: pytest.LogCaptureFixture) -> None:
     copy = Path(shutil.copytree(directory, directory / "copy"))
     certs(directory, "revoke", "ann")
@@ -178,11 +212,13 @@ def test_list_of_a_ca_is_needed_until_the_ca_is_removed(directory: Path) -> None
     certs(directory, "revoke", "ann")
     for name in ("ca.pem", "crl.pem"):
         (directory / name).write_bytes((new / name).read_bytes() + (directory / name).read_bytes())
-    security = load(directory)
+    disk = MemoryDisk()
+    security = load(directory, disk=disk)
     shutil.copy(new / "crl.pem", directory)  # A file that is truncated after its first list is the same.
     [error] = security.reload(force=False)
     assert "has no list of" in error and is_revoked(security, directory / "client-ann.pem")
     shutil.copy(new / "ca.pem", directory)
+    assert load(directory, disk=disk).crl_status()["etcd"]["revoked"] == 0, "a node that restarts at this point"
     assert not security.reload(force=False) and security.crl_status()["etcd"]["revoked"] == 0
 
 
