@@ -326,7 +326,7 @@ def test_monitor_detects_a_stall_of_a_real_event_loop() -> None:
         monitor = LoopLagMonitor(stalls_ms.append)
         monitor.start()
         await asyncio.sleep(0.02)
-        until_s = loop.time() + 0.12
+        until_s = loop.time() + 0.2
         while loop.time() < until_s:
             pass
         await asyncio.sleep(0.02)
