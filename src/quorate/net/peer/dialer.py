@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ipaddress
+import socket
 import ssl
-from typing import Final
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -16,6 +19,8 @@ from quorate.net.peer.shared_secret_auth import AuthRequest, AuthResponse, Clien
 from quorate.net.tls.credentials import TlsContext
 from quorate.runtime.framing import FrameEncoder
 from quorate.security.principal import Principal, principal_of
+
+T = TypeVar("T")
 
 TLS_MISMATCH_ERRORS: Final = (ssl.SSLError, ConnectionResetError, ConnectionAbortedError, EOFError)
 """The errors that a TLS dial raises if the peer uses plaintext or rejects this node's certificate."""
@@ -78,8 +83,9 @@ async def dial(
 async def _dial_once(
     handshake: Handshake, address: tuple[str, int], to_node: int, purpose: ConnectionPurpose, context: TlsContext | None
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter, bytes]:
+    ips = await resolve(address[0])
     async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
-        reader, writer = await asyncio.open_connection(*address, **tls_options(context))
+        reader, writer = await connect_to_any(asyncio.open_connection, ips, address, context)
     try:
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             handshake.check_revocation(writer.transport)
@@ -96,6 +102,28 @@ async def _dial_once(
         raise
 
 
-def tls_options(context: TlsContext | None) -> dict[str, TlsContext]:
-    """Return the TLS keyword arguments for `loop.create_connection`."""
-    return {} if context is None else {"ssl": context}
+async def resolve(host: str) -> list[str]:
+    """Return the IP addresses of a host. The caller must not count this toward `HANDSHAKE_TIMEOUT_S`.
+
+    While the first name server is down, every lookup takes 5 seconds or more, so no dial would ever succeed
+    (etcd-io/etcd#9594). The system's resolver has its own timeouts, and an abandoned lookup would keep its thread.
+    """
+    with contextlib.suppress(ValueError):
+        ipaddress.ip_address(host)
+        return [host]
+    return [str(info[4][0]) for info in await asyncio.get_running_loop().getaddrinfo(host, 0, type=socket.SOCK_STREAM)]
+
+
+async def connect_to_any(
+    connect: Callable[..., Awaitable[T]], ips: list[str], address: tuple[str, int], context: TlsContext | None
+) -> T:
+    """Call `connect`, which is like `asyncio.open_connection`, for each IP address of `address` until one accepts."""
+    host, port = address
+    options = {} if context is None else {"ssl": context, "server_hostname": host}
+    for ip in ips[:-1]:
+        try:
+            return await connect(ip, port, **options)
+        except OSError as error:
+            if isinstance(error, TLS_MISMATCH_ERRORS):
+                raise
+    return await connect(ips[-1], port, **options)

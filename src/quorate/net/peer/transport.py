@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
+from functools import partial
 from typing import Any, cast
 
 from quorate.net.peer.connection import (
@@ -20,7 +21,7 @@ from quorate.net.peer.connection import (
     FramedConnection,
     PeerEventHandler,
 )
-from quorate.net.peer.dialer import TLS_MISMATCH_ERRORS, ClientHandshake, dial_contexts, tls_options
+from quorate.net.peer.dialer import TLS_MISMATCH_ERRORS, ClientHandshake, connect_to_any, dial_contexts, resolve
 from quorate.net.peer.handshake import Handshake
 from quorate.net.peer.handshake_messages import ConnectionPurpose, HandshakeError
 from quorate.net.tls.credentials import TlsContext
@@ -283,8 +284,9 @@ class PeerLink:
         loop, address = asyncio.get_running_loop(), self.address
         address_text = f"[{address[0]}]:{address[1]}" if ":" in address[0] else f"{address[0]}:{address[1]}"
         try:
+            ips = await resolve(address[0])
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
-                await loop.create_connection(lambda: connection, *address, **tls_options(context))
+                await connect_to_any(partial(loop.create_connection, lambda: connection), ips, address, context)
                 await asyncio.wait([connection.handshake_done])
         except Exception as error:
             is_plaintext_peer = isinstance(error, ssl.SSLError) and error.reason == "WRONG_VERSION_NUMBER"

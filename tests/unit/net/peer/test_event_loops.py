@@ -13,7 +13,7 @@ import pytest
 import uvloop
 
 from quorate._version import __version__
-from quorate.net.peer.connection import Direction
+from quorate.net.peer.connection import HANDSHAKE_TIMEOUT_S, Direction
 from quorate.net.peer.handshake import WIRE_VERSION, LocalIdentity, NodeTls
 from quorate.net.peer.handshake_messages import ANY_NODE, HandshakeError, NodeInfo, RejectionCode
 from quorate.net.peer.listener import PeerListener
@@ -245,3 +245,26 @@ def test_probe_times_out(run: Callable[[Work], None]) -> None:
         server.close()
 
     run(work)
+
+
+def test_peer_is_reached_by_name_while_every_lookup_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each lookup waits for a name server that is down, and the peer listens only on the name's second address."""
+
+    async def getaddrinfo(loop: object, host: str, port: int, **options: Any) -> list[Any]:
+        await asyncio.sleep(HANDSHAKE_TIMEOUT_S + 1)
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (ip, port)) for ip in ("10.0.0.2", HOST)]
+
+    async def work() -> None:
+        monkeypatch.setattr(type(asyncio.get_running_loop()), "getaddrinfo", getaddrinfo)
+        dialer, peer = (PeerEndpoint(node, [3181, 3182]) for node in (0, 1))
+        await dialer.start()
+        await peer.start()
+        dialer.transport.set_peer(1, ("peer.example", peer.port))
+        await dialer.wait_for("connected", 1)
+        assert (await probe(("peer.example", peer.port), ANONYMOUS_HANDSHAKE, 60)).node == 1
+        await dialer.stop()
+        await peer.stop()
+
+    simulation = Simulation()
+    simulation.boot("10.0.0.2")
+    simulation.run(simulation.boot(HOST), work())
