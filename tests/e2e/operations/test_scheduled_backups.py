@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import random
@@ -18,7 +19,8 @@ from typing import Any
 
 import pytest
 
-from quorate.storage.backup import BackupReceiver
+from quorate.node.backup.destination import Job, run_job
+from quorate.storage.backup import BackupEncoder, BackupHeader, BackupReceiver
 from tests.support.deploy_metrics import DEPLOY
 from tests.support.e2e.cluster import Cluster, Node, PortReservation, eventually, fail, pause, quorate, succeed
 from tests.support.e2e.conda_programs import find_program
@@ -168,6 +170,21 @@ def test_backup_in_s3_is_restored_and_outlives_an_outage(make_cluster: MakeClust
     wait_for_backup(node, backup_status(node)["last_success_s"])
     assert node.stop() == 0
     assert {*urls} < {*seaweed.urls()}
+
+
+@pytest.mark.parametrize("folder", ["", "env/shop/", "a b+c"])
+def test_retention_in_s3_reads_every_page_of_only_its_folder(seaweed: Seaweed, folder: str) -> None:
+    """k3s-io/k3s#10292 deleted nothing in a folder, and #13934 also listed the folders with a longer name."""
+    encoder, url = BackupEncoder(), f"s3://backups/{folder}"
+    data = encoder.begin(BackupHeader(0, "1", "shop", "a" * 32, "raft", b"")) + encoder.finish()
+    job = Job(url, seaweed.endpoint, "shop-a", 0, 3_600, 2, 60, True)
+    base = url.rstrip("/")
+    others = {f"{base}/nested/{job.file_name(1)}", f"{base}{'-' if folder else '/'}old/{job.file_name(1)}"}
+    others |= {f"{base}/earlier-{number}" for number in range(0 if folder else 1_001)}
+    seaweed.files.pipe(dict.fromkeys(others, b"x"))
+    for _ in range(3):
+        assert not run_job(job, io.BytesIO(data)).problem
+    assert {*seaweed.urls()} == others | {f"{base}/{job.file_name(number)}" for number in (2, 3)}
 
 
 def test_commands_accept_urls(make_cluster: MakeCluster, seaweed: Seaweed, monkeypatch: pytest.MonkeyPatch) -> None:

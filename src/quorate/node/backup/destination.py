@@ -29,7 +29,7 @@ import msgspec
 
 from quorate.storage.backup import CHUNK_BYTES, PARTIAL_SUFFIX, BackupInfo, BackupReceiver, inspect
 from quorate.storage.disk.fsync import sync_directory
-from quorate.storage.s3 import S3Client, is_url
+from quorate.storage.s3 import S3Client, S3Error, is_url
 
 MAX_CLOCK_SKEW_S: Final = 60
 """If the newest backup is dated further in the future, its age is unknown, and another one is due."""
@@ -95,8 +95,9 @@ class _Directory:
             return []
 
     def save(self, name: str, stream: BinaryIO) -> BackupInfo:
-        self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        sync_directory(self._path.parent)
+        if not self._path.is_dir():  # The parent of a mount point may be unreadable, or may not support fsync.
+            self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
+            sync_directory(self._path.parent)
         # The remains of killed jobs could otherwise fill the disk in a restart loop.
         for partial in self._job.find_backups(self.list_names(), PARTIAL_SUFFIX):
             self.delete(partial.name)
@@ -148,12 +149,23 @@ def run_job(job: Job, stream: BinaryIO) -> JobResult:
             return JobResult(newest.time_s if newest.time_s <= job.now_s + MAX_CLOCK_SKEW_S else 0)
         name = job.file_name(newest.number + 1)
         saved = JobResult(job.now_s, skipped_nodes=destination.save(name, stream).skipped_nodes, saved_name=name)
-        for backup in earlier[job.keep - 1 :]:
-            destination.delete(backup.name)
+        _delete_all(destination, earlier[job.keep - 1 :])
         return saved
     except Exception as error:
         context = "the backup was saved, but older ones were not deleted: " if saved.saved_name else ""
         return msgspec.structs.replace(saved, problem=f"{context}{str(error) or type(error).__name__}")
+
+
+def _delete_all(destination: _Bucket | _Directory, backups: list[ScheduledBackup]) -> None:
+    """Delete the backups, oldest first, and then raise the first error. A locked file must not protect the others."""
+    errors: list[Exception] = []
+    for backup in sorted(backups):
+        try:
+            destination.delete(backup.name)
+        except (OSError, S3Error) as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
 
 
 def main() -> None:

@@ -75,3 +75,24 @@ def test_failed_retention_is_reported_with_the_saved_backup(tmp_path: Path) -> N
 def test_missing_library_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     assert "quorate-cluster[s3]" in run(Job("s3://bucket", "", PREFIX, 0, HOUR, 1, 60, False)).problem
+
+
+def test_backup_that_cannot_be_deleted_does_not_stop_the_retention(tmp_path: Path) -> None:
+    """Storage with a retention lock refuses to delete recent files (gardener/etcd-backup-restore#776)."""
+    for hours in (1, 2, 3):
+        run(create_job(tmp_path, hours * HOUR, keep=9))
+    locked = tmp_path / create_job(tmp_path, 2 * HOUR).file_name(2)
+    locked.unlink()
+    locked.mkdir()
+    result = run(create_job(tmp_path, 4 * HOUR, keep=1))
+    assert locked.name in result.problem
+    assert {*os.listdir(tmp_path)} == {locked.name, result.saved_name}
+
+
+def test_existing_directory_needs_no_access_to_its_parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The parent of a mount point may be unreadable, or on a file system without fsync, such as autofs."""
+    synced: list[Path] = []
+    monkeypatch.setattr("quorate.node.backup.destination.sync_directory", synced.append)
+    for hours in (1, 2):
+        assert not run(create_job(tmp_path / "new", hours * HOUR)).problem
+    assert synced == [tmp_path]
