@@ -49,9 +49,9 @@ class TaskPage(msgspec.Struct, frozen=True):
 
 
 def redact_url(url: str) -> str:
-    """Return a task's URL for listings and logs, without the user name, the password and the query (often a token)."""
+    """Return a task's URL for listings and logs, without the parts that often hold credentials."""
     if url.startswith("/"):  # a method or a transaction
         return url
-    scheme, separator, rest = url.partition("?")[0].partition("://")
+    scheme, separator, rest = url.partition("#")[0].partition("?")[0].partition("://")
     authority, slash, path = rest.partition("/")
     return f"{scheme}{separator}{authority.rpartition('@')[2]}{slash}{path}"

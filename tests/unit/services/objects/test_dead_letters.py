@@ -139,6 +139,11 @@ def test_rejected_webhook_is_retried_with_its_idempotency_key_and_reveals_no_sec
     assert (problem := change(cluster, "retry", task)) is not None and problem.code == "not_found"
 
 
+@pytest.mark.parametrize("url", ["https://example.com#token=hunter2", "https://example.com#ann@other.example"])
+def test_target_omits_the_fragment(url: str) -> None:
+    assert [task.target for task in list_tasks(cluster_with(TaskSpec(0, url, b"")))] == ["https://example.com"]
+
+
 def test_pending_tasks_show_their_error_until_they_fail(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(task_scheduler, "MAX_MISMATCH_ATTEMPTS", 1)
     urls = "/cell/apples/renamed", "/renamed/apples/add", "/cell/apples/add", "/renamed", "/move"
