@@ -70,7 +70,8 @@ def test_pods_lose_no_write_in_the_documented_operations(tmp_path: Path) -> None
     run_isolated(operate_pods, tmp_path)
 
 
-def operate_pods(directory: Path) -> None:
+def install(directory: Path) -> tuple[StatefulSet, Path]:
+    """Start the pods, and return them with their copy of the manifests."""
     page = (ROOT / "docs" / "operations" / "kubernetes.md").read_text()
     shell(re.findall(r"# certs\.sh\n(.*?)```", page, re.DOTALL)[0])
     manifests = Path(shutil.copytree(MANIFESTS, directory / "manifests"))
@@ -83,8 +84,12 @@ def operate_pods(directory: Path) -> None:
     for index in pods.pods:
         pods.wait_until_ready(index)
     eventually(partial(pods.pods[0].execute, ["quorate", "status"]), "the cluster is healthy", TIMEOUT_S)
-
     os.environ.update(credentials("client-shop"), QUORATE_URL=f"{SERVICE}:2379")
+    return pods, manifests
+
+
+def operate_pods(directory: Path) -> None:
+    pods, manifests = install(directory)
     acknowledged: list[str] = []
     with running(partial(write_continuously, acknowledged), count=3):
         edit(manifests / "settings.env", "QUORATE_JOIN=false", "QUORATE_JOIN=true")
@@ -153,24 +158,86 @@ def renew_certificate(pods: StatefulSet) -> None:
     eventually(lambda: ssl.get_server_certificate(address) == renewed, "the new certificate is served", TIMEOUT_S, 0.5)
 
 
-def add_node(pods: StatefulSet, manifests: Path, acknowledged: list[str]) -> None:
-    def operate(command: str) -> bool:
-        """Run a command as through `kubectl port-forward`, where no name of the cluster resolves."""
-        script = ["unshare", "--mount", "sh", "-ec", f"umount /etc/hosts; quorate {command}"]
-        environment = os.environ | credentials("operator-ann")
-        del environment["QUORATE_URL"]
-        return subprocess.run([*pods.pods[0].enter_network, *script], env=environment).returncode == 0
+def operate(pods: StatefulSet, command: str) -> bool:
+    """Run a command as through `kubectl port-forward`, where no name of the cluster resolves."""
+    script = ["unshare", "--mount", "sh", "-ec", f"umount /etc/hosts; quorate {command}"]
+    environment = os.environ | credentials("operator-ann")
+    del environment["QUORATE_URL"]
+    return subprocess.run([*pods.pods[0].enter_network, *script], env=environment).returncode == 0
 
+
+def add_node(pods: StatefulSet, manifests: Path, acknowledged: list[str]) -> None:
     issue_certificate(pods, 3)
-    assert operate("member add 3 quorate-3.quorate-nodes.quorate.svc:3181")
+    assert operate(pods, "member add 3 quorate-3.quorate-nodes.quorate.svc:3181")
     last = "2=quorate-2.quorate-nodes.$(POD_NAMESPACE).svc:3181"
     edit(manifests / "statefulset.yaml", last, f"{last},{last.replace('2', '3')}")
     pods.load()
     pods.start(3)
     pods.wait_until_ready(3)
     replace_pod(pods, 2, acknowledged)  # A founding member restarts with the longer list.
-    eventually(partial(operate, "member promote 3"), "node 3 is a voter", TIMEOUT_S, 1)
+    eventually(partial(operate, pods, "member promote 3"), "node 3 is a voter", TIMEOUT_S, 1)
     wait_for_writes(acknowledged)
+
+
+def test_pods_recover_from_a_full_restart_rescaling_and_a_restore(tmp_path: Path) -> None:
+    find_program("kubectl")
+    run_isolated(recover_pods, tmp_path)
+
+
+def recover_pods(directory: Path) -> None:
+    pods, manifests = install(directory)
+    edit(manifests / "settings.env", "QUORATE_JOIN=false", "QUORATE_JOIN=true")
+    pods.load()
+    with quorate.Client(timeout=TIMEOUT_S) as client:
+        client.put("greeting", "hello")
+
+    # Every pod gets a new address at once (hashicorp/consul#1580), and `fsGroup` changes the mode of every file.
+    for index in range(3):
+        pods.delete(index)
+        shell(f"chmod -R g+rwX {pods.volume('data', index)}")
+    for index in range(3):
+        pods.start(index)
+    assert_greeting(pods)
+
+    # A StatefulSet that shrinks and grows again reuses the ID and the name of a removed node.
+    eventually(partial(operate, pods, "member remove 2 --force"), "node 2 is removed", TIMEOUT_S, 1)
+    pods.pods.pop(2).process.wait(TIMEOUT_S)
+    shutil.rmtree(pods.volume("data", 2))
+    add_member(pods, 2)
+    assert_greeting(pods)
+
+    assert operate(pods, f"snapshot save {directory}/backup.quorate")
+    for index in range(3):
+        pods.delete(index)
+        shutil.rmtree(pods.volume("data", index))
+    for index in range(3):
+        pods.start(index)
+    shell(f"install -m 644 backup.quorate {pods.volume('tmp', 0)}")
+    restore = f"quorate snapshot restore /tmp/backup.quorate --data restored --node 0 --peer {peer_address(0)}"
+    assert pods.pods[0].execute(["sh", "-ec", f"cd /var/lib/quorate; {restore}; mv data old; mv restored data"])
+    pods.delete(0)
+    pods.start(0)
+    for index in (1, 2):
+        add_member(pods, index)
+    assert_greeting(pods)
+
+
+def peer_address(index: int) -> str:
+    return f"quorate-{index}.quorate-nodes.quorate.svc:3181"
+
+
+def add_member(pods: StatefulSet, index: int) -> None:
+    eventually(partial(operate, pods, f"member add {index} {peer_address(index)}"), "it is a learner", TIMEOUT_S, 1)
+    if index not in pods.pods:
+        pods.start(index)
+    eventually(partial(operate, pods, f"member promote {index}"), "it is a voter", TIMEOUT_S, 1)
+
+
+def assert_greeting(pods: StatefulSet) -> None:
+    for index in pods.pods:
+        pods.wait_until_ready(index)
+    with quorate.Client(timeout=TIMEOUT_S) as client:
+        assert client.get("greeting") is not None
 
 
 def test_compose_services_form_a_cluster(tmp_path: Path) -> None:
@@ -189,6 +256,7 @@ def start_compose_services(directory: Path) -> None:
         for volume in mounts.values():  # A new volume inherits the owner and mode of the directory in the image.
             volume.mkdir(0o700)
             os.chown(volume, IMAGE_USER, IMAGE_USER)
+            (volume / "lost+found").mkdir(0o700)  # If the volume is a whole file system, this belongs to root.
         spec = ContainerSpec(name, [*ENTRYPOINT, *service["command"]], service["environment"], mounts)
         containers[name] = Container(network, spec)
         network.publish([(container.address, host) for host, container in containers.items()])
