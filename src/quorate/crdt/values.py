@@ -19,7 +19,7 @@ from typing import Annotated, Any, Final, Literal, NewType, Union, get_args, get
 
 import msgspec
 
-from quorate.serialization.schema import CONSTRAINT_NAMES, CodecBuilder
+from quorate.serialization.schema import CONSTRAINT_NAMES, CodecBuilder, describe_hint
 from quorate.serialization.type_codecs import MAX_INT, MIN_INT
 
 _SELF_ENCODING_TYPES: Final = frozenset({NoneType, bool, int, float, str})
@@ -50,7 +50,7 @@ class ValueCodec:
             raise TypeError(f"{label}: {error}") from error
         if builder.has_mutable_types:
             raise TypeError(f"{label}: {format_type(hint)} is mutable, so changes to a value would be lost; {advice}")
-        self.schema_text = f"{hint} {builder.record_fields()}"
+        self.schema_text = f"{describe_hint(hint)} {builder.record_fields()}"
         """A description of all names and types, which is equal for equal declarations."""
         self._trusted_type = hint if hint in (str, int, bool) else None
         """The declared type, if a stored value of exactly that type needs no conversion."""

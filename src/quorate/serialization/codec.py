@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from quorate.serialization.plain_values import PlainState, shared_positions
-from quorate.serialization.schema import CodecBuilder
+from quorate.serialization.schema import CodecBuilder, describe_hint
 from quorate.serialization.struct_codecs import FieldCodecs
 from quorate.serialization.type_codecs import (
     ENCODED_REFERENCE_MARKER,
@@ -90,7 +90,8 @@ class AttributesCodec:
         """Build the codecs of the attributes. Raises `TypeError` like `build_codecs`."""
         builder = CodecBuilder()
         self._codecs = build_codecs(hints, error_prefix, builder)
-        self.schema_text = f"{hints} {builder.record_fields()}"
+        fields = ", ".join(f"{name!r}: {describe_hint(hint)}" for name, hint in hints.items())
+        self.schema_text = f"{{{fields}}} {builder.record_fields()}"
         """A description of all names and types, which is equal for equal declarations."""
         self.is_immutable = all(codec.is_immutable for codec in self._codecs.values())
         """Whether all values are immutable."""

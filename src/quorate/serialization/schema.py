@@ -86,6 +86,25 @@ def resolve_hints(target: Any, error_prefix: str, local_namespace: dict[str, Any
         ) from error
 
 
+def describe_hint(hint: Any) -> str:
+    """Return the `repr` of an annotation, with unions written as `A | B`, so that it is equal in every Python version.
+
+    Before Python 3.14, `Optional[A]` and `Literal[1] | None` are printed as `typing.Optional[...]`.
+    """
+    if get_origin(hint) in (Union, types.UnionType):
+        return " | ".join(map(_describe_member, get_args(hint)))
+    text = repr(hint)
+    for type_arg in filter(get_args, get_args(hint)):
+        text = text.replace(repr(type_arg), describe_hint(type_arg), 1)
+    return text
+
+
+def _describe_member(hint: Any) -> str:
+    if hint is types.NoneType:
+        return "None"
+    return inspect.formatannotation(hint) if isinstance(hint, type) else describe_hint(hint)
+
+
 class CodecBuilder:
     """Builds a `TypeCodec` for a type annotation, reusing one codec per record type to support recursive types."""
 
@@ -122,7 +141,9 @@ class CodecBuilder:
     def record_fields(self) -> dict[str, list[str]]:
         """Return the field names of each dataclass and Struct that has been encountered."""
         return {
-            str(declared_type): [field.name for field in fields_of(get_origin(declared_type) or declared_type)]
+            describe_hint(declared_type): [
+                field.name for field in fields_of(get_origin(declared_type) or declared_type)
+            ]
             for declared_type in self._record_codecs
         }
 

@@ -7,7 +7,7 @@ import dataclasses
 import datetime
 import zoneinfo
 from collections.abc import Mapping
-from typing import Any
+from typing import Annotated, Any, Literal, Optional, Union
 
 import msgspec
 import pytest
@@ -224,3 +224,16 @@ def test_plain_msgspec_encoding_can_be_decoded(annotation: Any, value: Any) -> N
 def test_mismatched_data_is_rejected_with_a_reason(payload: Mapping[str, Any], message: str) -> None:
     with pytest.raises(SerializationError, match=message):
         AttributesCodec({"value": Job}, "").decode(msgspec.msgpack.encode(payload))
+
+
+def test_schema_text_is_equal_in_every_python_version() -> None:
+    hints = {
+        "a": Optional[int],  # noqa: UP045
+        "b": list[Literal["x"] | None],
+        "c": Annotated[Union[datetime.date, list[Optional[int]]], "text"],  # noqa: UP007, UP045
+        "d": str,
+    }
+    assert AttributesCodec(hints, "").schema_text == (
+        "{'a': int | None, 'b': list[typing.Literal['x'] | None], "
+        "'c': typing.Annotated[datetime.date | list[int | None], 'text'], 'd': <class 'str'>} {}"
+    )
