@@ -44,7 +44,13 @@ import msgspec
 from quorate.client.concurrency.portal import Portal
 from quorate.client.concurrency.sync_wrapper import SyncWrapper, blocking, blocking_page_iterator
 from quorate.client.shared.causal_session import CausalSession
-from quorate.client.shared.config import ClientOptions, tls_context, validate_timeout
+from quorate.client.shared.config import (
+    ClientOptions,
+    restore_attributes,
+    subclass_attributes,
+    tls_context,
+    validate_timeout,
+)
 from quorate.client.shared.slot_cache import SlotCache
 from quorate.client.shared.tls import require_picklable
 from quorate.errors import (
@@ -166,6 +172,10 @@ class _Attempt(msgspec.Struct, frozen=True):
     can_resend: bool
 
 
+_PickledClient = tuple[list[str], ObjectsOptions, dict[str, Any]]
+"""The URLs, the options and the attributes of a subclass."""
+
+
 class AsyncObjects:
     """An asyncio client that calls methods and transactions of replicated objects.
 
@@ -243,13 +253,15 @@ class AsyncObjects:
         self._decoders: dict[Any, msgspec.json.Decoder[Any]] = {}
         self._closed = False
 
-    def __getstate__(self) -> tuple[list[str], ObjectsOptions]:
+    def __getstate__(self) -> _PickledClient:
         # The resolved address and TLS paths do not depend on the other process's environment or working directory.
         require_picklable(self._tls)
-        return self._urls, self._options if self._tls is None else {**self._options, "tls": self._tls}
+        options: ObjectsOptions = self._options if self._tls is None else {**self._options, "tls": self._tls}
+        return self._urls, options, subclass_attributes(self, vars(AsyncObjects(self._urls, **options)))
 
-    def __setstate__(self, state: tuple[list[str], ObjectsOptions]) -> None:
+    def __setstate__(self, state: _PickledClient) -> None:
         AsyncObjects.__init__(self, state[0], **state[1])
+        restore_attributes(self, state[2])
 
     async def __aenter__(self) -> Self:
         return self
@@ -878,11 +890,13 @@ class Objects(SyncWrapper[AsyncObjects]):
         self._make_client = partial(AsyncObjects, address, **options)
         super().__init__(*self._recreate())
 
-    def __getstate__(self) -> tuple[list[str], ObjectsOptions]:
-        return self._wrapped.__getstate__()
+    def __getstate__(self) -> _PickledClient:
+        urls, options, _ = self._wrapped.__getstate__()
+        return urls, options, subclass_attributes(self, {"_make_client", *self._wrapper_attribute_names()})
 
-    def __setstate__(self, state: tuple[list[str], ObjectsOptions]) -> None:
+    def __setstate__(self, state: _PickledClient) -> None:
         Objects.__init__(self, state[0], **state[1])
+        restore_attributes(self, state[2])
 
     def _recreate(self) -> tuple[AsyncObjects, Portal]:
         client, portal = self._make_client(), Portal()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Sequence
-from typing import Self, Unpack
+from typing import Any, Self, Unpack
 
 from quorate.client.async_client import AsyncClient
 from quorate.client.concurrency.portal import Portal
@@ -23,7 +23,13 @@ from quorate.client.recipes.queue import Queue
 from quorate.client.recipes.rate_limiter import Limiter
 from quorate.client.recipes.rwlock import ReadWriteLock
 from quorate.client.recipes.semaphore import Semaphore
-from quorate.client.shared.config import ClientOptions, ClientSettings, make_settings
+from quorate.client.shared.config import (
+    ClientOptions,
+    ClientSettings,
+    make_settings,
+    restore_attributes,
+    subclass_attributes,
+)
 
 
 class Client(SyncWrapper[AsyncClient]):
@@ -35,7 +41,7 @@ class Client(SyncWrapper[AsyncClient]):
 
     The client is thread-safe. After a fork, the client and its recipes open their own connections in the child process.
     Locks and leases that the parent holds stay with the parent. The same holds for a pickled copy, which can be passed
-    to a spawned process. The pickle contains the password and the paths of the TLS files.
+    to a spawned process. The pickle contains the password, the paths of the TLS files and a subclass's attributes.
 
     Example:
         ```python
@@ -63,11 +69,12 @@ class Client(SyncWrapper[AsyncClient]):
         self._settings = make_settings(address, options)
         super().__init__(*self._recreate())
 
-    def __getstate__(self) -> ClientSettings:
-        return self._settings
+    def __getstate__(self) -> tuple[ClientSettings, dict[str, Any]]:
+        return self._settings, subclass_attributes(self, {"_settings", *self._wrapper_attribute_names()})
 
-    def __setstate__(self, settings: ClientSettings) -> None:
-        self._settings = settings
+    def __setstate__(self, state: tuple[ClientSettings, dict[str, Any]]) -> None:
+        self._settings = state[0]
+        restore_attributes(self, state[1])
         super().__init__(*self._recreate())
 
     def _recreate(self) -> tuple[AsyncClient, Portal]:

@@ -67,3 +67,27 @@ def test_custom_tls_context_is_rejected(client_type: Any) -> None:
     assert type(pickle.loads(pickle.dumps(client_type()))) is client_type
     with pytest.raises(TypeError, match="pass the files as ca, cert and key"):
         pickle.dumps(client_type("https://db1:1", tls=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)))
+
+
+class Tenant(quorate.Client):
+    __slots__ = ("name",)
+
+
+class AsyncTenant(quorate.AsyncClient):
+    pass
+
+
+class Shop(quorate.Objects):
+    pass
+
+
+class AsyncShop(quorate.AsyncObjects):
+    pass
+
+
+@pytest.mark.parametrize("client_type", [Tenant, AsyncTenant, Shop, AsyncShop])
+def test_copy_keeps_the_attributes_of_a_subclass(client_type: Any) -> None:
+    client = client_type()
+    client.name, client._cache = "ann", {"owner": client}
+    copy = pickle.loads(pickle.dumps(client))
+    assert type(copy) is client_type and copy.name == "ann" and copy._cache["owner"] is copy

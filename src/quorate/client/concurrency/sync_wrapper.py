@@ -53,6 +53,9 @@ class SyncWrapper(Generic[A_co]):
     def __getstate__(self) -> object:
         raise TypeError(f"cannot pickle a {type(self).__name__}: pass the client, and create it in the other process")
 
+    def _wrapper_attribute_names(self) -> set[str]:
+        return {"_wrapped", "_portal", "_factory", *(name for name in vars(self) if name.startswith("_in_process_"))}
+
     def _recreate(self) -> tuple[A_co, Portal]:
         return (self._wrapped, self._portal) if self._factory is None else self._factory()
 

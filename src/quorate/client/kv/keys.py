@@ -4,14 +4,20 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
-from typing import Final, Self, Unpack
+from typing import Any, Final, Self, Unpack
 
 from quorate.client.etcd.errors import NotExecuted
 from quorate.client.kv.expiry import Duration, expiry_leases, whole_seconds
 from quorate.client.kv.lease import AsyncLease, LeaseLike
 from quorate.client.kv.transaction import AsyncKVTransaction
 from quorate.client.kv.watch import AsyncWatch
-from quorate.client.shared.config import ClientOptions, ClientSettings, make_settings
+from quorate.client.shared.config import (
+    ClientOptions,
+    ClientSettings,
+    make_settings,
+    restore_attributes,
+    subclass_attributes,
+)
 from quorate.client.shared.context import ClientContext
 from quorate.client.shared.values import Entry, Key, Value, encode_key, encode_value, prefix_range_end
 from quorate.errors import Compacted, Conflict
@@ -59,11 +65,12 @@ class AsyncKVClient:
         client._context = ClientContext(settings)
         return client
 
-    def __getstate__(self) -> ClientSettings:
-        return self._context.settings
+    def __getstate__(self) -> tuple[ClientSettings, dict[str, Any]]:
+        return self._context.settings, subclass_attributes(self, {"_context"})
 
-    def __setstate__(self, settings: ClientSettings) -> None:
-        self._context = ClientContext(settings)
+    def __setstate__(self, state: tuple[ClientSettings, dict[str, Any]]) -> None:
+        self._context = ClientContext(state[0])
+        restore_attributes(self, state[1])
 
     async def __aenter__(self) -> Self:
         return self

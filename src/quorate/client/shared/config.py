@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import ssl
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from functools import partial
 from random import SystemRandom
@@ -150,3 +150,16 @@ def tls_context(options: ClientOptions) -> ssl.SSLContext:
         ssl.SSLError: A file is not valid PEM, or the key does not match the certificate.
     """
     return ReloadingTlsContext(options.get("ca"), options.get("cert"), options.get("key"))
+
+
+def subclass_attributes(client: object, own_names: Container[str]) -> dict[str, Any]:
+    """Return the attributes that a subclass or the application has added to a client, for its pickle."""
+    state: Any = object.__getstate__(client)
+    attributes = {**state[0], **state[1]} if isinstance(state, tuple) else state  # a tuple includes `__slots__`
+    return {name: value for name, value in attributes.items() if name not in own_names}
+
+
+def restore_attributes(client: object, attributes: Mapping[str, Any]) -> None:
+    """Set the result of `subclass_attributes` on an unpickled client."""
+    for name, value in attributes.items():
+        object.__setattr__(client, name, value)
