@@ -10,6 +10,7 @@ import subprocess
 import sys
 import urllib.request
 from dataclasses import dataclass
+from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -79,20 +80,16 @@ class Stock(quorate.Object):
         return self.items
 
 
-class Strict(BaseModel, strict=True):
-    """By default, pydantic accepts more than its schemas say, such as "3" for an integer."""
-
-
-class Card(Strict):
+class Card(BaseModel, strict=True):
     kind: Literal["card"]
     number: SecretStr
 
 
-class Cash(Strict):
+class Cash(BaseModel):
     kind: Literal["cash"]
 
 
-class Line(Strict):
+class Line(BaseModel):
     item_name: str = Field(alias="itemName", min_length=1, max_length=20)
     count: int = Field(default=1, gt=0, le=100)
     note: str = Field(default="", exclude=True)
@@ -102,6 +99,13 @@ class Line(Strict):
         return self.count > 10
 
 
+class Discount(BaseModel):
+    amount: Decimal
+    days: int = 0
+    is_public: bool = False
+    percent_by_count: dict[int, float] = {}
+
+
 class Order(quorate.Object):
     lines: list[Line]
     payment: Card | Cash | None = None
@@ -109,6 +113,9 @@ class Order(quorate.Object):
     def pay(self, payment: Annotated[Card | Cash, Field(discriminator="kind")]) -> list[Line]:
         self.payment = payment
         return self.lines
+
+    def quote(self, discount: Discount) -> Discount:
+        return discount
 
 
 @quorate.transaction

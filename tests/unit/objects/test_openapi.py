@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import enum
 import json
+import re
+from decimal import Decimal
 from typing import Any
 
 import pydantic
@@ -77,3 +80,27 @@ def test_model_has_separate_input_and_output_schemas() -> None:
     assert [*resolve(body(operation["requestBody"])["properties"]["problem"])["properties"]] == ["text"]
     assert [*body(operation["responses"]["200"])["properties"]] == ["message"]
     assert "detail" in API["components"]["schemas"]["Problem"]["properties"]
+
+
+class Level(enum.IntEnum):
+    LOW = 1
+
+
+class Prices(pydantic.BaseModel):
+    base: Decimal
+    by_count: dict[int, float]
+    by_level: dict[Level, float]
+    level: Level
+    previous: Prices | None = None
+
+
+@quorate.transaction
+async def set_prices(t: quorate.Transaction, prices: Prices) -> None: ...
+
+
+def test_schema_of_a_model_restricts_the_strings_that_stand_for_numbers() -> None:
+    document = json.loads(UserCode([set_prices]).catalogue.openapi)
+    fields = document["components"]["schemas"]["Prices"]["properties"]
+    assert fields["by_level"]["propertyNames"] == {"enum": ["1"]}
+    for schema in fields["base"]["anyOf"][1], fields["by_count"]["propertyNames"]:
+        assert re.search(schema["pattern"], "-12") and not re.search(schema["pattern"], "tea")

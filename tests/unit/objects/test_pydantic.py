@@ -166,13 +166,16 @@ def test_output_uses_aliases_and_hides_secrets() -> None:
 
 
 def test_client_refuses_a_result_whose_alias_validation_would_ignore() -> None:
-    with pytest.raises(msgspec.ValidationError, match=r"Login\.city is written as `town`"):
-        receive(Login | Cat, LOGIN)
+    assert receive(Login | Cat, LOGIN).city == "Oslo"  # it is built without validation
+    logins = pydantic.RootModel[list[Login]]
+    for hint in logins, logins | Cat:
+        with pytest.raises(msgspec.ValidationError, match=r"Login\.city is written as `town`"):
+            receive(hint, logins([LOGIN]))
 
 
 def test_validator_that_transforms_never_runs_twice() -> None:
     value, cls = Doubled(n=1), holder(Doubled)
-    assert reload(cls, cls, value).n == receive(Doubled, value).n == 2
+    assert reload(cls, cls, value).n == receive(Doubled, value).n == receive(Cat | Doubled, value).n == 2
     with pytest.raises(quorate.InvalidCommand, match="different value"):
         send(Doubled, value)
 
@@ -206,6 +209,51 @@ def test_argument_that_would_change_its_class_is_refused(hint: Any, value: Any) 
         send(hint, value)
 
 
+class Deposit(BaseModel):
+    amount: int
+    tags: list[str] = []
+
+
+class Withdrawal(Deposit):
+    pass
+
+
+class Statement(BaseModel):
+    last: Deposit | Withdrawal
+
+
+def test_union_member_is_identified_by_all_of_its_fields() -> None:
+    hint, values = list[Gift | Line], [Line(item="tea"), Gift(item="tea")]
+    assert receive(hint, values) == values
+    assert from_json_value(json.loads(encode_value(values)), hint) == values
+    assert from_json_value([{"item": "tea"}], hint) == [Gift(item="tea")]  # another program omitted the defaults
+
+
+def test_union_members_with_the_same_json_are_refused() -> None:
+    value, message = Withdrawal(amount=1), "could be Deposit or Withdrawal"
+    for hint, result in (Deposit | Withdrawal, value), (list[Statement | Cat], [Statement(last=value)]):
+        with pytest.raises(TypeError, match=message):
+            echo(hint).encode_result(result)
+    object_type = object_type_of(holder(Deposit | Withdrawal))
+    with pytest.raises(msgspec.ValidationError, match=message):
+        object_type.from_json("k", object_type.to_json(object_type.cls(value=value)))
+    for job in json.loads(encode_value(value)), {"amount": "1", "tags": []}:
+        with pytest.raises(ValueError, match=message):
+            from_json_value(job, Deposit | Withdrawal)
+
+
+@pytest.mark.parametrize("form", ["null", "constants"])
+@pytest.mark.parametrize("field", [float | None, Any, dict[str, Any]])
+def test_infinity_in_a_model_is_never_sent_as_null_or_as_invalid_json(form: str, field: Any) -> None:
+    model = pydantic.create_model("Limit", value=(field, ...), __cls_kwargs__={"ser_json_inf_nan": form})
+    value = model(value={"a": inf} if field == dict[str, Any] else inf)
+    with pytest.raises(TypeError, match="infinity or NaN"):
+        echo(Any).encode_result(value)
+    with pytest.raises(quorate.InvalidCommand, match="infinity or NaN"):
+        send(model, value)
+    assert from_json_value(json.loads(encode_value(value)), model) == value
+
+
 @pytest.mark.parametrize("number", [inf, -inf, nan])
 def test_infinity_in_a_result_is_refused(number: float) -> None:
     model = pydantic.create_model("Limit", values=(list[float | None], ...), hidden=(float, Field(inf, exclude=True)))
@@ -214,6 +262,12 @@ def test_infinity_in_a_result_is_refused(number: float) -> None:
         receive(list[model], [model(values=[number])])  # type: ignore[valid-type]
     as_text = pydantic.create_model("Text", __base__=model, __cls_kwargs__={"ser_json_inf_nan": "strings"})
     assert str(receive(as_text, as_text(values=[number, None])).values) == str([number, None])
+
+
+def test_result_may_contain_a_set_of_models() -> None:
+    item: Any = pydantic.create_model("Item", note=(str | None, None), __cls_kwargs__={"frozen": True})
+    model = pydantic.create_model("Items", items=(set[item], ...))
+    assert receive(model, model(items={item()})).items == {item()}
 
 
 def test_infinity_in_a_key_does_not_become_none() -> None:

@@ -78,7 +78,7 @@ def from_json_value(value: Any, as_type: Any) -> Any:
     def validate(hint: Any, item: Any) -> Any:
         if not pydantic_json.needs_pydantic(hint):
             raise TypeError(f"{hint!r} is not a supported type")
-        return pydantic_json.decode(hint, item, "input")
+        return pydantic_json.decode_stored(hint, item)
 
     try:
         return msgspec.convert(value, pydantic_json.json_type(as_type), str_keys=True, dec_hook=validate)

@@ -16,7 +16,13 @@ import msgspec
 from quorate.errors import InvalidCommand
 from quorate.objects.model.base import OWNER_ATTR, PendingTask, UnsupportedOperation, is_transaction
 from quorate.objects.model.outbound import Secret, encode_headers, host_of
-from quorate.objects.model.pydantic_json import check_same_classes, encode_input, encode_output, has_hidden_values
+from quorate.objects.model.pydantic_json import (
+    check_same_classes,
+    encode_finite,
+    encode_input,
+    encode_result,
+    has_hidden_values,
+)
 from quorate.objects.model.reflection import RemoteFunction, object_type_of
 from quorate.objects.protocol.messages import HIDDEN_ARGUMENTS, TaskSpec
 
@@ -99,7 +105,7 @@ def encode_arguments(function: Callable[..., Any], first_arg: Any, args: Any, kw
         bound = _cached_signature(function).bind(first_arg, *args, **kwargs).arguments
         by_name = dict([*bound.items()][1:])
         try:
-            return msgspec.json.encode(by_name)
+            return encode_finite(by_name, None)
         except TypeError:
             return _encode_with_models(function, by_name)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
@@ -108,7 +114,7 @@ def encode_arguments(function: Callable[..., Any], first_arg: Any, args: Any, kw
 
 def _encode_with_models(function: Callable[..., Any], by_name: dict[str, Any]) -> bytes:
     """Encode arguments that contain pydantic's types, and check that each model will arrive as its own class."""
-    encoded = msgspec.json.encode(by_name, enc_hook=encode_input)
+    encoded = encode_finite(by_name, encode_input)
     with suppress(msgspec.DecodeError):  # The server reports invalid arguments.
         args, kwargs = _cached_remote_function(function, function.__name__).decode_arguments(encoded)
         check_same_classes(by_name, _cached_signature(function).bind(None, *args, **kwargs).arguments)
@@ -240,7 +246,7 @@ class TaskBuilder:
         host_of(url)  # validates the URL
         self._schedule(
             url,
-            b"" if body is None else msgspec.json.encode(body, enc_hook=encode_output),
+            b"" if body is None else encode_finite(body, encode_result),
             encode_headers(headers or {}),
         )
 

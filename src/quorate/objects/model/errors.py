@@ -13,7 +13,7 @@ import msgspec
 from quorate.crdt import CounterOverflowError, TypeMismatchError
 from quorate.errors import ObjectError, ObjectExists, ObjectNotFound
 from quorate.objects.model.base import UnsupportedOperation
-from quorate.objects.model.pydantic_json import encode_output
+from quorate.objects.model.pydantic_json import encode_finite, encode_result
 from quorate.objects.model.reflection import ObjectType, RemoteFunction, SchemaMismatchError, TooLarge
 from quorate.objects.protocol.messages import UNKNOWN_TARGET, Problem
 from quorate.serialization.type_codecs import SerializationError
@@ -94,7 +94,7 @@ def _encode_details(error: ObjectError) -> bytes:
     title = docstring.strip().partition("\n")[0]
     details: dict[str, Any] = {"title": title} if title else {}
     try:
-        details["arguments"] = msgspec.Raw(msgspec.json.encode(error.args, enc_hook=encode_output))
+        details["arguments"] = msgspec.Raw(encode_finite(error.args, encode_result))
     except _JSON_ENCODE_ERRORS:
         details["arguments"] = [_safe_str(argument) for argument in error.args]
     if attributes := _encode_attributes(error):
@@ -110,9 +110,7 @@ def _encode_attributes(error: ObjectError) -> dict[str, msgspec.Raw]:
     for name in [*vars(error), *slots]:
         if not name.startswith("__") and hasattr(error, name):
             try:
-                attributes[_safe_str(name)] = msgspec.Raw(
-                    msgspec.json.encode(getattr(error, name), enc_hook=encode_output)
-                )
+                attributes[_safe_str(name)] = msgspec.Raw(encode_finite(getattr(error, name), encode_result))
             except _JSON_ENCODE_ERRORS as encode_error:
                 _log.warning("%s.%s is not sent to the caller: %s", type(error).__name__, name, encode_error)
     return attributes

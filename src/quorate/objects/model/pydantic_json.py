@@ -7,14 +7,18 @@ differ, as they do in pydantic:
   secrets, and refuses a model that the server would validate to a different value.
 - Results and fields are *output*. Aliases, serializers and `exclude` apply, and secrets are masked. The client runs no
   validators on output if it can avoid them, because the values have already been validated once.
+
+JSON does not name classes, so `_decode_union` identifies the member of a union by its fields, and refuses to guess.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Collection, Mapping
+import re
+from collections.abc import Callable, Collection, Mapping
 from functools import cache, partial
+from math import isfinite
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 
@@ -27,6 +31,8 @@ Mode = Literal["input", "output", "check"]
 """How JSON is decoded. With `check`, the server only confirms that a result has the declared type."""
 
 MAX_REPORTED_ERRORS: Final = 10
+_NON_FINITE_TEXT: Final = re.compile(rb"null|Infinity|NaN")
+_DECIMAL_PATTERN: Final = r"^[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,9})?$"
 _SECRET_MASK: Final = "**********"
 _SECRETS: Final = ("Secret", "SecretStr", "SecretBytes")
 _SERIALIZERS: Final = ("PlainSerializer", "WrapSerializer", "EncodedBytes", "EncodedStr", "Json")
@@ -51,6 +57,10 @@ class InvalidFields(ValueError):
 
     def describe(self, root: str) -> str:
         return "; ".join(f"{text} - at `{root}{path}`" if root or path else text for path, text in self.errors)
+
+
+class AmbiguousUnion(TypeError):
+    """Several members of a union have the same JSON. Unlike a `ValueError`, pydantic does not catch this exception."""
 
 
 def needs_pydantic(hint: Any) -> bool:
@@ -97,6 +107,53 @@ def decode(hint: Any, value: Any, mode: Mode) -> Any:
     return _validate(hint if mode == "input" else _output_type(hint, mode), data)
 
 
+def decode_stored(hint: Any, value: Any) -> Any:
+    """Convert the parsed JSON of a key or a job. Unlike an argument, it has every field of its model."""
+    hint = hint.hint if isinstance(hint, Delegated) else hint
+    return (
+        _decode_union(hint, "input", value) if get_origin(hint) in (Union, UnionType) else decode(hint, value, "input")
+    )
+
+
+def _decode_union(hint: Any, mode: Mode, value: Any) -> Any:
+    """Convert parsed JSON to the member of a union that would be encoded as it, or else let pydantic choose one.
+
+    pydantic alone would choose the first of several members that accept the same fields.
+
+    Raises:
+        AmbiguousUnion: Several members match equally well.
+    """
+    identical, same_fields = [], []
+    for member in _record_members(hint) if isinstance(value, dict) else ():
+        try:
+            if mode == "input":
+                encoded = bytes(encode_input(candidate := decode(member, value, mode), omit_unset=False))
+            else:
+                candidate = decode(member, value, "output")
+                encoded = adapter(member).dump_json(candidate, by_alias=True, warnings=False)
+        except AmbiguousUnion:
+            raise
+        except Exception:  # a serializer may raise anything for the data of another member
+            continue
+        if isinstance(fields := json.loads(encoded), dict) and fields.keys() == value.keys():
+            same_fields.append(candidate)  # a set, for example, may be encoded in another order
+            if json.dumps(fields, sort_keys=True) == json.dumps(value, sort_keys=True):  # `==` equates 1 and 1.0
+                identical.append(candidate)
+    if len(matches := identical or same_fields) > 1:
+        names = " or ".join(type(match).__name__ for match in matches)
+        raise AmbiguousUnion(f"the value could be {names}: give each class a different Literal field")
+    if matches:
+        return matches[0]
+    if mode == "check":
+        hint = map_arguments(stored_type(hint), partial(_output_type, mode=mode))
+    return decode(_check_aliases(hint, set()) if mode == "output" else hint, value, "input")
+
+
+@cache
+def _record_members(union: Any) -> list[Any]:
+    return [member for member in get_args(stored_type(union)) if is_model(member) or dataclasses.is_dataclass(member)]
+
+
 def _validate(hint: Any, data: bytes) -> Any:
     import pydantic
 
@@ -133,8 +190,8 @@ def _output_type(hint: Any, mode: Mode) -> Any:
         return annotate(Any, [pydantic.PlainValidator(partial(_construct, hint, mode))])
     if origin is Annotated:
         return _output_type(type_args[0], mode)  # values are encoded by their class, so the metadata had no effect
-    if origin in (Union, UnionType) and needs_pydantic(hint) and mode == "output":
-        return _check_aliases(hint, set())  # validators and discriminators may decide which member this is
+    if origin in (Union, UnionType) and needs_pydantic(hint):
+        return annotate(Any, [pydantic.PlainValidator(partial(_decode_union, hint, mode))])
     return map_arguments(stored_type(hint), partial(_output_type, mode=mode))
 
 
@@ -175,7 +232,10 @@ def _construct(model: Any, mode: Mode, data: Any) -> Any:
     if not isinstance(data, dict):
         raise ValueError(f"expected an object for {model.__name__}")
     values = {}
-    for name, info in model.model_fields.items():
+    # Tags come first, or the wrong members of a recursive union would take exponential time to rule out.
+    for name, info in sorted(
+        model.model_fields.items(), key=lambda item: get_origin(item[1].annotation) is not Literal
+    ):
         if (key := info.serialization_alias or name) in data:
             values[name] = decode(info.annotation, data[key], mode)
         elif info.is_required() and not info.exclude and not getattr(info, "exclude_if", None):
@@ -184,6 +244,26 @@ def _construct(model: Any, mode: Mode, data: Any) -> Any:
 
 
 # --- encoding ---------------------------------------------------------------------------------
+
+
+def encode_finite(value: Any, enc_hook: Callable[[Any], Any] | None) -> bytes:
+    """Encode a value as JSON. Raises `TypeError` for infinity and NaN, which msgspec would replace with null."""
+
+    def skip_encoded(part: Any) -> Any:
+        return (
+            None
+            if enc_hook is None or isinstance(part, msgspec.Raw) or is_from_pydantic(type(part))
+            else enc_hook(part)
+        )
+
+    encoded = msgspec.json.encode(value, enc_hook=enc_hook)
+    if value is not None and _NON_FINITE_TEXT.search(encoded):
+        try:
+            json.dumps(msgspec.to_builtins(value, str_keys=True, enc_hook=skip_encoded), allow_nan=False)
+            msgspec.json.decode(encoded, type=msgspec.Raw)  # pydantic can write `Infinity`, which is not JSON
+        except ValueError:
+            raise TypeError("the value contains infinity or NaN, which JSON cannot represent: use None") from None
+    return encoded
 
 
 def encode_output(value: Any) -> msgspec.Raw:
@@ -195,23 +275,29 @@ def encode_output(value: Any) -> msgspec.Raw:
 
 
 def encode_result(value: Any) -> msgspec.Raw:
-    """Encode like `encode_output`, but raise `TypeError` if infinity or NaN in a float field would become null."""
+    """Encode like `encode_output`, but raise `TypeError` if infinity or NaN in a field would become null."""
     cls: Any = type(value)
     encoded = encode_output(value)
     if b"null" in (data := bytes(encoded)):
-        dumped = adapter(cls).dump_python(value, mode="json", by_alias=True, warnings=False)
+        dump = partial(adapter(cls).dump_python, value, by_alias=True, warnings=False)
+        try:
+            dumped = dump(mode="python")  # the other mode already has None in a field of type `Any`
+        except TypeError:  # a set of models would become a set of dicts
+            dumped = dump(mode="json")
         if _loses_float(dumped, json.loads(data)):
-            raise TypeError(f"the returned {cls.__name__} contains infinity or NaN, which JSON cannot represent")
+            raise TypeError(f"the {cls.__name__} contains infinity or NaN, which JSON cannot represent")
     return encoded
 
 
 def _loses_float(dumped: Any, decoded: Any) -> bool:
-    """Return whether a float in `dumped` is None at the same position in `decoded`."""
+    """Return whether infinity or NaN in `dumped` is None at the same position in `decoded`."""
     if isinstance(dumped, dict) and isinstance(decoded, dict):
         return any(map(_loses_float, dumped.values(), decoded.values()))
-    if isinstance(dumped, list) and isinstance(decoded, list):
+    if isinstance(dumped, set | frozenset) and isinstance(decoded, list):  # the order may differ
+        return None in decoded and any(_loses_float(item, None) for item in dumped)
+    if isinstance(dumped, Collection) and isinstance(decoded, list):
         return any(map(_loses_float, dumped, decoded))
-    return decoded is None and isinstance(dumped, float)
+    return decoded is None and isinstance(dumped, float) and not isfinite(dumped)
 
 
 def encode_input(value: Any, omit_unset: bool = True) -> msgspec.Raw:
@@ -336,6 +422,25 @@ def json_schemas(
             result = super().generate_inner(schema)
             if result.get("format") == "password":
                 result.pop("writeOnly", None)  # responses do contain a secret's field, with a masked value
+            return result
+
+        def decimal_schema(self, schema: Any) -> Any:
+            result = super().decimal_schema(schema)
+            for choice in result.get("anyOf", ()):  # an argument is a number, or a string that contains one
+                if choice.get("type") == "string":
+                    choice.setdefault("pattern", _DECIMAL_PATTERN)
+            return result
+
+        def dict_schema(self, schema: Any) -> Any:
+            # Keys are strings in JSON. For integers, pydantic would allow any string, and for an `IntEnum` none.
+            result = super().dict_schema(schema)
+            keys = schema.get("keys_schema", {})
+            if keys.get("type") not in ("int", "enum", "literal"):
+                return result
+            keys = self.resolve_ref_schema(self.generate_inner(keys))
+            if keys.get("type") == "integer":
+                names = {"enum": [*map(str, keys["enum"])]} if "enum" in keys else {"pattern": "^-?[0-9]+$"}
+                result["propertyNames"] = names
             return result
 
     requests: list[Any] = [(cls, "validation", adapter(cls)) for cls in classes if cls in inputs]

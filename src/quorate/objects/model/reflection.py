@@ -28,7 +28,7 @@ from quorate.serialization.codec import AttributesCodec
 from quorate.serialization.models import derives_from, is_from_pydantic, is_model, stored_type
 from quorate.serialization.plain_values import PlainState
 from quorate.serialization.schema import resolve_hints
-from quorate.serialization.type_codecs import SerializationError
+from quorate.serialization.type_codecs import SerializationError, decode_marker
 
 O = TypeVar("O", bound=ObjectBase)  # noqa: E741
 
@@ -132,7 +132,7 @@ class RemoteFunction:
 
     def encode_result(self, value: Any) -> bytes:
         """Encode a return value as JSON. Raises `TypeError` if callers could not decode it as the declared type."""
-        encoded = msgspec.json.encode(value, enc_hook=encode_custom_type)
+        encoded = pydantic_json.encode_finite(value, encode_custom_type)
         if type(value) is not self._trusted_return_type and self.return_type is not Any:
             try:
                 self._result_decoder.decode(encoded)
@@ -479,6 +479,8 @@ def _check_finite(state: bytes) -> None:
 
 
 def _has_non_finite(value: Any) -> bool:
+    if isinstance(value, msgspec.msgpack.Ext):
+        return _has_non_finite(decode_marker(value))
     if isinstance(value, dict):
         return any(map(_has_non_finite, [*value, *value.values()]))
     return (
