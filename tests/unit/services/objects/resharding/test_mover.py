@@ -10,6 +10,7 @@ from functools import partial
 import msgspec
 import pytest
 
+from quorate.node.config.protocols import CLUSTER_GROUP
 from quorate.node.membership.peer_admission import PeerAdmission
 from quorate.objects.protocol.messages import ObjectName, TaskSpec
 from quorate.objects.protocol.slots import SLOT_COUNT, key_slot
@@ -196,6 +197,11 @@ def test_slots_stay_available_while_the_target_cannot_write(obstacle: MoveObstac
     else:
         disk.capacity_bytes = disk.used_bytes()
         assert any(cluster.add(source, STAYING[0], 1).problem for _ in range(1_000))
+        # A leader with a full disk rejects all writes of its group, and the cluster group must record the reshard.
+        node = cluster.nodes.nodes[target]
+        [group] = [group for group in node.groups() if group.group_id == CLUSTER_GROUP]
+        if group.leadership.leader == target:
+            assert cluster.run(target, node.leader_transfer.transfer(group, "request", "", source)) is None
     cluster.run(source, cluster.nodes.nodes[source].shard_operations.reshard(1))
     cluster.wait_until(lambda: cluster.shard(source, 1).stats()["move_obstacle"] == obstacle)
     assert cluster.add(source, MOVING[0], 1).value == b"1"

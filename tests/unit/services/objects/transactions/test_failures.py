@@ -62,7 +62,12 @@ def test_timeout_at_any_moment_leaks_nothing_and_is_reported_truthfully() -> Non
     start_s = bank.simulation.now_s
     bank.value(bank.start("add", 0, amounts=dict.fromkeys(keys, 1)))
     duration_s = bank.simulation.now_s - start_s
-    for step in range(1, 25):
+    # Latencies are random and the primary's commit is short, so one sweep of the timeout may miss it.
+    for attempt in range(240):
+        sweeps, step = divmod(attempt, 24)
+        if sweeps and {"ok", "unknown"} < outcomes:
+            break
+        timeout_s = duration_s * (step + 1 - sweeps / 10) / 8
         [before] = bank.counts(rival)
         # The second transaction conflicts with the first, so it also takes advisory locks.
         other = bank.start("add", 0, amounts=dict.fromkeys(keys, 1))
@@ -70,7 +75,7 @@ def test_timeout_at_any_moment_leaks_nothing_and_is_reported_truthfully() -> Non
         # The router is bypassed, because its own timeout would hide the coordinator's.
         arguments = json.dumps({"amounts": dict.fromkeys([*keys, rival], 1)}).encode()
         request = bank.leading(0).transactions.run(
-            "add", arguments, bank.request_id(0), is_retry=False, timeout_s=duration_s * step / 8, local_only=True
+            "add", arguments, bank.request_id(0), is_retry=False, timeout_s=timeout_s, local_only=True
         )
         problem = bank.run(bank.leader_of(0), request).problem
         bank.value(other)
