@@ -8,7 +8,8 @@ The clock moves from one due task to the next, and stands still while tasks run.
 minute therefore runs exactly 60 times in an hour, however slow the machine is.
 
 Lease deadlines use the monotonic clock, so each step shortens them instead. A client that keeps its lease alive would
-have renewed it during the skipped time, so its lease is left alone.
+have renewed it during the skipped time, so its lease is left alone. So is the lease of a rate limiter, whose window
+follows the client's clock.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
+from quorate.client.recipes.rate_limiter import LIMITERS_PREFIX
 from quorate.client.shared.session import SESSIONS_PREFIX, is_renewed_here
 from quorate.runtime.steps import run_to_completion
 from quorate.services.etcd.lease import Lessor
@@ -91,14 +93,14 @@ async def run_tasks_for(
 
 
 async def age_leases(duration_ms: int, store: EtcdStore, lessor: Lessor, raise_if_failed: Callable[[], None]) -> None:
-    """Shorten the leases that no client keeps alive, and wait until those with no time left have been revoked."""
+    """Shorten the leases that follow the server's clock, and wait until those with no time left have been revoked."""
     while (deadlines := lessor.expiry.confirmed_deadlines()) is None:
         if not store.leases:
             return
         raise_if_failed()
         await asyncio.sleep(POLL_INTERVAL_S)
     for lease_id in store.leases:
-        if not _is_kept_alive(lease_id, store, lessor):
+        if not _stays_in_real_time(lease_id, store, lessor):
             deadlines.shorten(lease_id, duration_ms)
     expired = [lease_id for lease_id in store.leases if lessor.local_remaining_ms(lease_id) == 0]
     while expired := [lease_id for lease_id in expired if lessor.local_remaining_ms(lease_id) == 0]:
@@ -107,12 +109,13 @@ async def age_leases(duration_ms: int, store: EtcdStore, lessor: Lessor, raise_i
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def _is_kept_alive(lease_id: int, store: EtcdStore, lessor: Lessor) -> bool:
-    """Return whether the lease is the session of a `quorate.Client`, or is renewed through a stream that is open."""
+def _stays_in_real_time(lease_id: int, store: EtcdStore, lessor: Lessor) -> bool:
+    """Return whether the lease belongs to a `quorate.Client` or a rate limiter, or is renewed on an open stream."""
     if is_renewed_here(lease_id) or lessor.keepalives.has_open_stream(lease_id):
         return True
     # The client of another process sends its first keep-alive only after a third of the TTL.
-    return any(key.startswith(SESSIONS_PREFIX) for key in run_to_completion(store.lease_keys(store.leases[lease_id])))
+    keys = run_to_completion(store.lease_keys(store.leases[lease_id]))
+    return any(key.startswith((SESSIONS_PREFIX, LIMITERS_PREFIX)) for key in keys)
 
 
 def _system_ms() -> int:

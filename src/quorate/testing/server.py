@@ -262,8 +262,7 @@ class Server:
           stream that is still open. End them with `expire_sessions`.
         - ZooKeeper's sessions and TTL nodes, and Consul's sessions and health checks.
         - Request timeouts, `time.time` and `datetime.now`.
-        - Delayed jobs and rate limiters, which use the client's `wall_clock` option. A limiter's stored hits have a
-          TTL, so a jump can also reset it.
+        - Delayed jobs and rate limiters, which use the client's `wall_clock` option.
 
         Args:
             duration: Seconds, or a `timedelta`. It is rounded to milliseconds.

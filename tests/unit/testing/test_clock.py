@@ -97,6 +97,16 @@ def test_ttl_counts_from_the_advanced_time(quorate_server: quorate.Server) -> No
         assert client.get("second") is None
 
 
+def test_rate_limiter_follows_only_the_clock_of_its_client(quorate_server: quorate.Server) -> None:
+    with quorate.Client() as client:
+        assert client.limiter("login", limit=1, per=3600).hit()
+    quorate_server.advance_time(timedelta(days=1))
+    with quorate.Client() as client:
+        assert not client.limiter("login", limit=1, per=3600).hit()
+    with quorate.Client(wall_clock=lambda: quorate_server.now().timestamp()) as client:
+        assert client.limiter("login", limit=1, per=3600).hit()
+
+
 def test_keys_expire_between_tasks(quorate_server: quorate.Server, quorate_objects: quorate.Objects) -> None:
     def respond(request: CapturedRequest) -> int:
         assert client.get("before") is None

@@ -34,6 +34,7 @@ from quorate.client.shared.context import ClientContext
 from quorate.client.shared.exactly_once import CommitResult
 from quorate.wire.etcd.etcd_pb2 import Compare, PutRequest, RequestOp
 
+LIMITERS_PREFIX: Final = b"quorate/limits/"
 BUCKETS_PER_WINDOW: Final = 20
 """The window is divided into this many buckets. The hits in one bucket expire together."""
 LEASE_MARGIN_S: Final = 5
