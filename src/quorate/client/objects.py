@@ -514,7 +514,6 @@ class AsyncObjects:
         """Remove a pending task or a dead letter.
 
         A cancelled call or transaction never takes effect. An HTTP request may already have been sent.
-        The first reshard gives new ids to the named calls from `t.later`, so list them again afterwards.
 
         Args:
             task_id: The `TaskInfo.id` of the task.

@@ -149,6 +149,7 @@ MUTANTS: Final = (
         "deletion_keeps_named_task",
         "Cancelled tasks never run: a task on another shard than its object does not check for the object's deletion",
         Change(_TASK_DELIVERY, "if task.role is TaskRole.MARKED else ()", "if False else ()"),
+        Change(_STORE, "if commit.reads and self.is_marked(key) and", "if False and"),
     ),
     _mutant(
         "slot_move_drops_dead_letters",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import datetime
 from typing import Any, Final, Literal, TypeAlias
 
@@ -23,7 +24,7 @@ class TaskInfo(msgspec.Struct, frozen=True):
     state: TaskState
     """`"pending"`, or `"failed"` for a dead letter."""
     target: str
-    """`/CLASS/KEY/METHOD`, `/TRANSACTION`, or the URL of an HTTP request without its credentials and query."""
+    """`/CLASS/KEY/METHOD`, `/TRANSACTION`, or the scheme and host of an HTTP request, whose path may be a secret."""
     body: Any
     """The arguments or the request body, or `None` if they are larger than 4 KiB or contain a model's secrets."""
     origin: str | None
@@ -49,9 +50,13 @@ class TaskPage(msgspec.Struct, frozen=True):
 
 
 def redact_url(url: str) -> str:
-    """Return a task's URL for listings and logs, without the parts that often hold credentials."""
+    """Return a task's URL for listings and logs. Of an HTTP request, only the scheme, the host and the port remain.
+
+    Any other part may be a token. Slack, Discord and Telegram put theirs in the path, in forms that no rule can tell
+    from ordinary names.
+    """
     if url.startswith("/"):  # a method or a transaction
         return url
-    scheme, separator, rest = url.partition("#")[0].partition("?")[0].partition("://")
-    authority, slash, path = rest.partition("/")
-    return f"{scheme}{separator}{authority.rpartition('@')[2]}{slash}{path}"
+    scheme, separator, rest = url.partition("://")
+    authority = re.split("[/?#]", rest, maxsplit=1)[0]
+    return scheme + separator + authority.rpartition("@")[2]

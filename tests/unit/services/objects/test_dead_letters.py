@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from quorate.objects.protocol.messages import Catalogue, Problem, TaskSpec
-from quorate.objects.protocol.task_info import TaskInfo, TaskPage
+from quorate.objects.protocol.task_info import TaskInfo, TaskPage, redact_url
 from quorate.runtime.format_version import DEAD_LETTER_FORMAT
 from quorate.services.objects.execution.quota import Quota
 from quorate.services.objects.store.commands import (
@@ -125,12 +125,12 @@ def cluster_with(*specs: TaskSpec) -> Cluster:
 def test_rejected_webhook_is_retried_with_its_idempotency_key_and_reveals_no_secret(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    url = "https://ann:hunter2@example.com/hook?key=hunter2"
+    url = "https://ann:hunter2@example.com/hook/hunter2?key=hunter2"
     cluster = cluster_with(TaskSpec(0, url, b"[1]", (("authorization", "hunter2"),)))
     [task] = list_tasks(cluster, state="failed")
-    assert (task.target, task.body, task.attempts) == ("https://example.com/hook", [1], 1)
+    assert (task.target, task.body, task.attempts) == ("https://example.com", [1], 1)
     assert "401" in str(task.error) and "hunter2" not in repr(task)
-    assert "giving up on task https://example.com/hook," in caplog.text and "hunter2" not in caplog.text
+    assert "giving up on task https://example.com," in caplog.text and "hunter2" not in caplog.text
     assert all(cluster.shard(node).is_idle() for node in range(3))
     assert change(cluster, "retry", task) is None
     cluster.sleep(0.5)
@@ -142,6 +142,11 @@ def test_rejected_webhook_is_retried_with_its_idempotency_key_and_reveals_no_sec
 @pytest.mark.parametrize("url", ["https://example.com#token=hunter2", "https://example.com#ann@other.example"])
 def test_target_omits_the_fragment(url: str) -> None:
     assert [task.target for task in list_tasks(cluster_with(TaskSpec(0, url, b"")))] == ["https://example.com"]
+
+
+@pytest.mark.parametrize("rest", ["", "/token", "?token", "#token", "/a@token", "?next=https://token"])
+def test_only_the_host_of_a_url_is_shown(rest: str) -> None:
+    assert redact_url(f"https://[::1]:8443{rest}") == "https://[::1]:8443"
 
 
 def test_pending_tasks_show_their_error_until_they_fail(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -162,8 +167,10 @@ def test_dead_letters_move_with_their_slots_and_take_effect_once(monkeypatch: py
     commit = Commit((), tasks=(*map(Task, specs), *[Task(spec, b"cell\0" + spec.name.encode()) for spec in specs]))
     cluster.run(0, cluster.shard(0).submit(msgspec.msgpack.encode(commit)))
     cluster.sleep(0.5)
+    before = list_tasks(cluster)
     cluster.reshard(3, 1)
     tasks = list_tasks(cluster, state="failed", limit="5")
+    assert tasks == before
     assert len({task.id for task in tasks}) == len(tasks) == 12
     cluster.add(0, APPLES, 100)
     assert change(cluster, "cancel", tasks[0]) is None

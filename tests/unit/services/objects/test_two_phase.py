@@ -188,14 +188,18 @@ def test_task_cannot_complete_while_its_name_or_its_owners_deletion_is_locked() 
     assert reasons(store, completion) == [None]
 
 
-def test_task_from_before_the_first_reshard_gets_a_marker_and_both_rows_move() -> None:
+@pytest.mark.parametrize("cluster_format", [SHARDING_FORMAT, NEWEST])
+def test_task_from_before_the_first_reshard_gets_a_marker_and_both_rows_move(cluster_format: int) -> None:
     source, target = new_store(), sharded_stores()[1]
+    source.cluster_format = cluster_format
     apply(source, Commit((), tasks=(named_call(name_on(0), B),)))
     [old_id] = source.tasks.keys(b"", None, 9)
     source.ownership.set_state(*slot_range(1), SlotState.DRAINING)
     assert not source.can_release(*slot_range(1))
     apply(source, Sweep(0))
-    assert source.can_release(*slot_range(1)) and not source.has_task(old_id)
+    assert source.can_release(*slot_range(1)) and source.has_task(old_id) == (cluster_format == NEWEST)
+    without_claim = Commit(((B, 0),), ((B, b"new"),), completed_tasks=(old_id.decode(),))
+    assert reasons(source, without_claim) == [AbortReason.TASK_NOT_PENDING]
     source.ownership.set_state(*slot_range(1), SlotState.NOT_OWNED)
     keys = source.tasks.keys(b"", None, 9)
     rows = source.export_tasks(keys, *slot_range(1))

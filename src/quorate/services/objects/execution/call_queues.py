@@ -471,7 +471,8 @@ class CallQueues:
     def _respond_if_finished(self, queued: QueuedCall) -> bool:
         """Respond and return True if the call has already taken effect or can no longer do so."""
         if queued.task_id:
-            if not self._store.has_task(queued.task_id):
+            # If the first reshard has marked the task, the scheduler starts it again through `task_delivery`.
+            if not self._store.has_task(queued.task_id) or self._store.is_marked(queued.task_id):
                 self._respond(queued, RequestResult())
                 return True
             return False

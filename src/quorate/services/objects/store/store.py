@@ -82,6 +82,7 @@ from quorate.services.objects.store.task_index import (
     creation_revision,
     due_key,
     is_dead_letter,
+    marker_of,
     owner_of,
     place_tasks,
     slots_of,
@@ -282,8 +283,12 @@ class Store:
             ):
                 return Aborted(AbortReason.TOO_OLD, key)
         for task_id in commit.completed_tasks:
-            if not self.has_task(task_id.encode()):
-                return Aborted(AbortReason.TASK_NOT_PENDING, task_id.encode())
+            key = task_id.encode()
+            if not self.has_task(key):
+                return Aborted(AbortReason.TASK_NOT_PENDING, key)
+            # A call that started before its task got a marker would not notice that the object was deleted since.
+            if commit.reads and self.is_marked(key) and all(task.role is not TaskRole.CLAIM for task in commit.tasks):
+                return Aborted(AbortReason.TASK_NOT_PENDING, key)
         return None
 
     def _check_data(self, commit: Commit) -> Aborted | None:
@@ -455,11 +460,20 @@ class Store:
     def _add_markers(self) -> None:
         """Give markers to a batch of the tasks that were scheduled before the store was sharded.
 
-        Each task replaces itself and gets a new id, so an execution that is unaware of the marker cannot commit.
+        A task keeps its id, with which users retry or cancel it. Older formats replace it, which gives it a new id.
         """
         keys = self._task_index.unmarked.take(b"", None, SWEEP_BATCH_SIZE)
-        if tasks := [task for key in keys if (task := self.find_task(key)) is not None]:
-            self._write(Commit((), tasks=place_tasks(tasks, None)))
+        rows: list[Task] = []
+        for key in keys:
+            if (task := self.find_task(key)) is None:
+                continue
+            if self.cluster_format >= DEAD_LETTER_FORMAT:
+                self._update_task(key, task, msgspec.structs.replace(task, role=TaskRole.MARKED))
+                rows.append(marker_of(task))
+            else:
+                rows += place_tasks([task], None)
+        if rows:
+            self._write(Commit((), tasks=tuple(rows)))
 
     def _postpone(self, command: Postpone) -> ApplyResult:
         key = command.task_id.encode()
@@ -730,6 +744,11 @@ class Store:
         """Return whether a task is pending. `tasks` also holds dead letters, and cancelled tasks before a `Sweep`."""
         must_decode = len(self.deletions) or len(self._task_index.dead_letters)
         return (self.get_task(key) if must_decode else self.tasks.get(key)) is not None
+
+    def is_marked(self, key: bytes) -> bool:
+        """Return whether a pending task can run only by claiming its marker."""
+        task = self.get_task(key) if self.ownership.is_sharded else None
+        return task is not None and task.role is TaskRole.MARKED
 
     def has_active_tasks(self) -> bool:
         """Return whether there is a task that keeps the shard awake, or a cancelled one that awaits a `Sweep`."""
