@@ -57,7 +57,7 @@ def test_participants_abort_by_themselves_if_nobody_retries() -> None:
 @pytest.mark.thorough
 def test_timeout_at_any_moment_leaks_nothing_and_is_reported_truthfully() -> None:
     bank = Bank(replica_count=3)
-    keys, outcomes = [bank.account(shard) for shard in bank.shard_ids], set()
+    keys, outcomes = [bank.account(shard) for shard in bank.shard_ids], set[str]()
     rival = bank.account(0)
     start_s = bank.simulation.now_s
     bank.value(bank.start("add", 0, amounts=dict.fromkeys(keys, 1)))
