@@ -35,8 +35,11 @@ def test_kazoo_module_passes(module: Path, tmp_path: Path) -> None:
     # An empty configuration file keeps this project's pytest settings away from kazoo's tests.
     (tmp_path / "pytest.ini").touch()
     command = [sys.executable, "-m", "pytest", "-q", "-c", "pytest.ini", f"--junit-xml={report}", "--timeout=180"]
-    command += ["-p", "tests.support.zookeeper.kazoo_plugin", "--pyargs", f"kazoo.tests.{module.stem}"]
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    command += ["-p", "pytest_timeout", "-p", "tests.support.zookeeper.kazoo_plugin"]
+    command += ["--pyargs", f"kazoo.tests.{module.stem}"]
+    # kazoo's leak checks count the objects of any class named TreeNode. The plugin of schemathesis imports Hypothesis,
+    # which has one.
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     print(result.stdout, result.stderr)
     assert result.returncode == 0
