@@ -129,7 +129,7 @@ class EtcdFrontend:
         self._auto_compactor = AutoCompactor(
             store, group, self._write_queue, options.auto_compaction_retention_s * 1_000, options.max_request_bytes
         )
-        self._revision_times = RevisionTimes()
+        self._revision_times = RevisionTimes(store.revision)
         self._browser = EtcdBrowser(
             store, self._revision_times, self._watch_manager, self._write_queue.propose, config.scheduler
         )
@@ -263,7 +263,6 @@ class EtcdFrontend:
         self._watch_manager.tick(now_ms)
         self._require_leader.tick(now_ms)
         self._auto_compactor.tick(now_ms)
-        self._revision_times.record(self._store.revision, self._store.time_ms)
         if not self._compactor.is_active and self._store.compact_step(COMPACTION_BATCH_SIZE):
             self._compactor.wake()
 
@@ -316,6 +315,7 @@ class EtcdFrontend:
             self._write_queue.on_applied(results, waiters)
         self._watch_manager.on_applied()
         self.lessor.on_applied()
+        self._revision_times.record(self._store.revision, self._store.time_ms)
 
     def on_rejected(self, waiters: Sequence[Waiter], reason: RejectReason) -> None:
         self._write_queue.on_rejected(waiters, reason)
@@ -326,6 +326,7 @@ class EtcdFrontend:
     def on_restored(self) -> None:
         self._watch_manager.on_restored()
         self.lessor.on_restored()
+        self._revision_times.reset(self._store.revision)
 
     def on_leadership_change(self, leadership: Leadership) -> None:
         self._header.set_term(leadership.term)

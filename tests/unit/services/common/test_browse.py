@@ -6,6 +6,7 @@ import asyncio
 import json
 import threading
 from collections.abc import Coroutine, Iterator
+from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
@@ -98,22 +99,38 @@ def test_key_can_be_viewed_with_its_history_and_deleted(server: quorate.Server, 
     assert client.get("price") is None and browsers.run(browsers.for_service("etcd").item(b"price", True)) is None
 
 
-@pytest.mark.parametrize("service", ["etcd", "zookeeper"])
+def test_keys_keep_their_times_when_the_log_is_replayed(tmp_path: Path) -> None:
+    def times_ms(server: quorate.Server) -> list[int | str]:
+        browsers = Browsers(server)
+        items = [browsers.run(browsers.for_service("etcd").item(key, False)) for key in (b"old", b"new")]
+        return [item.metadata["modified_ms"] for item in items if item is not None]
+
+    with quorate.Server(tmp_path) as server, quorate.Client(server.address) as client:
+        for key in ("old", "new"):
+            client.put(key, "")
+            server.advance_time(60)
+        before = times_ms(server)
+    with quorate.Server(tmp_path) as server, quorate.Client(server.address) as client:
+        assert client.get("new") is not None
+        assert times_ms(server) == before and 0 not in before
+
+
+@pytest.mark.parametrize("service", ["etcd", "zookeeper", "consul"])
 def test_only_one_of_two_concurrent_edits_succeeds(server: quorate.Server, service: str) -> None:
     browsers = Browsers(server)
-    browser = browsers.for_service(service)
+    browser, key = browsers.for_service(service), b"/key" if service == "zookeeper" else b"key"
 
     async def edit() -> None:
         assert isinstance(browser, KeyEditor)
-        assert [await browser.create(b"/key", value) for value in (b"0", b"1")] == [None, KEY_EXISTS]
-        shown = await browser.item(b"/key", True)
+        assert [await browser.create(key, value) for value in (b"0", b"1")] == [None, KEY_EXISTS]
+        shown = await browser.item(key, True)
         assert shown is not None and shown.value == "0"
-        edits = [browser.update(b"/key", value, int(shown.revision)) for value in (b"a", b"b")]
+        edits = [browser.update(key, value, int(shown.revision)) for value in (b"a", b"b")]
         assert {*await asyncio.gather(*edits)} == {None, KEY_CHANGED}
-        assert await browser.delete(b"/key") is None
-        assert await browser.update(b"/key", b"c", int(shown.revision)) == KEY_CHANGED
-        assert await browser.create(b"/key", b"0") is None
-        assert await browser.update(b"/key", b"c", int(shown.revision)) == KEY_CHANGED
+        assert await browser.delete(key) is None
+        assert await browser.update(key, b"c", int(shown.revision)) == KEY_CHANGED
+        assert await browser.create(key, b"0") is None
+        assert await browser.update(key, b"c", int(shown.revision)) == KEY_CHANGED
 
     browsers.run(edit())
 

@@ -5,5 +5,5 @@ services have their own packages. `require_leader` and the `*_interceptor` modul
 `quorate.services.etcd.frontend` sets up.
 
 `local_client` lets one handler call others, and `member_info` describes cluster members in etcd's terms.
-`auto_compaction` and `revision_times` run on the frontend's tick.
+`auto_compaction` runs on the frontend's tick, and `revision_times` after each applied batch.
 """

@@ -1,6 +1,7 @@
 """Records the approximate time of each revision for the console, because etcd's data model has no timestamps.
 
-The times are accurate to about a second. They are kept in memory, so they cover only the time since the node started.
+The times are accurate to about a second. They are kept in memory, so they cover only the revisions that the
+node has applied since it started or restored a snapshot.
 """
 
 from __future__ import annotations
@@ -17,17 +18,18 @@ MAX_SAMPLES: Final = 100_000
 class RevisionTimes:
     """Maps etcd revisions to the approximate wall-clock time at which they were written, for the console."""
 
-    def __init__(self) -> None:
-        self._revisions = array("q")
-        self._times_ms = array("q")
+    def __init__(self, revision: int) -> None:
+        self.reset(revision)
+
+    def reset(self, revision: int) -> None:
+        """Start again at `revision`. Its time and the times of all earlier revisions are unknown."""
+        self._revisions = array("q", [revision])
+        self._times_ms = array("q", [0])
 
     def record(self, revision: int, time_ms: int) -> None:
         """Record that the store has reached `revision` at `time_ms`, which must never decrease."""
         revisions, times_ms = self._revisions, self._times_ms
-        if not revisions:
-            revisions.append(revision)
-            times_ms.append(0)  # the time of revisions from before startup is unknown
-        elif revision > revisions[-1]:
+        if revision > revisions[-1]:
             if len(revisions) > 1 and time_ms - times_ms[-2] < PRECISION_MS:
                 revisions[-1] = revision
                 return
