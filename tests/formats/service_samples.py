@@ -134,6 +134,10 @@ def zookeeper_commands(version: int) -> list[bytes]:
             write(Op.SET_DATA, SetData(b"/private", b"11").encode()),
             write_as(ann, SetData(b"/private", b"12")),
         ]
+    if version >= 9:
+        samples.append(zookeeper.create_session(0x4000, 4000, password, 1))
+        edit = zookeeper.pack_edit(b"/private", b"13", mzxid=20)
+        samples += [zookeeper.write(0x4000, len(samples), zookeeper.EDIT_ZNODE, edit, ann)] * 2
     return samples
 
 

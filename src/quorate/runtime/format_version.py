@@ -41,6 +41,9 @@ CONSUL_FORMAT: Final = 8
 DEAD_LETTER_FORMAT: Final = 9
 """The format from which a task that fails permanently is kept as a dead letter."""
 
+ZNODE_EDIT_FORMAT: Final = 9
+"""The format that added the console's znode edit, which is conditional on a zxid."""
+
 UNVERSIONED: Final = 3
 """The format that is assumed for entries, snapshots and peers that do not state one."""
 

@@ -324,6 +324,7 @@ class ZooKeeperFrontend:
     def _create_console_connection(self) -> Connection:
         """Return a connection that ACLs do not restrict, because the admin API lets only operators use it."""
         connection = Connection(self.context, self.scheduler, self)
+        connection.is_console = True
         connection.authenticator.trust_as_operator()
         return connection
 

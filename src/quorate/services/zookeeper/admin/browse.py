@@ -156,7 +156,7 @@ class ZnodeBrowser:
         return await create(self._create_connection, self._store, path, value)
 
     async def update(self, path: bytes, value: bytes, revision: int) -> str | None:
-        return await update(self._create_connection, self._store, path, value, revision)
+        return await update(self._create_connection, path, value, revision)
 
     # --- locks and elections -----------------------------------------------------------------
 
@@ -171,8 +171,10 @@ class ZnodeBrowser:
                     await self._scheduler.turn(Priority.BACKGROUND, self._store)
                 if (match := _CLAIM_PATH.fullmatch(path)) is not None:
                     claims_by_parent.setdefault(match[1], []).append((int(match[3]), match[2], path))
-                elif self._is_kazoo_lease(path):
-                    claims_by_parent.setdefault(path.rpartition(b"/")[0], []).append((0, LEASE_MARKER, path))
+                elif self._is_kazoo_lease(path) and (lease := self._store.tree.get(path)) is not None:
+                    # These leases have no sequence numbers, so the zxid of their creation orders them.
+                    zxid = STAT.unpack(lease.stat)[0]
+                    claims_by_parent.setdefault(path.rpartition(b"/")[0], []).append((zxid, LEASE_MARKER, path))
         waiters: dict[bytes, list[bytes]] = {}
         """The path of a semaphore's leases -> the claims of its internal lock."""
         for path in [*claims_by_parent]:
@@ -239,7 +241,7 @@ class ZnodeBrowser:
                 zxid, _, created_ms, _, _, _, _, owner, _, _, _ = STAT.unpack(znode.stat)
                 # Observers see this view too, so it shows only data that every ZooKeeper client may read.
                 is_public = NO_IDENTITIES.allows(znode.acl, Permission.READ)
-                description = as_text(_data(znode)[:200]) if is_public else ""
+                description = as_text(_owner_name(znode)) if is_public else ""
                 listed_claims.append(
                     ClaimView(description, as_text(claim_path), zxid, _format_session_id(owner), created_ms)
                 )
@@ -271,6 +273,12 @@ class ZnodeBrowser:
 
 def _format_session_id(session: int) -> str:
     return f"0x{session & 0xFFFFFFFFFFFFFFFF:x}"
+
+
+def _owner_name(claim: Znode) -> bytes:
+    """Return the owner in a claim's data. A waiter for kazoo's semaphore stores the `repr` of its name."""
+    name = _data(claim)[:200]
+    return name[2:-1] if name.startswith(b"b'") and name.endswith(b"'") else name
 
 
 def _data(znode: Znode) -> bytes:

@@ -6,11 +6,12 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, Final, cast
+from typing import Any, Final, TypeAlias, cast
 
 from quorate.runtime.framing import FrameDecoder
 from quorate.services.common.browse import HOLDER_CHANGED, KEY_CHANGED, KEY_EXISTS, ChangeInDoubt
 from quorate.services.zookeeper.server.connection import Connection
+from quorate.services.zookeeper.store.commands import EDIT_ZNODE, pack_edit
 from quorate.services.zookeeper.store.store import Store
 from quorate.services.zookeeper.store.znode import is_valid_path
 from quorate.wire.zookeeper.errors import ErrorCode
@@ -22,15 +23,17 @@ from quorate.wire.zookeeper.protocol import (
     Create,
     Delete,
     Op,
-    SetData,
-    Stat,
     read_acl,
 )
 
 TIMEOUT_S: Final = 10.0
 SESSION_TIMEOUT_MS: Final = 10_000
 _NO_PARENT: Final = "the parent znode does not exist; create it first"
+_NOT_UPGRADED: Final = "znodes can be edited once every node has been upgraded (docs/operations/upgrade.md)"
 _IN_DOUBT: Final = (ErrorCode.CONNECTION_LOSS, ErrorCode.OPERATION_TIMEOUT, ErrorCode.REQUEST_TIMEOUT)
+
+_Write: TypeAlias = tuple[int, bytes]
+"""The operation and the record of a write request."""
 
 
 class _LoopbackTransport:
@@ -82,8 +85,7 @@ class _LoopbackTransport:
 
 async def delete(create_connection: Callable[[], Connection], path: bytes) -> str | None:
     """Delete a znode. Return `None` on success, otherwise the reason."""
-    outcome = await _execute(create_connection, lambda: Delete(path), {})
-    return outcome if isinstance(outcome, str) else None
+    return await _execute(create_connection, lambda: (Op.DELETE, Delete(path).encode()), {})
 
 
 async def create(create_connection: Callable[[], Connection], store: Store, path: bytes, value: bytes) -> str | None:
@@ -91,48 +93,28 @@ async def create(create_connection: Callable[[], Connection], store: Store, path
     if not is_valid_path(path):
         return "expected an absolute znode path such as /app/config, without a trailing slash"
 
-    def build_request() -> Create | str:
+    def build_request() -> _Write | str:
         parent = store.tree.get(path.rpartition(b"/")[0])
-        return _NO_PARENT if parent is None else Create(path, value, read_acl(JuteReader(parent.acl)))
+        if parent is None:
+            return _NO_PARENT
+        return Op.CREATE, Create(path, value, read_acl(JuteReader(parent.acl))).encode()
 
     reasons = {ErrorCode.NODE_EXISTS: KEY_EXISTS, ErrorCode.NO_NODE: _NO_PARENT}
-    outcome = await _execute(create_connection, build_request, reasons)
-    return outcome if isinstance(outcome, str) else None
+    return await _execute(create_connection, build_request, reasons)
 
 
-async def update(
-    create_connection: Callable[[], Connection], store: Store, path: bytes, value: bytes, mzxid: int
-) -> str | None:
-    """Replace the data of a znode that was last changed at `mzxid`. Return `None` on success, otherwise the reason.
-
-    ZooKeeper can make a write conditional only on the version, which starts again if a znode is deleted and recreated.
-    The zxid is therefore compared just before the write. A recreation during the write itself is reported afterwards.
-    """
-    czxid = 0
-
-    def build_request() -> SetData | str:
-        nonlocal czxid
-        znode = store.tree.get(path)
-        if znode is None or (stat := Stat.decode(JuteReader(znode.stat))).mzxid != mzxid:
-            return KEY_CHANGED
-        czxid = stat.czxid
-        return SetData(path, value, stat.version)
-
-    reasons = {ErrorCode.BAD_VERSION: KEY_CHANGED, ErrorCode.NO_NODE: KEY_CHANGED}
-    outcome = await _execute(create_connection, build_request, reasons)
-    if isinstance(outcome, str):
-        return outcome
-    if Stat.decode(outcome).czxid != czxid:
-        return "a client deleted and recreated the znode during the write, and this value replaced that client's data"
-    return None
+async def update(create_connection: Callable[[], Connection], path: bytes, value: bytes, mzxid: int) -> str | None:
+    """Replace the data of a znode that was last changed at `mzxid`. Return `None` on success, otherwise the reason."""
+    reasons = {ErrorCode.BAD_VERSION: KEY_CHANGED, ErrorCode.UNIMPLEMENTED: _NOT_UPGRADED}
+    return await _execute(create_connection, lambda: (EDIT_ZNODE, pack_edit(path, value, mzxid)), reasons)
 
 
 async def _execute(
     create_connection: Callable[[], Connection],
-    build_request: Callable[[], Create | SetData | Delete | str],
+    build_request: Callable[[], _Write | str],
     reasons: Mapping[ErrorCode, str],
-) -> JuteReader | str:
-    """Execute one write in a temporary session, and return the body of its reply or the reason for its failure.
+) -> str | None:
+    """Execute one write in a temporary session. Return `None` on success, otherwise the reason.
 
     Args:
         create_connection: Returns a new connection to this node's frontend.
@@ -145,7 +127,7 @@ async def _execute(
     """
     transport, connection = _LoopbackTransport(), create_connection()
     connection.connection_made(cast(asyncio.Transport, transport))
-    request: Create | SetData | Delete | str = "no leader is accepting writes; try again"
+    request: _Write | str = "no leader is accepting writes; try again"
     reply = b""
     try:
         with suppress(TimeoutError):
@@ -158,7 +140,8 @@ async def _execute(
                     if isinstance(request, str):
                         connection.data_received(close)
                     else:
-                        connection.data_received(pack_buffer(_request_header(1, request.op) + request.encode()) + close)
+                        op, record = request
+                        connection.data_received(pack_buffer(_request_header(1, op) + record) + close)
                         reply = await transport.read_frame()
                     await transport.read_frame()
     finally:
@@ -169,7 +152,7 @@ async def _execute(
     if code in _IN_DOUBT:
         raise ChangeInDoubt("the leader was lost or did not respond; the change may still take effect")
     if code is ErrorCode.OK:
-        return JuteReader(reply, REPLY_HEADER.size)
+        return None
     return reasons.get(code, code.name.lower().replace("_", " "))
 
 
@@ -210,5 +193,5 @@ async def close_session(
         connection.connection_lost(None)
 
 
-def _request_header(xid: int, op: Op) -> bytes:
+def _request_header(xid: int, op: int) -> bytes:
     return xid.to_bytes(4, "big") + int(op).to_bytes(4, "big", signed=True)

@@ -26,7 +26,7 @@ from struct import Struct
 from typing import Final, Protocol, cast
 
 from quorate.net.server.error_reporting import report_contained_error
-from quorate.runtime.format_version import ZOOKEEPER_ACL_FORMAT
+from quorate.runtime.format_version import ZNODE_EDIT_FORMAT, ZOOKEEPER_ACL_FORMAT
 from quorate.runtime.steps import TURN_WORK, Steps
 from quorate.security.principal import ANONYMOUS, OBSERVER_DENIED_MESSAGE
 from quorate.services.api import AuditSink
@@ -42,7 +42,7 @@ from quorate.services.zookeeper.server.audit import (
 from quorate.services.zookeeper.server.context import ServerContext
 from quorate.services.zookeeper.server.handlers import LOCAL_HANDLERS, WRITE_OPS, ReplyParts, RequestError
 from quorate.services.zookeeper.server.scheduler import ConnectionScheduler
-from quorate.services.zookeeper.store.commands import read_operation, write_prefix
+from quorate.services.zookeeper.store.commands import EDIT_ZNODE, read_operation, write_prefix
 from quorate.services.zookeeper.store.costs import MIN_LONG_ACL_BYTES
 from quorate.services.zookeeper.store.permissions import NO_IDENTITIES, OPEN_ACL, Identities, Permission
 from quorate.services.zookeeper.store.tree import StoreBusy
@@ -71,6 +71,8 @@ QUORUM_OPS: Final = frozenset((*WRITE_OPS, Op.SYNC, Op.CHECK, Op.RECONFIG, Op.CR
 """The operations that a local session of read-only mode cannot pass on to the group."""
 ACL_BUDGET_BYTES: Final = 16 << 10
 """After checking this many bytes of long ACLs, parsing pauses too, because an ACL that is not cached must be parsed."""
+_NEWER_WRITE_OPS: Final = frozenset((int(Op.CREATE_TTL), EDIT_ZNODE))
+"""Writes that older cluster formats lack."""
 
 
 class ConnectionState(enum.Enum):
@@ -170,6 +172,7 @@ class Connection(asyncio.Protocol):
         "host",
         "identities",
         "in_flight",
+        "is_console",
         "is_flush_scheduled",
         "is_reading",
         "local_session",
@@ -198,6 +201,8 @@ class Connection(asyncio.Protocol):
     ) -> None:
         self.audit: AuditSink | None = None
         """Set by the frontend if this connection's requests are logged."""
+        self.is_console = False
+        """Set by the frontend if this is the console's in-process connection."""
         self.context = context
         self.scheduler = scheduler
         self.host = host
@@ -460,7 +465,7 @@ class Connection(asyncio.Protocol):
                     append_output(znode.data_buffer)
                     append_output(znode.stat)
                     produced_bytes += reply_bytes
-            elif (op in WRITE_OPS or (op == 21 and self._supports_ttl_nodes())) and not self.local_session:
+            elif (op in WRITE_OPS or (op in _NEWER_WRITE_OPS and self._may_submit(op))) and not self.local_session:
                 if len(in_flight) >= context.min_in_flight and not context.has_write_capacity(len(in_flight)):
                     self.pause_reasons |= PauseReason.PENDING_WRITES
                     break
@@ -506,7 +511,10 @@ class Connection(asyncio.Protocol):
             self.prefix_identities = self.identities
             self.command_prefix = write_prefix(self.session, self.epoch, self.identities)
 
-    def _supports_ttl_nodes(self) -> bool:
+    def _may_submit(self, op: int) -> bool:
+        """Return whether every node can apply one of `_NEWER_WRITE_OPS`, and this client may request it."""
+        if op == EDIT_ZNODE:
+            return self.is_console and self.context.group.format() >= ZNODE_EDIT_FORMAT
         return self.context.group.format() >= ZOOKEEPER_ACL_FORMAT
 
     def _ping(self) -> None:

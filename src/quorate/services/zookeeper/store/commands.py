@@ -28,6 +28,8 @@ EXPIRE: Final = -101
 """Ends a session that has timed out on the leader. This is not a ZooKeeper operation."""
 DELETE_TTL_NODE: Final = -105
 """Deletes a TTL node that has expired on the leader. This is not a ZooKeeper operation."""
+EDIT_ZNODE: Final = -106
+"""Replaces a znode's data for the console if it has a given mzxid. This is not a ZooKeeper operation."""
 WITH_IDENTITIES: Final = -110
 """Marks a header that is followed by a buffer with `Identities.encoded`, and then by the real operation."""
 PUBLISH_CONFIG: Final = -116
@@ -122,6 +124,14 @@ def publish_config(expected_mzxid: int, data: bytes) -> bytes:
     It fails with BAD_VERSION unless the znode was last modified at `expected_mzxid`.
     """
     return COMMAND_HEADER.pack(0, 0, PUBLISH_CONFIG) + expected_mzxid.to_bytes(8, "big") + pack_buffer(data)
+
+
+def pack_edit(path: bytes, data: bytes, mzxid: int) -> bytes:
+    """Encode the record of an `EDIT_ZNODE` write, which fails with BAD_VERSION unless the znode has `mzxid`.
+
+    The version that setData compares starts again when a znode is deleted and recreated, but a zxid never repeats.
+    """
+    return pack_buffer(path) + pack_buffer(data) + mzxid.to_bytes(8, "big")
 
 
 def pack_session_reply(timeout_ms: int, epoch: int) -> bytes:

@@ -36,6 +36,7 @@ from quorate.services.zookeeper.store.commands import (
     ATTACH,
     COMMAND_HEADER,
     DELETE_TTL_NODE,
+    EDIT_ZNODE,
     EXPIRE,
     PUBLISH_CONFIG,
     SESSION_ENDED,
@@ -58,7 +59,7 @@ from quorate.services.zookeeper.store.tree import EventItem, Result, ZnodeTree, 
 from quorate.services.zookeeper.store.znode import Znode
 from quorate.wire.zookeeper.errors import ErrorCode
 from quorate.wire.zookeeper.jute import JuteError, JuteReader, pack_buffer
-from quorate.wire.zookeeper.protocol import PASSWORD_BYTES, Op
+from quorate.wire.zookeeper.protocol import PASSWORD_BYTES, STAT, Op
 
 _unpack_int: Final = Struct(">i").unpack_from
 _unpack_header: Final = COMMAND_HEADER.unpack_from
@@ -117,6 +118,7 @@ class Store:
             Op.DELETE: self._delete,
             Op.SET_DATA: self._frequent.set_data,
             Op.SET_ACL: self._set_acl,
+            EDIT_ZNODE: self._edit,
         }
         """Handlers of operations that require an existing session with the epoch in the command header."""
         self._incremental_handlers: Final[dict[int, IncrementalHandler]] = {
@@ -313,6 +315,16 @@ class Store:
         reader = JuteReader(command, offset)
         path = reader.string("path")
         return self.tree.delete(path, reader.int32("version"), zxid, identities)
+
+    def _edit(self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int) -> Result:
+        if self.cluster_format < format_version.ZNODE_EDIT_FORMAT:
+            return error_result(ErrorCode.UNIMPLEMENTED, zxid)
+        reader = JuteReader(command, offset)
+        path, data_buffer, mzxid = reader.string("path"), pack_buffer(reader.buffer("data")), reader.int64("mzxid")
+        znode = self.tree.get(path)
+        if znode is None or STAT.unpack(znode.stat)[1] != mzxid:
+            return error_result(ErrorCode.BAD_VERSION, zxid)
+        return self.tree.set_data(path, data_buffer, -1, zxid, self.time_ms, identities)
 
     def _set_acl(
         self, command: bytes, offset: int, identities: Identities | None, session_id: int, zxid: int

@@ -1,0 +1,60 @@
+"""Tests for the console's conditional edit of a znode."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from quorate.runtime.format_version import ZNODE_EDIT_FORMAT
+from quorate.services.common.browse import KEY_CHANGED
+from quorate.services.zookeeper.store.commands import EDIT_ZNODE, pack_edit, write
+from quorate.wire.zookeeper.errors import ErrorCode
+from quorate.wire.zookeeper.protocol import Create, Delete, Op, pack_multi
+from tests.support.zookeeper.frontend_cluster import Cluster, FakeGroup, on_simulated_loop
+from tests.support.zookeeper.raw_client import RawClient
+
+
+async def create_znode(cluster: Cluster) -> tuple[RawClient, int]:
+    """Create /key and return the client and the znode's mzxid."""
+    for node in cluster.nodes.values():
+        node.store.cluster_format = ZNODE_EDIT_FORMAT
+    raw = await RawClient.open(cluster.nodes[1].endpoint)
+    assert (await raw.call(1, Op.CREATE, Create(b"/key", b"old").encode()))[0] == 0
+    return raw, cluster.nodes[1].store.zxid
+
+
+def test_edit_keeps_a_znode_that_is_recreated_during_the_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work() -> None:
+        async with Cluster(2) as cluster:
+            _, mzxid = await create_znode(cluster)
+            browser = cluster.nodes[1].frontend.data_browser()
+            [session] = cluster.nodes[1].store.sessions.values()
+            recreation = pack_multi((Delete(b"/key"), Create(b"/key", b"theirs")))
+            submit = cluster.submit
+
+            def recreate_before_the_edit(
+                node: int, commands: list[bytes], waiters: list[Any], term: int | None
+            ) -> None:
+                if b"mine" in b"".join(commands):
+                    submit(2, [write(session.session_id, session.epoch, Op.MULTI, recreation)], [None])
+                submit(node, commands, waiters, term)
+
+            monkeypatch.setattr(cluster, "submit", recreate_before_the_edit)
+            assert await browser.update(b"/key", b"mine", mzxid) == KEY_CHANGED
+            item = await browser.item(b"/key", True)
+            assert item is not None and item.value == "theirs"
+            assert await browser.update(b"/key", b"merged", int(item.revision)) is None
+
+    on_simulated_loop(work)
+
+
+def test_edit_reaches_the_log_only_from_the_console_of_an_upgraded_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work() -> None:
+        async with Cluster() as cluster:
+            raw, mzxid = await create_znode(cluster)
+            assert (await raw.call(2, EDIT_ZNODE, pack_edit(b"/key", b"new", mzxid)))[0] == ErrorCode.UNIMPLEMENTED
+            monkeypatch.setattr(FakeGroup, "format", lambda _: ZNODE_EDIT_FORMAT - 1)
+            assert "upgraded" in str(await cluster.nodes[1].frontend.data_browser().update(b"/key", b"new", mzxid))
+
+    on_simulated_loop(work)
