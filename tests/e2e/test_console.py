@@ -10,8 +10,9 @@ import shutil
 import signal
 import subprocess
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -24,10 +25,12 @@ import quorate
 from quorate.node.config.config import render_config
 from quorate.services.common.browse import KEY_CHANGED, KEY_EXISTS, MAX_VALUE_BYTES
 from quorate.services.common.shard_map import MoveObstacle
+from tests.compat.zookeeper.test_curator import HAS_CURATOR, JAVA
 from tests.e2e.test_eventual_objects import call, start_cluster, start_nodes
 from tests.support.consul_http import call_consul
 from tests.support.e2e import bank
 from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually, running, succeed
+from tests.support.e2e.conda_programs import find_program
 from tests.support.e2e.up_command import UpCommand
 from tests.support.etcd.servers import require_etcd, running_etcdctl
 from tests.support.fixtures.process_cluster import MakeCluster
@@ -41,6 +44,7 @@ CHROMIUM = shutil.which("chromium")
 playwright: Any = pytest.importorskip("playwright.sync_api", reason="no playwright: pip install '.[dev]'")
 TRANSLATIONS_DIR = ROOT / "src" / "quorate" / "web" / "console"
 XSS_PAYLOAD = "<img src=x onerror=alert(1)>"
+OWNERS = ["ann", "bob", "cat", "dan"]
 
 
 @pytest.fixture(scope="module")
@@ -316,24 +320,58 @@ def test_semaphore_and_rwlock_waiters_are_not_holders(up: UpCommand, operator: P
         expect_contenders(operator, "gpu", ["bob"], [])
 
 
-def test_zookeeper_semaphore_waiters_are_not_holders(operator: Page, kazoo: Any) -> None:
-    with ThreadPoolExecutor() as pool, kazoo.Semaphore("/pool", "ann"):
-        pool.submit(kazoo.Semaphore("/pool", "bob").acquire)
-        expect_contenders(operator, "/pool", ["ann"], [re.compile("bob")])  # kazoo stores b'bob'
-    expect_contenders(operator, "/pool", ["bob"], [])
-    # Curator's first waiter holds the internal lock, and has already created its lease.
-    for name, owner in (("leases/x-lease-", b"ann"), ("locks/x-lock-", b"bob"), ("leases/x-lease-", b"bob")):
-        kazoo.create(f"/curator/{name}", owner, ephemeral=True, sequence=True, makepath=True)
-    expect_contenders(operator, "/curator", ["ann"], ["bob"])
+def check_semaphore(page: Page, name: str, contend: Callable[[str], Callable[[], object]], owners: list[str]) -> None:
+    """Let the owners contend for two permits, one after another, and then release them in the same order.
+
+    `contend` starts a client for an owner, and returns the function that releases its permit.
+    """
+    releases = []
+    for count, owner in enumerate(owners, 1):
+        releases.append(contend(owner))
+        expect_contenders(page, name, owners[:count][:2], owners[2:count])
+    for count, release in enumerate(releases[:-1], 1):
+        release()
+        expect_contenders(page, name, owners[count:][:2], owners[count + 2 :])
+    releases[-1]()
+    playwright.expect(page.locator(".line", has_text=name)).to_have_count(0, timeout=30_000)
 
 
-def test_consul_semaphore_waiters_are_not_holders(up: UpCommand, operator: Page) -> None:
-    put = partial(call_consul, f"127.0.0.1:{up.ports['consul']}", "PUT")
-    sessions = [put("session/create", {"Name": name})["ID"] for name in ("bob", "ann")]
-    for session in sessions:
-        assert put(f"kv/slots/{session}?acquire={session}", "")
-    put("kv/slots/.lock", {"Limit": 1, "Holders": {sessions[1]: True}})
-    expect_contenders(operator, "slots", ["ann"], ["bob"])
+@pytest.fixture
+def start_holder() -> Iterator[Callable[[list[str]], Callable[[], object]]]:
+    """Provide a function that starts a program, and returns the function that closes its standard input."""
+    with ExitStack() as stack:
+
+        def start(command: list[str]) -> Callable[[], object]:
+            process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE))
+            stack.callback(process.kill)
+            return partial(process.communicate, timeout=READY_TIMEOUT_S)
+
+        yield start
+
+
+def test_kazoo_semaphore_waiters_are_not_holders(operator: Page, kazoo: Any) -> None:
+    def contend(owner: str) -> Any:
+        semaphore = kazoo.Semaphore("/pool", owner, max_leases=2)
+        acquiring = threading.Thread(target=semaphore.acquire, daemon=True)
+        acquiring.start()
+        return lambda: (acquiring.join(), semaphore.release())
+
+    check_semaphore(operator, "/pool", contend, OWNERS)
+
+
+def test_curator_semaphore_waiters_are_not_holders(up: UpCommand, operator: Page, start_holder: Any) -> None:
+    if not HAS_CURATOR:
+        pytest.skip("NOT TESTED WITH CURATOR: run scripts/install-peers.sh")
+    program = ROOT / "tests" / "compat" / "zookeeper" / "CuratorSemaphore.java"
+    command = [*JAVA, str(program), f"127.0.0.1:{up.ports['zookeeper']}", "/curator", "2"]
+    check_semaphore(operator, "/curator", lambda owner: start_holder([*command, owner]), OWNERS)
+
+
+def test_consul_semaphore_waiters_are_not_holders(up: UpCommand, operator: Page, start_holder: Any) -> None:
+    command = [find_program("consul"), "lock", f"-http-addr=127.0.0.1:{up.ports['consul']}", "-n=2", "-pass-stdin"]
+    # Consul's waiters race for a free permit, so there is only one.
+    owners = OWNERS[:3]
+    check_semaphore(operator, "slots", lambda owner: start_holder([*command, f"-name={owner}", "slots", "cat"]), owners)
 
 
 TASKS_CODE = """
@@ -404,6 +442,44 @@ def test_operator_retries_and_cancels_tasks(make_cluster: MakeCluster, browser: 
     page.locator("header select").select_option("zh")
     page.get_by_text("没有死信").wait_for()
     assert page.locator("img[src=x]").count() == 0 and not errors
+    page.context.close()
+
+
+def test_tasks_are_listed_page_by_page(make_cluster: MakeCluster, browser: Browser, tmp_path: Path) -> None:
+    (code := tmp_path / "invoices.py").write_text(TASKS_CODE)
+    cluster = make_cluster(1, {"objects": {"code": str(code)}}, services=["objects"]).start()
+    node, expect, count = cluster.node(0), playwright.expect, 205
+    expect.set_options(timeout=30_000)
+    page = browser.new_context(locale="en-GB").new_page()
+
+    def task_ids(state: str) -> list[str]:
+        return [task["id"] for task in node.get_json(f"/tasks?state={state}&limit=1000")["tasks"]]
+
+    eventually(lambda: node.require_status().raw["format"] >= 9, "the format keeps dead letters")
+    for key in range(count):
+        url = f"http://{node.config.listen['objects']}/invoice/{key}/send"
+        eventually(lambda: page.request.post(url, data={"note": ""}).ok, "the invoice is sent")  # noqa: B023
+    eventually(lambda: len(task_ids("failed")) == count, "all charges have failed")
+    page.goto(f"http://{node.config.listen.admin}/#/tasks")
+    # Locating by role is slow in such long tables.
+    for state in ("failed", "pending"):
+        card = page.locator(f".card[data-key={state}]")
+        rows, more = card.locator("tbody tr"), card.locator("> button")
+        expect(rows).to_have_count(100)
+        page.route("**/tasks?*", lambda route: route.abort(), times=1)
+        more.click()
+        card.locator("[role=alert]").wait_for()
+        for shown in (200, count):
+            more.click()
+            expect(rows).to_have_count(shown)
+        assert rows.evaluate_all("rows => rows.map(row => row.dataset.key)") == task_ids(state)
+        assert more.count() == card.locator("[role=alert]").count() == 0
+
+    # An operator who works through the last page must not be sent back to the first.
+    rows.last.get_by_text("Cancel").click()
+    page.locator("dialog").get_by_role("button", name="Cancel task").click()
+    expect(rows).to_have_count(count - 1)
+    assert rows.evaluate_all("rows => rows.map(row => row.dataset.key)") == task_ids("pending")
     page.context.close()
 
 

@@ -14,13 +14,11 @@ from tests.support.e2e.cluster import READY_TIMEOUT_S, Cluster, eventually, succ
 JARS = [Path("/usr/share/java") / name for name in ("curator-recipes.jar", "slf4j-nop.jar")]
 """The manifest of the first JAR lists all of its dependencies."""
 JAVA = ["java", "-XX:TieredStopAtLevel=1", "-cp", ":".join(map(str, JARS))]
+HAS_CURATOR = shutil.which("javac") is not None and all(jar.exists() for jar in JARS)
 
 pytestmark = [
     pytest.mark.processes,
-    pytest.mark.skipif(
-        shutil.which("javac") is None or not all(jar.exists() for jar in JARS),
-        reason="NOT TESTED WITH CURATOR: run scripts/install-peers.sh",
-    ),
+    pytest.mark.skipif(not HAS_CURATOR, reason="NOT TESTED WITH CURATOR: run scripts/install-peers.sh"),
 ]
 
 

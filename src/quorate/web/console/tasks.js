@@ -8,6 +8,8 @@ import { request } from "./node.js";
 import { scheduleRender, canModify, services } from "./state.js";
 import { number, t, time } from "./words.js";
 
+const PAGE_SIZE = 100;
+const MAX_PAGE_SIZE = 1000; // the most that a node returns
 const STATES = ["failed", "pending"];
 const COLUMNS = { failed: ["task", "failed", "attempts", "error", "actions"], pending: ["task", "due", "attempts", "error", "actions"] };
 
@@ -16,12 +18,13 @@ addEventListener("hashchange", () => (lists = null));
 
 export const hasTasks = () => services().includes("objects");
 
-/** Fetch the page of a list that follows the task `after`, or its first page. */
+/** Fetch the page of a list that follows the task `after`. Without `after`, fetch as many tasks as are shown again. */
 async function load(taskState, list, after = "") {
+  const limit = after ? PAGE_SIZE : Math.min(Math.max(list.tasks.length, PAGE_SIZE), MAX_PAGE_SIZE);
   list.isLoading = true;
   scheduleRender();
   try {
-    const page = await request(`/tasks?${new URLSearchParams({ state: taskState, after })}`, { right: "change" });
+    const page = await request(`/tasks?${new URLSearchParams({ state: taskState, after, limit })}`, { right: "change" });
     Object.assign(list, { tasks: after ? [...list.tasks, ...page.tasks] : page.tasks, next: page.next, problem: "" });
   } catch (error) {
     list.problem = error.message;
