@@ -36,7 +36,7 @@ import quorate
 OUTPUT_DIR = Path(__file__).parents[2] / "docs" / "images"
 CHROMIUM = "/usr/bin/chromium"
 PORTS = {"zookeeper": 12181, "etcd": 12379, "consul": 18500, "dns": 18600}
-VIEWPORT_SIZE = (1180, 1160)
+VIEWPORT_SIZE = (1180, 1200)
 SCREENSHOTS: dict[str, dict[str, Any]] = {
     "cluster": {"view": "cluster"},
     "cluster-dark": {"view": "cluster", "scheme": "dark"},

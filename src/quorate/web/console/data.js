@@ -222,7 +222,7 @@ function detail() {
         "ol",
         { className: "history" },
         item.history.map((entry, index) =>
-          make("li", {}, make("button", { type: "button", "aria-pressed": String(index === historyIndex), onclick: () => ((historyIndex = index), scheduleRender()) }, make("b", {}, t("revision", { revision: entry.revision })), make("span", { className: "quiet" }, entry.at_ms ? time(entry.at_ms) : "", " ", bytes(entry.size_bytes)))),
+          make("li", {}, make("button", { type: "button", "aria-pressed": String(index === historyIndex), onclick: () => ((historyIndex = index), scheduleRender()) }, make("b", {}, t("revision", { revision: entry.revision })), make("span", { className: "quiet" }, entry.at_ms ? `${time(entry.at_ms)} · ` : "", bytes(entry.size_bytes)))),
         ),
       ),
     ],

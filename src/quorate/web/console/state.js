@@ -94,7 +94,8 @@ function pointsOf(samples) {
       if (now.syncs > before.syncs) point.sync = Math.max(point.sync ?? 0, ((now.sync_s - before.sync_s) / (now.syncs - before.syncs)) * 1000);
     }
   }
-  return [...points.values()].sort((a, b) => a.at - b.at);
+  // Nodes take their samples at different moments, so the newest point may still lack the requests of some nodes.
+  return [...points.values()].sort((a, b) => a.at - b.at).slice(0, -1);
 }
 
 /** Return the status report of the node that serves this page. */
