@@ -354,7 +354,12 @@ def test_kazoo_semaphore_waiters_are_not_holders(operator: Page, kazoo: Any) -> 
         semaphore = kazoo.Semaphore("/pool", owner, max_leases=2)
         acquiring = threading.Thread(target=semaphore.acquire, daemon=True)
         acquiring.start()
-        return lambda: (acquiring.join(), semaphore.release())
+
+        def release() -> None:
+            acquiring.join()
+            semaphore.release()
+
+        return release
 
     check_semaphore(operator, "/pool", contend, OWNERS)
 
