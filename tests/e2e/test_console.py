@@ -213,6 +213,13 @@ def test_operator_creates_and_edits_a_key(up: UpCommand, operator: Page, errors:
     assert not errors
 
 
+def test_link_reveals_a_key_that_is_newer_than_the_tree(operator: Page, client: quorate.Client) -> None:
+    for name in ("first", "second"):
+        client.put(f"linked/{name}", "")
+        open_key(operator, "etcd", f"linked/{name}")
+        operator.get_by_role("treeitem", name=name, selected=True).wait_for()
+
+
 def test_etcd_edit_keeps_the_lease_and_a_concurrent_change(operator: Page, client: quorate.Client) -> None:
     client.put("edit/leased", "a\r\nb", ttl=600)
     open_key(operator, "etcd", "edit/leased").click()
@@ -565,7 +572,7 @@ def test_observer_cannot_view_values_or_make_changes(up: UpCommand, browser: Bro
     page.goto(f"http://127.0.0.1:{up.ports['admin'] + 1}/")
     page.get_by_label("Or enter an operator").fill((up.data / "observers").read_text().strip())
     page.get_by_role("button", name="Log in").click()
-    page.get_by_text("Observer", exact=False).first.wait_for()
+    page.locator(".who", has_text="Observer").wait_for()
     open_view(page, "data/etcd/config%2Fsecret")
     page.get_by_text("Only operators can view values.").wait_for()
     assert page.get_by_role("button", name=re.compile("Delete|Edit|New key")).count() == 0

@@ -55,12 +55,19 @@ function onSearchInput(event) {
   searchTimer = setTimeout(runSearch, SEARCH_DEBOUNCE_MS);
 }
 
+/** Return whether a directory is expanded, and its cached listing is not known to predate the key `path`. */
+function isRevealed(directory, path) {
+  const cached = directories.get(keyOf(directory));
+  return cached?.isOpen && (cached.next || cached.entries.some((entry) => entry.path === path || path.startsWith(directoryOf(entry))));
+}
+
 /** Expand all ancestor directories of a key. */
 async function reveal(path) {
+  if (!isRevealed("", path)) await load("");
   for (let index = path.indexOf("/"); index >= 0; index = path.indexOf("/", index + 1)) {
     const directory = path.slice(0, index + 1);
     const exists = directory !== "/" || directories.get(keyOf(""))?.entries.some((entry) => entry.path === directory);
-    if (exists && !directories.get(keyOf(directory))?.isOpen) await load(directory);
+    if (exists && !isRevealed(directory, path)) await load(directory);
   }
 }
 
