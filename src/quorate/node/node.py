@@ -535,8 +535,13 @@ class Node:
             if self._disk_tracker.tick(now_ms):
                 for group in self._groups.values():
                     group.on_disk_full()
+            for group, successor in self._disk_tracker.due_transfers(now_ms):
+                self.spawn(self._transfer_for_full_disk(group, successor), "leader-transfer")
         except Exception as error:
             self._fail(error)
+
+    async def _transfer_for_full_disk(self, group: ReplicatedGroup, successor: int) -> None:
+        await self.leader_transfer.transfer(group, "full", "the disk is full", successor)
 
     def _check_stalls(self, now_ms: int, ticked_groups: list[ReplicatedGroup]) -> None:
         advice = self._monitor.tick(now_ms, [group for group in ticked_groups if group.is_ready_leader()])

@@ -1,7 +1,8 @@
 """Tracks which nodes have a full disk, so that the leader rejects writes that no quorum can store.
 
 A node whose disk is full notifies its peers. A leader must not accept a write that no quorum can store, because the
-client would wait for as long as the disks stay full.
+client would wait for as long as the disks stay full. A leader whose own disk is full rejects every write, so it
+transfers its leadership if the other voters form a quorum with free space.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ from quorate.storage.wal.log import WriteAheadLog
 _log = logging.getLogger(__name__)
 
 ALLOCATE_INTERVAL_MS = 1000
+TRANSFER_INTERVAL_MS = 1000
+"""The delay before each attempt to transfer leadership. Equal disks fill together, and peers need time to report it."""
 
 
 class DiskFullTracker:
@@ -40,8 +43,8 @@ class DiskFullTracker:
         self._schedule = schedule
         self._reported_full = False
         self._full_peers: set[NodeId] = set()
-        self._quorum_full = False
         self._next_allocate_ms = 0
+        self._next_transfer_ms = 0
 
     def is_local_full(self) -> bool:
         """Return whether this node's WAL has no space for more entries."""
@@ -55,16 +58,23 @@ class DiskFullTracker:
         """Return whether the group must reject writes, because the local disk is full or no quorum has free space."""
         if self._wal.is_full or not self._full_peers:
             return self._wal.is_full
-        group = self._groups.get(group_id)
-        if group is None or group.replica_set is None:
-            return self._quorum_full
-        # A group with an explicit replica set always uses majorities.
-        configuration = group.replica.configuration()
-        return not all(
-            Majority(tuple(sorted(voters))).is_quorum([node for node in voters if node not in self._full_peers])
-            for voters in (configuration.voters, configuration.old_voters)
-            if voters
-        )
+        return not self._has_quorum(self._groups.get(group_id), lambda node: node not in self._full_peers)
+
+    def due_transfers(self, now_ms: int) -> list[tuple[ReplicatedGroup, NodeId]]:
+        """Return each group that this node should stop leading because its disk is full, with the successor."""
+        if not self._reported_full or now_ms < self._next_transfer_ms:
+            return []
+        self._next_transfer_ms = now_ms + TRANSFER_INTERVAL_MS
+        writable = {peer for peer, link in self._links.links.items() if link.is_available()} - self._full_peers
+        transfers = []
+        for group in self._groups.values():
+            if group.is_ready_leader():
+                successors = writable.intersection(
+                    group.replica.status().caught_up, group.replica.configuration().voters
+                )
+                if successors and self._has_quorum(group, successors.__contains__):
+                    transfers.append((group, min(successors)))
+        return transfers
 
     def has_space_for(self, payload_bytes: int) -> bool:
         """Return whether the WAL, although full, can still persist entries of this size from the leader.
@@ -89,6 +99,7 @@ class DiskFullTracker:
         self._reported_full = self._wal.is_full
         self._broadcast_status()
         if self._reported_full:
+            self._next_transfer_ms = now_ms + TRANSFER_INTERVAL_MS
             _log.error(
                 "the disk is full: writes are rejected until there is space for another WAL segment (%s)",
                 self._wal.allocation_error,
@@ -102,7 +113,6 @@ class DiskFullTracker:
             self._full_peers.add(peer)
         else:
             self._full_peers.discard(peer)
-        self._update_quorum_full()
 
     def set_voters(self, voters: Iterable[NodeId], quorums: Iterable[Quorum | ThresholdQuorum]) -> None:
         """Set the voters and the quorums of the groups that run on all members.
@@ -110,11 +120,18 @@ class DiskFullTracker:
         Writes are accepted only if the voters with free space form each quorum.
         """
         self._voters, self._quorums = tuple(voters), tuple(quorums)
-        self._update_quorum_full()
 
-    def _update_quorum_full(self) -> None:
-        voters_with_space = [node for node in self._voters if node not in self._full_peers]
-        self._quorum_full = not all(quorum.is_quorum(voters_with_space) for quorum in self._quorums)
+    def _has_quorum(self, group: ReplicatedGroup | None, can_write: Callable[[NodeId], bool]) -> bool:
+        """Return whether the voters that can write form every quorum that the group needs to commit."""
+        if group is None or group.replica_set is None:
+            return all(quorum.is_quorum(list(filter(can_write, self._voters))) for quorum in self._quorums)
+        # A group with an explicit replica set always uses majorities.
+        configuration = group.replica.configuration()
+        return all(
+            Majority(tuple(sorted(voters))).is_quorum(list(filter(can_write, voters)))
+            for voters in (configuration.voters, configuration.old_voters)
+            if voters
+        )
 
     def _broadcast_status(self) -> None:
         for link in self._links.links.values():

@@ -50,8 +50,8 @@ MAX_HOLD_MS: Final = 60_000
 target that cannot win or keep the leadership.
 """
 ABDICATION_MS: Final = 60_000
-"""A node that has given up a leadership, because it stalled or an operator said so, receives none for this long."""
-_ABDICATION_TRIGGERS: Final = ("disk", "loop", "code", "request")
+"""A node that has given up a leadership, because of a fault or on request, receives none for this long."""
+_ABDICATION_TRIGGERS: Final = ("disk", "full", "loop", "code", "request")
 
 
 class ControlledNode(Protocol):

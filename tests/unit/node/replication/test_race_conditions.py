@@ -179,6 +179,39 @@ def test_follower_with_a_full_disk_rejects_writes_promptly() -> None:
     cluster.close()
 
 
+def fill_leader_disk(cluster: ZooKeeperCluster, leader: int) -> None:
+    disk = cluster.disks[leader]
+    disk.capacity_bytes = disk.used_bytes()
+    with pytest.raises(ServerError):
+        write_many(cluster, leader, 400)
+
+
+@pytest.mark.parametrize("protocol", ["raft", "paxos", "zab"])
+def test_leader_with_a_full_disk_transfers_its_leadership(protocol: str) -> None:
+    cluster, leader, follower = start_cluster(protocol=protocol)
+    fill_leader_disk(cluster, leader)
+    cluster.pass_time(2)
+    write_many(cluster, follower, 100)
+    cluster.disks[leader].capacity_bytes = None
+    cluster.pass_time(5)
+    write_many(cluster, leader, 1)
+    cluster.close()
+
+
+def test_leader_with_a_full_disk_stays_until_a_quorum_can_write() -> None:
+    cluster, leader, follower = start_cluster()
+    cluster.lose_power(follower)
+    cluster.pass_time(3)
+    assert cluster.leader() == leader
+    fill_leader_disk(cluster, leader)
+    cluster.pass_time(5)
+    assert cluster.leader() == leader
+    cluster.start(follower)
+    cluster.pass_time(5)
+    write_many(cluster, follower, 1)
+    cluster.close()
+
+
 def test_node_handles_peer_messages_while_its_frontends_start(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, _, lagging = start_cluster()
     cluster.lose_power(lagging)

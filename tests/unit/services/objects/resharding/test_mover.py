@@ -197,11 +197,9 @@ def test_slots_stay_available_while_the_target_cannot_write(obstacle: MoveObstac
     else:
         disk.capacity_bytes = disk.used_bytes()
         assert any(cluster.add(source, STAYING[0], 1).problem for _ in range(1_000))
-        # A leader with a full disk rejects all writes of its group, and the cluster group must record the reshard.
-        node = cluster.nodes.nodes[target]
-        [group] = [group for group in node.groups() if group.group_id == CLUSTER_GROUP]
-        if group.leadership.leader == target:
-            assert cluster.run(target, node.leader_transfer.transfer(group, "request", "", source)) is None
+        # The cluster group must record the reshard, so wait until the full node no longer leads it.
+        [group] = [group for group in cluster.nodes.nodes[source].groups() if group.group_id == CLUSTER_GROUP]
+        cluster.wait_until(lambda: group.leadership.leader not in (None, target))
     cluster.run(source, cluster.nodes.nodes[source].shard_operations.reshard(1))
     cluster.wait_until(lambda: cluster.shard(source, 1).stats()["move_obstacle"] == obstacle)
     assert cluster.add(source, MOVING[0], 1).value == b"1"
