@@ -28,7 +28,7 @@ def make_client(cluster: ZooKeeperCluster, *nodes: int) -> ZooKeeperClient:
 
 def write_many(cluster: ZooKeeperCluster, node: int, count: int) -> None:
     async def work() -> None:
-        async with make_client(cluster, node) as client:
+        async with asyncio.timeout(60), make_client(cluster, node) as client:
             if await client.exists("/big") is None:
                 await client.create("/big")
             for _ in range(count):
