@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from math import inf, nan
 from typing import Annotated, Any, Generic, Literal, TypeVar
+from unittest.mock import Mock
 
 import msgspec
 import pydantic
@@ -20,6 +21,7 @@ from pydantic import AfterValidator, AliasPath, AwareDatetime, BaseModel, Config
 import quorate
 from quorate import crdt
 from quorate.client.shared.values import encode_value, from_json_value
+from quorate.objects.model import pydantic_json
 from quorate.objects.model.deferred_calls import encode_arguments
 from quorate.objects.model.loader import UserCode
 from quorate.objects.model.reflection import RemoteFunction, decode_custom_type, object_type_of
@@ -423,3 +425,29 @@ def test_pydantic_is_not_imported_unless_user_code_imports_it() -> None:
         "UserCode([Cell]); assert not [name for name in sys.modules if 'pydantic' in name.partition('.')[0]]"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+class Folder(BaseModel):
+    children: list[Folder | SharedFolder | Archive]
+    name: str
+
+
+class SharedFolder(Folder):
+    owner: str = ""
+
+
+class Archive(BaseModel):
+    children: list[Folder | SharedFolder | Archive]
+
+
+@pytest.mark.parametrize("model", [Folder, SharedFolder, Archive])
+def test_recursive_union_without_tags_builds_each_value_once(model: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    for cls in Folder, SharedFolder, Archive:
+        cls.model_rebuild()
+    tree = model(children=[], name="leaf")
+    for _ in range(3):
+        tree = model(children=[tree], name="branch")
+    validate = Mock(wraps=pydantic_json._validate)
+    monkeypatch.setattr(pydantic_json, "_validate", validate)
+    assert receive(Folder | SharedFolder | Archive, tree) == tree
+    assert validate.call_count <= 2 * (1 + 4 * 4)  # the server and the client each decode 4 models with up to 3 fields

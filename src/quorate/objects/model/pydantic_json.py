@@ -15,8 +15,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Set
 from functools import cache, partial
 from math import isfinite
 from types import NoneType, UnionType
@@ -31,7 +30,6 @@ Mode = Literal["input", "output", "check"]
 """How JSON is decoded. With `check`, the server only confirms that a result has the declared type."""
 
 MAX_REPORTED_ERRORS: Final = 10
-_NON_FINITE_TEXT: Final = re.compile(rb"null|Infinity|NaN")
 _DECIMAL_PATTERN: Final = r"^[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]{1,9})?$"
 _SECRET_MASK: Final = "**********"
 _SECRETS: Final = ("Secret", "SecretStr", "SecretBytes")
@@ -125,6 +123,8 @@ def _decode_union(hint: Any, mode: Mode, value: Any) -> Any:
     """
     identical, same_fields = [], []
     for member in _record_members(hint) if isinstance(value, dict) else ():
+        if mode != "input" and not _can_write_keys(member, value.keys()):
+            continue  # decoding every member of a recursive union would take exponential time
         try:
             if mode == "input":
                 encoded = bytes(encode_input(candidate := decode(member, value, mode), omit_unset=False))
@@ -147,6 +147,16 @@ def _decode_union(hint: Any, mode: Mode, value: Any) -> Any:
     if mode == "check":
         hint = map_arguments(stored_type(hint), partial(_output_type, mode=mode))
     return decode(_check_aliases(hint, set()) if mode == "output" else hint, value, "input")
+
+
+def _can_write_keys(member: Any, keys: Set[str]) -> bool:
+    """Return whether the output of a union's member may have exactly these keys."""
+    if not is_model(member) or _output_type(member, "check") is Any:  # only its serializers know the keys
+        return True
+    fields = {info.serialization_alias or name: info for name, info in member.model_fields.items() if not info.exclude}
+    computed = {info.alias or name for name, info in member.model_computed_fields.items()}
+    required = {key for key, info in fields.items() if not getattr(info, "exclude_if", None)}
+    return required <= keys <= fields.keys() | computed
 
 
 @cache
@@ -257,7 +267,7 @@ def encode_finite(value: Any, enc_hook: Callable[[Any], Any] | None) -> bytes:
         )
 
     encoded = msgspec.json.encode(value, enc_hook=enc_hook)
-    if value is not None and _NON_FINITE_TEXT.search(encoded):
+    if value is not None and (b"null" in encoded or b"Infinity" in encoded or b"NaN" in encoded):
         try:
             json.dumps(msgspec.to_builtins(value, str_keys=True, enc_hook=skip_encoded), allow_nan=False)
             msgspec.json.decode(encoded, type=msgspec.Raw)  # pydantic can write `Infinity`, which is not JSON
