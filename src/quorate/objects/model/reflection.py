@@ -132,8 +132,10 @@ class RemoteFunction:
 
     def encode_result(self, value: Any) -> bytes:
         """Encode a return value as JSON. Raises `TypeError` if callers could not decode it as the declared type."""
+        if type(value) is self._trusted_return_type:
+            return msgspec.json.encode(value)
         encoded = pydantic_json.encode_finite(value, encode_custom_type)
-        if type(value) is not self._trusted_return_type and self.return_type is not Any:
+        if self.return_type is not Any:
             try:
                 self._result_decoder.decode(encoded)
             except msgspec.DecodeError as error:
@@ -248,8 +250,11 @@ class ObjectType(Generic[O]):
 
     # --- state -------------------------------------------------------------------------------
 
-    def encode_state(self, instance: O) -> bytes:
+    def encode_state(self, instance: O, stored: bytes | None = None) -> bytes:
         """Encode the instance for storage. Equal states produce equal bytes.
+
+        A result that equals `stored`, the previous state, may contain infinity or NaN. Older releases accepted them
+        inside subclasses, and such an object must still load, so that a method can repair it.
 
         Raises:
             SerializationError: A field is undeclared, or its value does not match its type.
@@ -262,10 +267,10 @@ class ObjectType(Generic[O]):
                 f"`{name}` is not declared, so it would be lost: write `{name}: ...` in the class body"
             )
         state, shared = self._codec.encode_for_migration(values)
-        if _FLOAT_MARKER in state:
-            _check_finite(state)
         raw = msgspec.Raw(state)
         data = msgspec.msgpack.encode((self.version, raw, shared) if shared else (self.version, raw))
+        if _FLOAT_MARKER in state and data != stored:
+            _check_finite(state)
         if len(data) > MAX_STATE_BYTES:
             raise TooLarge(len(data))
         return data

@@ -240,7 +240,8 @@ class Transaction:
         """
         writes = []
         for tracked in self._tracked.values():
-            data = None if tracked.instance is None else tracked.object_type.encode_state(tracked.instance)
+            instance = tracked.instance
+            data = None if instance is None else tracked.object_type.encode_state(instance, tracked.baseline_state)
             if data == tracked.default_state:
                 data = None
             if data != tracked.baseline_state or tracked.was_deleted:
@@ -272,7 +273,7 @@ class _TrackedObject:
         )
         if self.instance is not None and state.revision is None:
             self.instance._revision = pending_revision
-        self.baseline_state = None if self.instance is None else object_type.encode_state(self.instance)
+        self.baseline_state = None if self.instance is None else object_type.encode_state(self.instance, state.state)
         """The object is written only if its state differs from this. It is re-encoded, so that an upgrade alone is not
         a change.
         """

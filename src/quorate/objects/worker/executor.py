@@ -256,7 +256,7 @@ class UserCodeExecutor:
             instance = object_type.create_default(batch.target.key)
         else:
             raise ObjectNotFound(f"{object_type.cls.__name__} {batch.target.key}")
-        return _CachedObject(instance, object_type.encode_state(instance))
+        return _CachedObject(instance, object_type.encode_state(instance, batch.state))
 
     def _add_to_cache(self, target: ObjectName, cached: _CachedObject) -> None:
         self._cache[target] = cached
@@ -285,7 +285,7 @@ class UserCodeExecutor:
         previous_caller = CALLER.set(call.caller or None)
         try:
             value = method.encode_result(method.run(cached.instance, *args, **kwargs))
-            state = object_type.encode_state(cached.instance)
+            state = object_type.encode_state(cached.instance, cached.state)
             tasks = take_pending_tasks(cached.instance)
             if isinstance(revision, PendingRevision) and revision.was_read:
                 raise RevisionNotAssigned  # the method caught the original exception
