@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from quorate.consensus.api.quorums import Majority, Quorum, ThresholdQuorum
 from quorate.consensus.api.replica import NodeId
 from quorate.net.peer.transport import PeerTransport
-from quorate.node.config.protocols import CLUSTER_GROUP
+from quorate.node.config.protocols import CLUSTER_GROUP, quorum_sizes
 from quorate.node.replication.group import ReplicatedGroup
 from quorate.node.replication.messages import DiskStatus
 from quorate.storage.wal.log import WriteAheadLog
@@ -65,14 +65,13 @@ class DiskFullTracker:
         if not self._reported_full or now_ms < self._next_transfer_ms:
             return []
         self._next_transfer_ms = now_ms + TRANSFER_INTERVAL_MS
-        writable = {peer for peer, link in self._links.links.items() if link.is_available()} - self._full_peers
+        available = {peer for peer, link in self._links.links.items() if link.is_available()}
         transfers = []
         for group in self._groups.values():
             if group.is_ready_leader():
-                successors = writable.intersection(
-                    group.replica.status().caught_up, group.replica.configuration().voters
-                )
-                if successors and self._has_quorum(group, successors.__contains__):
+                peers = available.intersection(group.replica.status().caught_up, group.replica.configuration().voters)
+                successors = peers - self._full_peers
+                if successors and self._has_quorum(group, successors.__contains__) and _can_elect(group, peers):
                     transfers.append((group, min(successors)))
         return transfers
 
@@ -137,3 +136,12 @@ class DiskFullTracker:
         for link in self._links.links.values():
             link.enqueue((CLUSTER_GROUP, DiskStatus(self._wal.is_full)))
         self._schedule()
+
+
+def _can_elect(group: ReplicatedGroup, peers: set[NodeId]) -> bool:
+    """Return whether this node and the voters in `peers` form an election quorum, if that has an explicit size.
+
+    A successor that cannot win would still depose this leader, and the group could then serve no reads either.
+    """
+    sizes = quorum_sizes(group.protocol.name) if group.replica_set is None else None
+    return sizes is None or 1 + len(peers) >= sizes[0]

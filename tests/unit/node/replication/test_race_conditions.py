@@ -212,6 +212,21 @@ def test_leader_with_a_full_disk_stays_until_a_quorum_can_write() -> None:
     cluster.close()
 
 
+def test_leader_with_a_full_disk_stays_until_a_successor_can_be_elected() -> None:
+    """With flexible quorums, the other voters may be enough to commit but too few to elect."""
+    cluster, leader, _ = start_cluster(5, protocol="paxos:4+2")
+    followers = [node for node in cluster.nodes if node != leader]
+    for node in followers[:2]:
+        cluster.lose_power(node)
+    fill_leader_disk(cluster, leader)
+    cluster.pass_time(5)
+    assert cluster.leader() == leader
+    cluster.start(followers[0])
+    cluster.pass_time(5)
+    write_many(cluster, followers[2], 1)
+    cluster.close()
+
+
 def test_node_handles_peer_messages_while_its_frontends_start(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, _, lagging = start_cluster()
     cluster.lose_power(lagging)
