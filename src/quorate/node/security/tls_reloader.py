@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import hashlib
 import logging
@@ -170,7 +171,7 @@ class TlsFiles:
         try:
             if self._identity is not None:
                 _check_identity(tls.cert, self._identity)
-            return context, _create_trust_check(ca_path), client_context
+            return context, _create_trust_check(ca_path, tls.cert), client_context
         except ValueError as error:  # OpenSSL accepts some certificates that `cryptography` rejects
             raise OSError(f"tls.{ca_key}: {ca_path} contains no readable certificate: {error}") from error
 
@@ -230,11 +231,12 @@ def check_file_permissions(setting: str, path: Path) -> None:
         raise OSError(f"{setting}: {path} is accessible to every user of this machine: run chmod 600 {path}")
 
 
-def _create_trust_check(ca_path: Path | None) -> Callable[[bytes], bool]:
-    """Return a function that checks whether a DER certificate is directly signed by one of the CAs in `ca_path`.
+def _create_trust_check(ca_path: Path | None, cert_path: Path) -> Callable[[bytes], bool]:
+    """Return a function that checks whether a DER certificate is directly signed by a trusted CA.
 
-    A certificate signed through an intermediate CA fails this check. Its client is disconnected, reconnects, and is
-    fully verified in the new handshake.
+    These are the CAs in `ca_path`, and the intermediate CAs in this node's own chain that lead to one of them. A
+    certificate of any other intermediate CA fails this check. Its client is disconnected, reconnects, and is fully
+    verified in the new handshake.
     """
     if ca_path is None:
         return lambda _: True
@@ -243,8 +245,7 @@ def _create_trust_check(ca_path: Path | None) -> Callable[[bytes], bool]:
 
     ca_certificates = x509.load_pem_x509_certificates(ca_path.read_bytes())
 
-    def is_trusted(der: bytes) -> bool:
-        certificate = x509.load_der_x509_certificate(der)
+    def has_trusted_issuer(certificate: Certificate) -> bool:
         for ca_certificate in ca_certificates:
             try:
                 certificate.verify_directly_issued_by(ca_certificate)
@@ -253,4 +254,8 @@ def _create_trust_check(ca_path: Path | None) -> Callable[[bytes], bool]:
             return True
         return False
 
-    return is_trusted
+    with contextlib.suppress(ValueError):  # `_read_expiries` reports it, and names the right setting.
+        for intermediate in reversed(x509.load_pem_x509_certificates(cert_path.read_bytes())[1:]):
+            if has_trusted_issuer(intermediate):
+                ca_certificates.append(intermediate)
+    return lambda der: has_trusted_issuer(x509.load_der_x509_certificate(der))

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from quorate.node.config.security import TlsConfig
 from quorate.node.security.tls_reloader import ClientCertPolicy, TlsFiles
-from quorate.security.ca import CertificateAuthority
+from quorate.security.ca import CertificateAuthority, _new_builder, load_certificate
 
 DAY_S = 86_400
 
@@ -64,3 +64,24 @@ def test_ca_file_without_certificates_is_rejected_and_the_old_context_kept(
     assert "cannot reload the certificates of listen.etcd, keeping the previous ones" in caplog.text
     with pytest.raises(OSError, match="contains no readable certificate"):
         TlsFiles("etcd", tls, ClientCertPolicy.CLIENTS)
+
+
+def test_certificate_of_the_own_intermediate_ca_stays_trusted_as_long_as_its_root(tmp_path: Path) -> None:
+    """Otherwise every reload closes the connections between nodes, and aborts the snapshots that they are sending."""
+    root = CertificateAuthority.create(tmp_path, "lab", 2)
+    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=issuing")
+    intermediate = (
+        _new_builder(name, load_certificate(tmp_path / "ca.pem").subject, key.public_key(), 2)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .sign(root._key, hashes.SHA256())
+    )
+    authority = CertificateAuthority(tmp_path, intermediate, key)
+    cert, peer_cert = (authority.issue("node", node, ["127.0.0.1"], 1) for node in "01")
+    cert.write_bytes(cert.read_bytes() + intermediate.public_bytes(serialization.Encoding.PEM))
+    peer_der = load_certificate(peer_cert).public_bytes(serialization.Encoding.DER)
+    tls = TlsConfig(cert, cert.with_suffix(".key"), ca=tmp_path / "ca.pem")
+    files = TlsFiles("peer", tls, ClientCertPolicy.NODES)
+    assert not files.refresh(force=True) and files.credentials.is_trusted(peer_der)
+    CertificateAuthority.create(tmp_path / "new", "lab", 2)
+    (tmp_path / "new" / "ca.pem").replace(tmp_path / "ca.pem")
+    assert not files.refresh() and not files.credentials.is_trusted(peer_der)
