@@ -235,6 +235,7 @@ def test_full_disk_deletes_nothing_and_alerts_after_a_failover(make_cluster: Mak
 
 def test_restarts_and_failovers_keep_the_schedule(make_cluster: MakeCluster, tmp_path: Path) -> None:
     directory = tmp_path / "backups"
+    directory.mkdir()
     cluster = make_cluster(3, {"backup": {"destination": str(directory), "interval_s": 3_600, "keep": 2}}).start()
     wait_for_backup(cluster_leader(cluster))
     [first] = os.listdir(directory)
@@ -269,6 +270,7 @@ def test_last_buffered_write_on_a_full_disk_leaves_no_partial_file(small_disk: P
 
 def test_scheduled_backup_holds_every_shard(make_cluster: MakeCluster, tmp_path: Path) -> None:
     code, directory = tmp_path / "cells.py", tmp_path / "backups"
+    directory.mkdir()
     code.write_text("import quorate\n\nclass Cell(quorate.Object):\n    value: int = 0\n")
     settings = {"objects": {"code": str(code)}, "backup": {"destination": str(directory), "interval_s": 2}}
     cluster = make_cluster(3, settings, services=["objects"]).start()

@@ -28,7 +28,6 @@ from typing import BinaryIO, Final, NamedTuple
 import msgspec
 
 from quorate.storage.backup import CHUNK_BYTES, PARTIAL_SUFFIX, BackupInfo, BackupReceiver, inspect
-from quorate.storage.disk.fsync import sync_directory
 from quorate.storage.s3 import S3Client, S3Error, is_url
 
 MAX_CLOCK_SKEW_S: Final = 60
@@ -82,7 +81,7 @@ class JobResult(msgspec.Struct, frozen=True):
 
 
 class _Directory:
-    """A destination in the file system."""
+    """A destination in the file system. It is never created, because that would hide a missing mount."""
 
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -92,12 +91,9 @@ class _Directory:
         try:
             return os.listdir(self._path)
         except FileNotFoundError:
-            return []
+            raise OSError(f"{self._path} does not exist: mount its file system, or create it") from None
 
     def save(self, name: str, stream: BinaryIO) -> BackupInfo:
-        if not self._path.is_dir():  # The parent of a mount point may be unreadable, or may not support fsync.
-            self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            sync_directory(self._path.parent)
         # The remains of killed jobs could otherwise fill the disk in a restart loop.
         for partial in self._job.find_backups(self.list_names(), PARTIAL_SUFFIX):
             self.delete(partial.name)

@@ -15,7 +15,7 @@ class BackupConfig:
     """The `[backup]` section: scheduled backups. Use the same values on every node."""
 
     destination: str = ""
-    """A directory, or `s3://BUCKET/PREFIX`, which needs the `s3` extra. If unset, no backups are scheduled."""
+    """An existing directory, or `s3://BUCKET/PREFIX`, which needs the `s3` extra. If unset, nothing is scheduled."""
     interval_s: int = int_setting(3_600, 1, 366 * 86_400)
     """Seconds between backups."""
     keep: int = int_setting(24, 1, 100_000)

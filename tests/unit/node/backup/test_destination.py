@@ -89,10 +89,8 @@ def test_backup_that_cannot_be_deleted_does_not_stop_the_retention(tmp_path: Pat
     assert {*os.listdir(tmp_path)} == {locked.name, result.saved_name}
 
 
-def test_existing_directory_needs_no_access_to_its_parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The parent of a mount point may be unreadable, or on a file system without fsync, such as autofs."""
-    synced: list[Path] = []
-    monkeypatch.setattr("quorate.node.backup.destination.sync_directory", synced.append)
-    for hours in (1, 2):
-        assert not run(create_job(tmp_path / "new", hours * HOUR)).problem
-    assert synced == [tmp_path]
+def test_missing_directory_is_reported_and_not_created(tmp_path: Path) -> None:
+    """If its file system is not mounted, the backups would go to the local disk, and nothing would warn of it."""
+    for should_save in (False, True):
+        assert "does not exist" in run(create_job(tmp_path / "quorate", HOUR, should_save=should_save)).problem
+    assert not os.listdir(tmp_path)
