@@ -8,7 +8,7 @@ import ipaddress
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -111,7 +111,12 @@ async def resolve(host: str) -> list[str]:
     with contextlib.suppress(ValueError):
         ipaddress.ip_address(host)
         return [host]
-    return [str(info[4][0]) for info in await asyncio.get_running_loop().getaddrinfo(host, 0, type=socket.SOCK_STREAM)]
+    found = await asyncio.get_running_loop().getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+    # This only formats the address. Unlike the first field of `sockaddr`, it keeps the interface of a link-local one.
+    return [
+        socket.getnameinfo(cast(Any, sockaddr), socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)[0]
+        for *_, sockaddr in found
+    ]
 
 
 async def connect_to_any(
