@@ -180,7 +180,8 @@ class _TlsProtocol(asyncio.Protocol):
         self.flush()
         if plaintext and self._app_protocol is not None:
             self._app_protocol.data_received(plaintext)
-        if is_eof:
+        if is_eof and not self._transport.is_closing():
+            self.send_close_notify()  # Each side must send one (RFC 8446, section 6.1).
             self._transport.close()
 
     def set_app_protocol(self, app_protocol: asyncio.Protocol) -> None:

@@ -127,6 +127,7 @@ def test_outdated_openssl_list_revokes_only_its_own_entries(
 def test_revoked_certificate_cannot_resume_its_session(directory: Path, version: ssl.TLSVersion) -> None:
     security, context = load(directory), ann_client_context(directory)
     context.maximum_version = version
+    context.options &= ~ssl.OP_IGNORE_UNEXPECTED_EOF  # `unwrap` must receive the server's close_notify.
 
     def connect(port: int, session: ssl.SSLSession | None) -> tuple[ssl.SSLSession | None, bool | None]:
         with (
