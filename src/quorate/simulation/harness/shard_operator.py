@@ -20,6 +20,7 @@ from quorate.simulation.harness.cluster import SimulatedCluster
 from quorate.simulation.harness.group_operator import GroupOperator
 from quorate.simulation.harness.operator import SimulatedOperator
 from quorate.simulation.invariants.shards import ShardInvariants, find_leftover
+from quorate.simulation.runtime.machine import EPOCH_MS
 from quorate.simulation.runtime.violation import Violation, format_error
 
 RETRY_INTERVAL_S: Final = 0.3
@@ -111,13 +112,15 @@ class ShardOperator:
     # --- final checks ------------------------------------------------------------------------
 
     def synchronize_clocks(self) -> None:
-        """Set the wall clock of every node to the latest time that any shard has seen.
+        """Advance the wall clock of every node to the latest time from which a task may have been dated.
 
-        A leader postpones a task by its own clock. Simulated clocks differ by many minutes, and under the next leader
-        the task would wait that long.
+        User code dates a task by the true time, and a leader postpones it by its own clock. Simulated clocks differ by
+        many minutes, and under a leader whose clock is behind, the task would wait that long.
         """
         machines = [self._cluster.machine(node) for node in self._cluster.nodes]
-        latest_ms = max([self.invariants.latest_time_ms, *(machine.wall_ms() for machine in machines)])
+        latest_ms = self.invariants.latest_time_ms
+        for machine in machines:
+            latest_ms = max(latest_ms, machine.wall_ms(), EPOCH_MS + int(machine.true_s() * 1000))
         for machine in machines:
             machine.wall_offset_ms += latest_ms - machine.wall_ms()
 

@@ -340,6 +340,7 @@ class _Run:
         for group_id, service in by_group.items():
             if plan.shards > 1 and service.name == SHARDED_SERVICE:
                 self._replicas[group_id].shard_invariants = self._world.shards.invariants
+        self._has_tasks = any(service.name == SHARDED_SERVICE for service in by_group.values())
         self._workloads = [
             Workload(
                 simulation,
@@ -437,7 +438,7 @@ class _Run:
             self._wait_for(self._has_progress, PROGRESS_TIMEOUT_S + grace_s, "all clients to make progress")
             for workload in workloads:
                 workload.stop()
-            if plan.shards > 1:
+            if self._has_tasks:
                 self._world.shards.synchronize_clocks()
             self._wait_for(
                 lambda: all(map(Workload.is_done, workloads)), FINISH_TIMEOUT_S + grace_s, "all clients to finish"
