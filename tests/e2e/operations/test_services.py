@@ -9,7 +9,6 @@ import subprocess
 import sys
 import threading
 import urllib.request
-from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
@@ -24,14 +23,14 @@ from quorate.node.config.config import load_config, render_config
 from quorate.wire.etcd import etcd_pb2 as pb
 from tests.support.e2e.cluster import Cluster, eventually, fail, quorate, running, succeed
 from tests.support.e2e.up_command import UpCommand
+from tests.support.fixtures.process_cluster import MakeCluster
 
 pytestmark = pytest.mark.processes
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with closing(Cluster(tmp_path, 3, services=("zookeeper",), spare_services=("etcd",))) as cluster:
-        yield cluster.start()
+def cluster(make_cluster: MakeCluster) -> Cluster:
+    return make_cluster(services=("zookeeper",), spare_services=("etcd",)).start()
 
 
 def printed_config(output: str) -> str:

@@ -106,5 +106,9 @@ def collect_young_if_large() -> None:
     The interpreter counts allocations minus deallocations. While thousands of connections open and as many close, that
     count stays flat even though the youngest generation keeps growing.
     """
-    if len(gc.get_objects(0)) > GEN0_THRESHOLD:
+    # `len(gc.get_objects(0))` lets another thread run between the two calls. If the list holds a tuple that the thread
+    # is building, the tuple cannot be resized, and the thread gets a SystemError (CPython issue bpo-15108). With `map`,
+    # the list is created, measured and freed without running any bytecode, so no thread switch is possible.
+    (young_count,) = map(len, map(gc.get_objects, [0]))
+    if young_count > GEN0_THRESHOLD:
         gc.collect(1 if gc.get_count()[1] >= GEN1_THRESHOLD else 0)

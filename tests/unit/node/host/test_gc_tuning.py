@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
+import sys
 import weakref
 from collections import deque
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -83,6 +85,23 @@ def test_young_generations_stay_small_when_allocations_balance_frees() -> None:
             assert len(gc.get_objects(0)) + len(gc.get_objects(1)) < 5 * GEN0_THRESHOLD
     finally:
         gc.set_threshold(*before)
+
+
+def test_counting_young_objects_does_not_break_a_thread_that_builds_tuples() -> None:
+    def build_tuples() -> None:
+        for _ in range(2_000):
+            tuple(number for number in range(1_000))
+
+    before_s = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    try:
+        with ThreadPoolExecutor(1) as pool:
+            building = pool.submit(build_tuples)
+            while not building.done():
+                collect_young_if_large()
+            building.result()
+    finally:
+        sys.setswitchinterval(before_s)
 
 
 @pytest.mark.parametrize(("pause_s", "is_transferred"), [(0.05, False), (0.5, True)])
