@@ -597,7 +597,7 @@ class AsyncObjects:
         deadline_s = loop.time() + self._timeout_s
         request_id, attempts, backoff_s = self._new_request_id(), 0, INITIAL_BACKOFF_S
         last_error: QuorateError = Unavailable("no node could be contacted in time")
-        may_have_executed = False
+        may_have_executed, reported_outage = False, ""
         # Do not retry just before the deadline. That attempt would time out and make a known outcome unknown.
         while (remaining_s := deadline_s - loop.time()) > (self._margin_s if attempts else 0):
             attempts += 1
@@ -620,7 +620,7 @@ class AsyncObjects:
                 response = await self._send(node, method, path, {**base_headers, **headers}, body, deadline_s)
             except OSError as error:  # includes TimeoutError
                 self._avoid(node)
-                last_error = Unavailable(f"{node.host}: {str(error) or 'no response'}")
+                last_error = _connection_error(node, error, reported_outage)
                 may_have_executed |= _was_sent(error)
             else:
                 if response.status == 200:
@@ -640,6 +640,7 @@ class AsyncObjects:
                 if problem.code not in ("unavailable", "unknown") or problem.error == TASK_GONE:
                     raise last_error
                 may_have_executed |= problem.code == "unknown"
+                reported_outage = problem.detail
                 if slot is not None:
                     self._slots.on_unavailable(slot)
                 self._discover_if_due(node, loop.time())  # a node without a leader still knows the other nodes
@@ -669,7 +670,7 @@ class AsyncObjects:
         replica = self._slots.replica_of(slot) if slot is not None and self._slots else None
         node = replica or self._eventual_nodes.get(level, self._nodes[0])
         needs_ping = method != "GET" and self._timeout_s > PROBE_INTERVAL_S  # A shorter timeout leaves no time for one.
-        attempts, backoff_s = 0, INITIAL_BACKOFF_S
+        attempts, backoff_s, reported_outage = 0, INITIAL_BACKOFF_S, ""
         last_error: QuorateError = Unavailable("no node could be contacted in time")
         while (remaining_s := deadline_s - loop.time()) > (self._margin_s if attempts else 0):
             attempts += 1
@@ -684,7 +685,7 @@ class AsyncObjects:
                 response = await self._send(node, method, path, headers, body, deadline_s, session)
             except OSError as error:  # includes TimeoutError
                 self._avoid(node)
-                last_error = Unavailable(f"{node.host}: {str(error) or 'no response'}")
+                last_error = _connection_error(node, error, reported_outage)
                 if method != "GET" and _was_sent(error):
                     raise _unknown_eventual_write(method, path, str(last_error)) from error
             else:
@@ -703,6 +704,7 @@ class AsyncObjects:
                     if method != "GET":
                         raise _unknown_eventual_write(method, path, problem.detail)
                     last_error = Unavailable(problem.detail)
+                reported_outage = problem.detail
             node = self._node_after(node)
             if attempts >= len(self._nodes):
                 await asyncio.sleep(min(backoff_s, max(0.0, deadline_s - loop.time())))
@@ -1020,6 +1022,12 @@ def _slot_of(method: str, key: str, body: bytes, request_id: str) -> int | None:
     if key:
         return key_slot(key)
     return primary_slot(body, request_id) if method == "POST" else None
+
+
+def _connection_error(node: HttpClient, error: OSError, reported_outage: str) -> Unavailable:
+    """Return the error for a node that did not respond. An outage that an earlier response described explains more."""
+    message = f"{node.host}: {str(error) or 'no response'}"
+    return Unavailable(f"{reported_outage} (last attempt: {message})" if reported_outage else message)
 
 
 def _was_sent(error: OSError) -> bool:

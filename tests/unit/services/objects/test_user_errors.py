@@ -236,6 +236,20 @@ def test_timeout_while_connecting_raises_refused(monkeypatch: pytest.MonkeyPatch
         hotel.call(Room.enter, "a")
 
 
+def test_stopped_node_does_not_hide_the_outage_that_another_node_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    responses = [ClientResponse(503, {}, b'{"code": "unavailable", "detail": "shard 1 has no leader"}')]
+
+    async def respond_once(node: HttpClient, method: str, path: str, *request: object) -> ClientResponse:
+        if responses:
+            return responses.pop()
+        raise ConnectionRefusedError("cannot connect")
+
+    monkeypatch.setattr(HttpClient, "request", respond_once)
+    raises_outage = pytest.raises(quorate.Unavailable, match=r"shard 1 has no leader \(last attempt: .*cannot connect")
+    with quorate.Objects("127.0.0.1:1,127.0.0.1:2", timeout=0.3) as hotel, raises_outage:
+        hotel.get(Room, "a")
+
+
 def test_auth_token_may_end_with_a_newline(server: quorate.Server) -> None:
     with quorate.Objects(server.objects, token="secret\n") as hotel:
         assert hotel.get(Room, "a").guests == 0
