@@ -206,7 +206,9 @@ class ExactlyOnceCommitter:
                 if error.error is EtcdError.LEASE_NOT_FOUND:
                     raise SessionEnded("the server has ended the session") from ambiguous_error
                 if not error.is_transient or loop.time() >= deadline_s:
-                    raise ambiguous_error or error from error
+                    if ambiguous_error is None:
+                        raise
+                    raise ambiguous_error from error
             if ambiguous_error is not None and loop.time() >= deadline_s:
                 raise ambiguous_error
             await asyncio.sleep(RETRY_DELAY_S)

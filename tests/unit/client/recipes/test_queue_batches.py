@@ -73,6 +73,7 @@ def test_failed_batch_reports_its_prefix_and_can_be_repeated(address: str) -> No
                 await jobs.put_many(range(70), dedup_ids=range(70))
             etcd.txn = txn  # type: ignore[method-assign]
             ids = await jobs.put_many(range(70), dedup_ids=range(70))
+            assert isinstance(cause := failure.value.__cause__, NotExecuted) and cause.__cause__ is None
             assert pickle.loads(pickle.dumps(failure.value)).ids == ids[:50]
             assert (await jobs.counts()).waiting == 70
 
