@@ -10,8 +10,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-HOST_FILES = ("etc/resolv.conf", "etc/hosts", "etc/pip.conf", "etc/ssl/certs/ca-certificates.crt")
-"""Host files that the image needs to reach package registries. A container engine would provide them automatically."""
+HOST_CA_BUNDLE = "/etc/host-ca-certificates.crt"
+HOST_FILES = {
+    "/etc/resolv.conf": "/etc/resolv.conf",
+    "/etc/hosts": "/etc/hosts",
+    "/etc/pip.conf": "/etc/pip.conf",
+    "/etc/ssl/certs/ca-certificates.crt": HOST_CA_BUNDLE,  # The image installs its own bundle at the original path.
+}
+"""Host files that the build needs to reach package registries, and their paths in the image."""
 MOUNT_AND_CHROOT = "mount --rbind /dev dev && mount -t proc proc proc && exec chroot "
 
 
@@ -61,12 +67,11 @@ def build_image(file: Path, context: Path, base: Path, build_dir: Path) -> Image
                 image = Image(build_dir / f"stage-{len(stages)}")
                 stages[arguments.partition(" AS ")[2]] = image
                 subprocess.run(["cp", "-a", base, image.root], check=True)
-                for name in HOST_FILES:
-                    if Path("/", name).exists():
-                        (image.root / name).parent.mkdir(parents=True, exist_ok=True)
-                        shutil.copy(Path("/", name), image.root / name)
+                for host_path, image_path in HOST_FILES.items():
+                    if Path(host_path).exists():
+                        shutil.copy(host_path, image.root / image_path.lstrip("/"))
             case "RUN":
-                subprocess.run(image.wrap_command(["sh", "-c", arguments]), check=True)
+                subprocess.run(image.wrap_command([f"PIP_CERT={HOST_CA_BUNDLE}", "sh", "-c", arguments]), check=True)
             case "COPY":
                 *sources, target = arguments.split()
                 origin = context
