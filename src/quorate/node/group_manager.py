@@ -325,7 +325,11 @@ class GroupManager:
 
     async def hosting_problem(self, name: str) -> str | None:
         """Return why this node could not serve a service that is about to be enabled, or None if it could."""
-        hosted = await self._find(name)
+        try:
+            hosted = await self._find(name)
+        except Exception as error:  # A broken installation must fail this request, and not every node that is asked.
+            _log.exception("cannot load the service %s", name)
+            return f"{name} cannot be loaded: {type(error).__name__}: {error}"
         if hosted is None:
             return f"its release or its program does not include the service {name}"
         if hosted.problem or not hosted.host or not self._environment.process_id:  # A simulated node has no real ports.

@@ -212,10 +212,13 @@ async def _find_service(config: NodeConfig, security: SecurityContext, name: str
     try:
         hosted = await asyncio.to_thread(build_service, name, config, security.authorizer)
         await security.preload_credentials(name)
-    except OSError as error:
+    except Exception as error:  # The store needs only the module, so the node can still replicate the service.
+        if not isinstance(error, OSError):
+            _log.exception("cannot create the service %s", name)
+        problem = str(error) or type(error).__name__
         if spec.is_sharded:
-            return HostedService(spec.group_id, ShardedService(name, spec.create_store, _no_router), problem=str(error))
-        return HostedService(spec.group_id, Service(name, spec.create_store, NoFrontend), problem=str(error))
+            return HostedService(spec.group_id, ShardedService(name, spec.create_store, _no_router), problem=problem)
+        return HostedService(spec.group_id, Service(name, spec.create_store, NoFrontend), problem=problem)
     return hosted
 
 

@@ -358,6 +358,18 @@ def test_membership_change_names_the_node_that_does_not_know_a_service(cluster: 
     assert cluster.nodes[0].members.directory.is_dropped(group)
 
 
+def test_service_that_cannot_be_imported_is_rejected_and_stops_no_node(cluster: Cluster) -> None:
+    def find_service(node: int, name: str) -> HostedService:
+        raise ModuleNotFoundError("No module named 'google.protobuf'")
+
+    cluster.find_service = find_service
+    enabling = cluster.nodes[0]._service_operations.routes()["POST", "/services/enable"]({"service": "etcd"})
+    assert asyncio.iscoroutine(enabling)
+    response = cluster.simulation.run(cluster.machine(0), enabling)
+    assert not cluster.exit_errors
+    assert b"node 2: etcd cannot be loaded: ModuleNotFoundError: No module named 'google.protobuf'" in response.body
+
+
 def test_service_is_found_again_when_it_is_enabled_again(cluster: Cluster) -> None:
     cluster.find_service = lambda node, name: HostedService(0, JOURNAL, problem="no certificate")
     group = cluster.create()

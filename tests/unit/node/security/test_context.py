@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from pathlib import Path
 from typing import Any
@@ -48,3 +49,10 @@ def test_later_service_loads_its_keys_outside_the_event_loop(monkeypatch: pytest
         monkeypatch.setattr(module, name, lambda *_: threads.append(threading.current_thread()))
     asyncio.run(main._find_service(config, security, "etcd"))
     assert len(threads) == 2 and threading.current_thread() not in threads
+
+
+def test_later_service_with_a_missing_library_is_only_replicated(monkeypatch: pytest.MonkeyPatch) -> None:
+    config = zookeeper_only(etcd={"auth_token": "jwt,sign-method=ES256,priv-key=jwt.key"})
+    monkeypatch.setitem(sys.modules, "quorate.services.etcd.auth.jwt_tokens", None)
+    hosted = asyncio.run(main._find_service(config, SecurityContext.from_config(config, MemoryDisk()), "etcd"))
+    assert hosted is not None and "jwt_tokens" in hosted.problem

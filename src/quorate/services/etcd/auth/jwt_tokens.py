@@ -74,7 +74,10 @@ def load_jwt_config(setting: str) -> JwtConfig:
         if not private_bytes:
             raise ValueError(f"{method} needs a priv-key")
         return JwtConfig(method, private_bytes, private_bytes, ttl_ms)
-    signing_key = None if private_bytes is None else serialization.load_pem_private_key(private_bytes, None)
+    try:
+        signing_key = None if private_bytes is None else serialization.load_pem_private_key(private_bytes, None)
+    except TypeError as error:
+        raise ValueError("priv-key has a passphrase, which is not supported: store the key unencrypted") from error
     verifying_key = None if public_bytes is None else _load_public_key(public_bytes)
     if signing_key is not None:
         derived_public_key: Any = signing_key.public_key()

@@ -11,7 +11,13 @@ from random import Random
 import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    PublicFormat,
+)
 from google.protobuf.message import Message
 from hypothesis import given
 from hypothesis import strategies as st
@@ -244,6 +250,13 @@ def test_jwt_is_invalidated_by_expiry_and_by_any_auth_change(tmp_path: Path) -> 
 def test_invalid_auth_token_setting_is_rejected(setting: str, problem: str) -> None:
     with pytest.raises(OSError, match=problem):
         create_service(EtcdConfig(auth_token=setting))
+
+
+def test_jwt_key_with_a_passphrase_is_rejected(tmp_path: Path) -> None:
+    key, path = ec.generate_private_key(ec.SECP256R1()), tmp_path / "jwt.key"
+    path.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"secret")))
+    with pytest.raises(OSError, match=r"etcd\.auth_token: priv-key has a passphrase"):
+        create_service(EtcdConfig(auth_token=f"jwt,sign-method=ES256,priv-key={path}"))
 
 
 # --- passwords -----------------------------------------------------------------------------------------
