@@ -650,8 +650,9 @@ class AsyncObjects:
                 await asyncio.sleep(min(backoff_s, max(0.0, deadline_s - loop.time())))
                 backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
         if may_have_executed and method != "GET":
+            reason = _without_outcome(str(last_error))
             raise OutcomeUnknown(
-                f"{method} {path}: no response within {self._timeout_s:g} s ({last_error})"
+                f"{method} {path}: no response within {self._timeout_s:g} s ({reason})"
             ) from last_error
         raise last_error
 
@@ -1039,8 +1040,13 @@ def _was_sent(error: OSError) -> bool:
 def _unknown_eventual_write(method: str, path: str, reason: str) -> OutcomeUnknown:
     return OutcomeUnknown(
         f"{method} {path} may have been executed, and was not sent again, because an eventually consistent object "
-        f"would apply it twice ({reason})"
+        f"would apply it twice ({_without_outcome(reason)})"
     )
+
+
+def _without_outcome(reason: str) -> str:
+    """Remove a node's claim that it did not execute the request, because another attempt may have been executed."""
+    return reason.removeprefix("not executed: ")
 
 
 def _make_http_client(url: str, tls: ssl.SSLContext | None) -> HttpClient:

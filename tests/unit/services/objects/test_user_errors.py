@@ -250,6 +250,26 @@ def test_stopped_node_does_not_hide_the_outage_that_another_node_reported(monkey
         hotel.get(Room, "a")
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize("is_lost_first", [False, True])
+def test_unknown_outcome_does_not_claim_that_nothing_was_executed(
+    is_lost_first: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls: list[str] = []
+
+    async def respond(node: HttpClient, method: str, path: str, *request: object) -> ClientResponse:
+        if method == "POST":
+            calls.append(path)
+            if (len(calls) == 1) == is_lost_first:
+                raise ConnectionResetError("connection lost")
+        return ClientResponse(503, {}, b'{"code": "unavailable", "detail": "not executed: shard 1 has no leader"}')
+
+    monkeypatch.setattr(HttpClient, "request", respond)
+    raises_unknown = pytest.raises(quorate.OutcomeUnknown, match=r"s \(shard 1 has no leader")
+    with quorate.Objects("127.0.0.1:1,127.0.0.1:2", timeout=0.3) as hotel, raises_unknown:
+        hotel.call(Room.enter, "a")
+
+
 def test_auth_token_may_end_with_a_newline(server: quorate.Server) -> None:
     with quorate.Objects(server.objects, token="secret\n") as hotel:
         assert hotel.get(Room, "a").guests == 0
