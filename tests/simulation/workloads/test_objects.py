@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorate.simulation.runner.run import PlanOptions, run_seed
+from quorate.simulation.runtime import machine
 from quorate.simulation.workloads.objects.checker import ObjectsHistory, RequestRecord
 from quorate.simulation.workloads.objects.journals import JournalHistory
 from tests.support.marks import thorough
@@ -16,6 +17,13 @@ def test_objects_workload_passes_under_all_faults(protocol: str) -> None:
     assert result.violation is None
     assert all(result.coverage[name] for name in ("calls completed", "transactions completed", "strong reads"))
     assert all(result.coverage[name] for name in ("journal writes", "journal revisions", "journal timers fired"))
+
+
+@pytest.mark.thorough
+def test_unsharded_run_passes_if_every_clock_is_behind_the_true_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """User code dates its tasks by the true time, so they fall due only after the clocks are synchronized."""
+    monkeypatch.setattr(machine, "EPOCH_MS", machine.EPOCH_MS - 20 * 60_000)
+    assert run_seed(3, PlanOptions(service="objects", duration_s=2.0, faults=())).violation is None
 
 
 def write_request(

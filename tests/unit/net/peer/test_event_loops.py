@@ -14,6 +14,7 @@ import uvloop
 
 from quorate._version import __version__
 from quorate.net.peer.connection import HANDSHAKE_TIMEOUT_S, Direction
+from quorate.net.peer.dialer import resolve
 from quorate.net.peer.handshake import WIRE_VERSION, LocalIdentity, NodeTls
 from quorate.net.peer.handshake_messages import ANY_NODE, HandshakeError, NodeInfo, RejectionCode
 from quorate.net.peer.listener import PeerListener
@@ -268,3 +269,11 @@ def test_peer_is_reached_by_name_while_every_lookup_is_slow(monkeypatch: pytest.
     simulation = Simulation()
     simulation.boot("10.0.0.2")
     simulation.run(simulation.boot(HOST), work())
+
+
+def test_link_local_address_of_a_name_keeps_its_interface(monkeypatch: pytest.MonkeyPatch) -> None:
+    index, interface = socket.if_nameindex()[0]
+    found = [(socket.AF_INET6, socket.SOCK_STREAM, 0, "", ("fe80::1", 0, 0, index))]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: found)
+    with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+        assert runner.run(resolve("peer.local")) == [f"fe80::1%{interface}"]
