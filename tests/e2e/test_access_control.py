@@ -240,6 +240,7 @@ def printed_config(output: str) -> str:
     return match[0]
 
 
+@pytest.mark.thorough
 def test_member_add_and_restore_print_configs_with_same_listener_security(node: SecuredNode, tmp_path: Path) -> None:
     expected = listener_protections(load_config(node.config))
     backup = str(tmp_path / "backup")

@@ -148,6 +148,7 @@ class Views:
         assert_no_tracebacks(self._cluster)
 
 
+@pytest.mark.thorough
 def test_survivor_accepts_every_write_and_the_others_catch_up(make_cluster: MakeCluster) -> None:
     cluster = start_cluster(make_cluster)
     survivor, *others = cluster.nodes

@@ -72,6 +72,7 @@ def request_json(url: str, body: Any = None, **headers: str) -> Any:
     return json.loads(eventually(attempt, f"{url} responds"))
 
 
+@pytest.mark.thorough
 def test_shop_serves_http_and_python_across_failover_and_schema_change(serve: UpCommand, shop: ModuleType) -> None:
     serve.start()
     output = serve.wait_until_ready()

@@ -94,6 +94,7 @@ async def run_protocol_session(demo: Demo) -> None:
     ann.writer.close()
 
 
+@pytest.mark.thorough
 def test_line_protocol_requests_and_responses(tmp_path: Path) -> None:
     demo = Demo(tmp_path, 0, 0, 5.0, "raft")
 

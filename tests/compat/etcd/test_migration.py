@@ -81,6 +81,7 @@ def populate(server: EtcdApiCluster) -> None:
     run_etcdctl("put", "k1", "again")
 
 
+@pytest.mark.thorough
 def test_snapshot_round_trip_from_etcd_to_quorate_and_back(tmp_path: Path, programs: Path) -> None:
     etcd_snapshot, quorate_snapshot = tmp_path / "there.db", tmp_path / "back.db"
     with Etcd(tmp_path / "first", program=str(programs / "etcd")) as etcd:

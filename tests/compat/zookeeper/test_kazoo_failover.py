@@ -182,6 +182,7 @@ def synced_clients(cluster: Cluster, path: str) -> Iterator[Any]:
         yield client
 
 
+@pytest.mark.thorough
 def test_lock_waiters_keep_fifo_order_across_failover(cluster: Cluster) -> None:
     first = cluster.client()
     held_lock = first.Lock("/queue", "first")
@@ -209,6 +210,7 @@ def test_lock_waiters_keep_fifo_order_across_failover(cluster: Cluster) -> None:
     assert served == [f"waiter-{i}" for i in range(4)]
 
 
+@pytest.mark.thorough
 def test_lock_of_killed_client_passes_to_next_contender(cluster: Cluster) -> None:
     program = (
         "import sys, threading; from kazoo.client import KazooClient; c = KazooClient(sys.argv[1], timeout=2); "

@@ -61,6 +61,7 @@ def restart_and_resync(cluster: Cluster, node: Node) -> str:
 # --- corruption -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 def test_corrupt_wal_block_is_quarantined_and_node_resyncs(cluster: Cluster) -> None:
     client = cluster.client()
     create_znodes(client, "before", 50)
@@ -334,6 +335,7 @@ def write_until_rejected(client: Any, disks: list[SmallDisk]) -> dict[str, bytes
     raise AssertionError("the disks are full, but writes still succeed")
 
 
+@pytest.mark.thorough
 def test_full_disks_reject_writes_and_serve_reads_until_space_is_freed(
     small_disks: list[SmallDisk], make_cluster: MakeCluster
 ) -> None:

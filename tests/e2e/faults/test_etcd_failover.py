@@ -67,6 +67,7 @@ def error_message(future: grpc.Future[Any]) -> str:
     return "" if error is None else error.details() or ""
 
 
+@pytest.mark.thorough
 def test_in_flight_writes_report_unknown_outcome_when_leader_fails(cluster: Cluster) -> None:
     leader = cluster.leader()
     clients = [Client(node) for node in cluster.nodes if node is not leader]

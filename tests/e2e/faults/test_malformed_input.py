@@ -90,6 +90,7 @@ def send_and_expect_close(address: Address, data: bytes) -> bytes:
 OVERSIZED_LENGTH = struct.pack(">i", MIB + 1)
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("others_unaffected")
 def test_malformed_input_on_client_port_is_rejected_and_logged(cluster: Cluster) -> None:
     node = cluster.nodes[0]
@@ -113,6 +114,7 @@ def test_malformed_input_on_client_port_is_rejected_and_logged(cluster: Cluster)
     assert node.log_text().count("WARNING quorate.zookeeper") <= 3 * len(cases)
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("others_unaffected")
 def test_malformed_request_in_session_returns_error(cluster: Cluster) -> None:
     node = cluster.nodes[0]
@@ -179,6 +181,7 @@ def hello(target: Node, **changes: Any) -> bytes:
     return bytes(FrameEncoder().encode(msgspec.structs.replace(valid, **changes)))
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("others_unaffected")
 def test_invalid_peer_handshake_is_rejected_with_reason_and_logged(cluster: Cluster) -> None:
     node = cluster.nodes[0]
@@ -217,6 +220,7 @@ def test_silent_peer_connection_times_out(cluster: Cluster) -> None:
 # --- the admin port -----------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("others_unaffected")
 def test_malformed_input_on_admin_port_returns_http_error(cluster: Cluster) -> None:
     address = cluster.nodes[0].config.listen.admin
@@ -278,6 +282,7 @@ def test_two_thousand_idle_connections_use_bounded_memory(cluster: Cluster, with
         assert grown_bytes < 40 * MIB
 
 
+@pytest.mark.thorough
 def test_connections_over_the_limit_are_rejected(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(settings={"limits": {"max_connections": 20}}).start()
     node = cluster.nodes[0]

@@ -27,6 +27,7 @@ def quorate_status(cluster: Cluster, node: int, *options: str) -> subprocess.Com
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.thorough
 def test_nodes_stop_cleanly_on_signal_and_keep_their_data(cluster: Cluster) -> None:
     client = cluster.client()
     client.create("/kept", b"for good")
@@ -119,6 +120,7 @@ def test_follower_behind_compacted_log_receives_snapshot(make_cluster: MakeClust
     assert len(cluster.client([lagging]).get_children("/")) == len(names)
 
 
+@pytest.mark.thorough
 def test_suspended_leader_is_replaced_and_becomes_follower(cluster: Cluster) -> None:
     old = cluster.leader()
     others = cluster.followers()
@@ -199,6 +201,7 @@ def test_session_expires_on_time_after_leader_is_killed(cluster: Cluster) -> Non
         )
 
 
+@pytest.mark.thorough
 def test_session_moves_to_another_node_only_with_its_password(cluster: Cluster) -> None:
     first, second, third = (node.config.listen["zookeeper"] for node in cluster.nodes)
     with RawClient(first) as before, RawClient(second) as impostor, RawClient(third) as after:

@@ -194,6 +194,7 @@ def test_membership_changes_lose_no_writes_under_load_and_kill_9(make_cluster: M
         assert "Traceback" not in node.log_text(), node.log_text()[-4000:]
 
 
+@pytest.mark.thorough
 def test_removed_node_cannot_rejoin_but_empty_node_can_be_added(make_cluster: MakeCluster) -> None:
     cluster = make_cluster().start()
     client = cluster.client([cluster.nodes[0]])

@@ -96,6 +96,7 @@ def test_rolling_restart_loses_no_write_and_needs_no_election_timeout(make_clust
         assert "Traceback" not in node.log_text(), node.log_text()[-4000:]
 
 
+@pytest.mark.thorough
 def test_follower_clients_stay_connected_when_leader_stops(cluster: Cluster) -> None:
     leader = cluster.leader()
     client: Any = cluster.client(cluster.followers())

@@ -26,6 +26,7 @@ def promtool(*arguments: str | Path) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.thorough
 @needs_promtool
 def test_every_alert_fires_in_its_rule_test() -> None:
     promtool("test", "rules", ALERT_TESTS)

@@ -22,6 +22,7 @@ INJECTIONS = (
 PLAN = Plan(seed=1, service="etcd", clients=1, operations_per_s=10.0, duration_s=7.0, injections=INJECTIONS)
 
 
+@pytest.mark.thorough
 def test_groups_are_created_moved_and_dropped() -> None:
     result = run(PLAN, record=True)
     assert result.violation is None, result.violation

@@ -109,6 +109,7 @@ def test_dead_worker_is_reported_and_replaced() -> None:
     assert "code 9" in summaries[1].text
 
 
+@pytest.mark.thorough
 def test_run_is_retried_if_its_process_is_killed() -> None:
     is_first_tick = iter([True])
 

@@ -97,6 +97,7 @@ def test_small_cluster_passes_without_faults(nodes: int) -> None:
     assert run_seed(1, replace(SHORT, nodes=nodes, duration_s=5.0, faults=())).violation is None
 
 
+@pytest.mark.thorough
 def test_recording_does_not_change_the_run() -> None:
     plan = generate_plan(3, SHORT)
     recorded, plain = run(plan, record=True), run(plan)

@@ -458,6 +458,7 @@ def test_digest_depends_on_content_and_timing() -> None:
     assert len({digest(b"same", 0.1), digest(b"sane", 0.1), digest(b"same", 0.2)}) == 3
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("scenario", "processes"), [(cluster_digest, 2), *thorough((cluster_digest, 3), (run_echo_scenario, 3))]
 )

@@ -53,6 +53,7 @@ def faulty_run() -> tuple[EtcdClients, Counter[str], str]:
     return workload, result.coverage, result.digest
 
 
+@pytest.mark.thorough
 def test_run_with_faults_is_linearizable_and_reaches_coverage(
     faulty_run: tuple[EtcdClients, Counter[str], str],
 ) -> None:

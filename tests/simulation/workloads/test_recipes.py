@@ -41,6 +41,7 @@ async def _count_restarts(world: ClientWorld) -> None:
     world.coverage["lives"] = len(starts)
 
 
+@pytest.mark.thorough
 def test_killed_client_is_restarted(simulate: Simulate) -> None:
     coverage = simulate(_count_restarts, service="etcd", seeds=1, clients=3, duration_s=10, faults=["crash"])
     assert coverage["clients crashed"]

@@ -44,6 +44,7 @@ def test_invariants_hold_when_data_dirs_are_lost(protocol: str, profile: FaultPr
     walk_until_covered(map(walk, range(30)), {"changes": 6, "lost data directories": 6}, at_least=min_walks)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_voter_that_missed_a_change_does_not_count_a_wiped_server(protocol: str) -> None:
     def walk(seed: int) -> dict[str, int]:

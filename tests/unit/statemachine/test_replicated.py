@@ -246,6 +246,7 @@ async def quorate_command(*arguments: str) -> None:
     assert process.returncode == 0, output.decode()
 
 
+@pytest.mark.thorough
 def test_members_can_be_added_and_removed_with_the_cli(tmp_path: Path, peers: Peers) -> None:
     *addresses, first_admin, last_admin = peers(6)
     admins = {0: first_admin, 3: last_admin}
@@ -584,6 +585,7 @@ def assert_ports_free(*addresses: str) -> None:
         socket.create_server((host, int(port))).close()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("how", ["cancel", *thorough("stop")])
 def test_interrupted_start_releases_ports_and_data(tmp_path: Path, peers: Peers, how: str) -> None:
     peer, admin = peers(2)

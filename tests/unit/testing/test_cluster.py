@@ -44,6 +44,7 @@ def test_killed_leader_is_replaced_and_catches_up_after_restart(quorate_cluster:
     assert [call_consul(address, "GET", "kv/a?raw") for address in quorate_cluster.consul] == [1] * 3
 
 
+@pytest.mark.thorough
 def test_partitioned_leader_serves_no_requests_until_healed(quorate_cluster: Cluster) -> None:
     with quorate.Client(quorate_cluster.address) as client, quorate_cluster.partition() as partition:
         assert quorate_cluster.leader() != partition.node
@@ -63,6 +64,7 @@ def test_partitioned_leader_serves_no_requests_until_healed(quorate_cluster: Clu
         assert client.get("a") is not None
 
 
+@pytest.mark.thorough
 def test_cluster_leaks_no_threads_or_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Case(ClusterTestCase):
         """A test case that uses the cluster and then restarts a node with an invalid configuration."""

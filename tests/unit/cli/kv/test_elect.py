@@ -12,6 +12,7 @@ from tests.support.cli.runner import run_cli, spawn_cli
 LEADER_SCRIPT = 'echo "leads in term $QUORATE_FENCING_TOKEN"; while :; do :; done'
 
 
+@pytest.mark.thorough
 def test_standby_becomes_leader_after_leader_exits(url: str) -> None:
     first = spawn_cli(url, "elect", "/next", "--", "sh", "-c", LEADER_SCRIPT)
     second = spawn_cli(url, "elect", "/next", "--", "sh", "-c", 'echo "$QUORATE_ELECTION $QUORATE_FENCING_TOKEN"')

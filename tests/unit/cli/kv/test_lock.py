@@ -132,6 +132,7 @@ def test_command_is_terminated_when_session_expires(dedicated_server: Server, ho
     assert holder.returncode == 125
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGSTOP])
 def test_commands_never_overlap_when_holder_is_killed_or_suspended(
     dedicated_server: Server, holder: Process, tmp_path: Path, signal_number: signal.Signals

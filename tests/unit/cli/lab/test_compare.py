@@ -117,6 +117,7 @@ def test_custom_quorum_sizes_run_on_real_nodes_only_if_node_count_matches() -> N
     assert real_protocols(replace(options, nodes=5)) == ["raft", "paxos:3+1"]
 
 
+@pytest.mark.thorough
 def test_every_measurement_appears_in_table(results: ComparisonResults) -> None:
     tables = _tables(results)
     steps, latency, losses, duels, partitions, objects, load, kills = tables

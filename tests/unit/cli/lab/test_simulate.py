@@ -209,6 +209,7 @@ def test_violation_exit_code_takes_precedence_over_write_error(simulate: Simulat
 # --- coverage ------------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 def test_campaign_with_all_faults_requires_full_coverage(simulate: SimulateCommand) -> None:
     arguments = ("--seeds", "20", "--faults", "all", "--jobs", "2")
     result = simulate(*arguments, required=("operations", "elections"))
@@ -305,6 +306,7 @@ def test_keep_going_lists_all_and_shrinks_the_first_of_each_check(simulate: Simu
     ]
 
 
+@pytest.mark.thorough
 def test_failure_is_reported_as_json(simulate: SimulateCommand) -> None:
     result = simulate("--seed", "5", "--json", run=run_poisoned)
     assert result.exit_code == 1

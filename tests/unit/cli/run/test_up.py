@@ -390,6 +390,7 @@ def test_node_that_lost_its_data_waits_instead_of_forming_new_cluster(tmp_path: 
     assert run("--fresh") == "leader"
 
 
+@pytest.mark.thorough
 @pytest.mark.processes
 @pytest.mark.parametrize("reading", [True, False])
 def test_cluster_stops_cleanly_even_if_stdout_is_closed(tmp_path: Path, reading: bool) -> None:

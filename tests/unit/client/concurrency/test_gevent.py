@@ -12,6 +12,7 @@ import quorate
 from tests.support.paths import ROOT
 
 
+@pytest.mark.thorough
 @pytest.mark.skipif(not (find_spec("gevent") and find_spec("django")), reason="needs gevent and django")
 def test_clients_work_with_django_under_gevent(quorate_server: quorate.Server) -> None:
     command = [sys.executable, "-m", "tests.support.client.gevent_app", quorate_server.address]

@@ -197,6 +197,7 @@ def test_client_reads_credentials_from_url(auth_server: AuthServer) -> None:
         anonymous.put("k", 1)
 
 
+@pytest.mark.thorough
 def test_unauthorized_calls_and_watches_fail_immediately(auth_server: AuthServer) -> None:
     async def put_error(user: str, password: str) -> EtcdError | None:
         async with EtcdClient(auth_server.endpoints, Random(1), user=user, password=password) as client:

@@ -221,6 +221,7 @@ def test_restored_shards_serve_on_one_node_and_spread_as_members_join(tmp_path: 
     assert [json.loads(cluster.add(3, cell, 0).value) for cell in cluster.cells] == [1, 2, 3]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(2, 8))])
 def test_backup_during_transfers_and_a_crash_or_a_reshard_restores_the_same_total(seed: int, tmp_path: Path) -> None:
     cluster, path = ShardedCluster(seed=seed), tmp_path / "backup"

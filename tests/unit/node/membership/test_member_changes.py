@@ -161,6 +161,7 @@ def test_node_recovers_from_repeated_data_loss_during_resync() -> None:
     cluster.assert_no_writes_lost()
 
 
+@pytest.mark.thorough
 def test_stale_incarnation_does_not_replace_a_newer_one() -> None:
     """Regression test for a bug found by `quorate simulate --service etcd` (seed 163 at the time).
 
